@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from tests.laws.reference import Regression
 from torch import Tensor, nn
 
+import weft
 from weft.patterns.base import Casting
 from weft.patterns.preflight.joined_buffers import about_joined_buffers
 from weft.patterns.training.batches import Batches
@@ -88,3 +90,24 @@ def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
         model, "Task", 2, False
     )
     assert about_joint_norm(model, "Task", 1, True) == about_joint_norm(model[:1], "Task", 2, False) == ""
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("pattern", "workers"),
+    [
+        (weft.AllReduce(accumulate=2), 1),
+        (weft.Pipeline(microbatches=2), 2),
+        (weft.Mesh(data=2, pipeline=2, microbatches=2), 4),
+    ],
+    ids=str,
+)
+def test_a_buffer_that_each_micro_batch_moves_is_told(tmp_path: Path, pattern: weft.Pattern, workers: int) -> None:
+    class InStages(Regression):
+        def model(self) -> nn.Module:
+            return nn.Sequential(nn.Linear(6, 6), Net("mean"), nn.Linear(1, 1))
+
+    with pytest.warns(
+        UserWarning, match="buffer '1.kept' of InStages's model, and here it does so for each micro-batch"
+    ):
+        weft.run(InStages(), pattern, workers=workers, steps=1, batch=16, run_dir=tmp_path)

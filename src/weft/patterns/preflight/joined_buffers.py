@@ -26,13 +26,7 @@ def about_joined_buffers(
 
     BatchNorm's, which the plan always tells of, are left out.
     """
-    normal = {
-        f"{at}.{name}" if at else name
-        for at, module in model.named_modules()
-        if isinstance(module, nn.modules.batchnorm._NormBase)
-        for name, _ in module.named_buffers(recurse=False)
-    }
-    if examples < 2 * HALF or not (names := sorted({*running} - normal)):
+    if examples < 2 * HALF or not (names := beside_norms(model, running)):
         return ""
     chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
 
@@ -57,6 +51,27 @@ def about_joined_buffers(
         f"training writes to buffer {some_of(found)} of {type(task).__name__}'s model, and workers take the mean of what each of them has (of whole numbers the largest), which is not "
         "what one process has: that fits a running mean, but no sum, maximum or queue. Let it hold a mean over the batch, or use --workers 1"
     )
+
+
+def about_micro_batches(task: Task, model: nn.Module, running: Collection[str]) -> str:
+    """What to say of those that are written to once for each micro-batch, where one process writes once in a step."""
+    if not (names := beside_norms(model, running)):
+        return ""
+    return (
+        f"training writes to buffer {some_of([repr(name) for name in names])} of {type(task).__name__}'s model, and here it does so for each micro-batch, several "
+        "times in a step, so that a running mean moves faster than in one process. For the result of one process use --pattern allreduce or sharded, without accumulate"
+    )
+
+
+def beside_norms(model: nn.Module, buffers: Collection[str]) -> list[str]:
+    """The names of those buffers that do not belong to a BatchNorm."""
+    of_norms = {
+        f"{at}.{name}" if at else name
+        for at, module in model.named_modules()
+        if isinstance(module, nn.modules.batchnorm._NormBase)
+        for name, _ in module.named_buffers(recurse=False)
+    }
+    return sorted({*buffers} - of_norms)
 
 
 def is_join(whole: Tensor, one: Tensor, other: Tensor) -> bool:

@@ -25,7 +25,7 @@ from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
 from weft.patterns.preflight.data import Data, load_data, some_examples, without_small
 from weft.patterns.preflight.data_samples import samples_of
-from weft.patterns.preflight.joined_buffers import about_joined_buffers
+from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_micro_batches
 from weft.patterns.preflight.joined_gradients import about_joined_gradients
 from weft.patterns.preflight.loss import about_weights, fewest_examples
 from weft.patterns.preflight.metrics import about_metrics, trial_evaluation
@@ -121,11 +121,6 @@ def preflight(
         told.append(about_loss)
     if not is_alone and data.num_test > 1:
         told.append(about_metrics(task, model, test_batches, data.num_test, evaluation))
-    in_pieces = pattern.accumulates or (workers == 1 and pattern.cuts_batches(config.workers))
-    if step.again and in_pieces:
-        told.append(
-            f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
-        )
     if workers > 1:
         told.append(about_batch_memory(task, model, *some, step.remembered))
         told.append(about_joined_buffers(task, model, *some, running))
@@ -137,6 +132,12 @@ def preflight(
     if pattern.preflight:
         learn = importlib.import_module(pattern.preflight).learn
         of_pattern = learn(pattern, task, model, batch_of, held_out, config, beside)
+    if pattern.accumulates or ((stages := of_pattern.get("pipeline")) and stages.microbatches > 1):
+        told.append(about_micro_batches(task, model, running))
+        if step.again:
+            told.append(
+                f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
+            )
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)
