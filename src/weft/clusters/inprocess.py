@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import traceback
+from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -40,12 +41,38 @@ GIVE_UP_S = 5.0  # a thread that was told to end gets this long
 TRANSPORTS = ("inproc", "none")
 
 
+class FairLock:
+    """Threads get it in the order in which they asked: one that lets go and asks again cannot keep it from the others."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._turns: deque[threading.Event] = deque()  # the first is the holder's
+
+    def acquire(self, timeout: float) -> bool:
+        turn = threading.Event()
+        with self._guard:
+            self._turns.append(turn)
+            if len(self._turns) == 1:
+                return True
+        turn.wait(timeout if timeout >= 0 else None)
+        with self._guard:
+            if not turn.is_set():
+                self._turns.remove(turn)
+            return turn.is_set()
+
+    def release(self) -> None:
+        with self._guard:
+            self._turns.popleft()
+            if self._turns:
+                self._turns[0].set()
+
+
 class Baton:
     """A lock that swaps the generator state of its holder in and out. Who gave up waiting for it has nothing to release."""
 
     def __init__(self) -> None:
         self.holder: int | None = None  # a member
-        self._lock = threading.Lock()
+        self._lock = FairLock()
         self._kept = threading.local()
 
     def begin(self, member: int) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Protocol
 
-from weft.comm.endpoint import Endpoint, Lost, Sending, error_in
+from weft.comm.endpoint import MAX_QUEUED, Endpoint, Lost, Sending, error_in
 from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
 from weft.errors import CommError, DeadlineExceeded, PeerLost
@@ -44,6 +44,7 @@ class InprocEndpoint(Endpoint):
         self._baton = baton
         self._news = threading.Condition()
         self._has_news = False
+        self._senders: set[int] = set()  # whose inbox may hold a frame: of hundreds of peers few do
         self._closed = False
         self._others: dict[int, InprocEndpoint] = {}
         self._inbox: dict[int, deque[tuple[Head, bytes]]] = {}
@@ -66,12 +67,23 @@ class InprocEndpoint(Endpoint):
         return other
 
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
-        other = self._other(peer)
-        other._inbox[self.member].append((head, b"".join(payload)))
-        other._wake()
+        self._other(peer)._put(head, b"".join(payload))
         sending = Sending(peer)
         sending.done = True
         return sending
+
+    def _put(self, head: Head, payload: bytes) -> None:
+        """Called by the sender's thread."""
+        with self._news:
+            self._inbox[head.sender].append((head, payload))
+            self._senders.add(head.sender)
+            self._wake()
+
+    def _give_sign(self, watch: Collection[int]) -> None:
+        """Without a frame, which would wake each of them."""
+        now = time.monotonic()
+        for peer in self._others.keys() & watch:
+            self._others[peer]._heard[self.member] = now
 
     def _wake(self) -> None:
         with self._news:
@@ -81,7 +93,9 @@ class InprocEndpoint(Endpoint):
     def _progress(self, timeout_s: float) -> None:
         with self._news:
             self._has_news = False
-        delivered = [self._deliver(peer) for peer in self.peers]
+            self._senders = {peer for peer in self._senders if self._inbox[peer] and peer not in self._lost}
+            senders = sorted(self._senders)
+        delivered = [self._deliver(peer) for peer in senders]
         if any(delivered):
             return
         with self._baton_released(), self._news:
@@ -107,8 +121,7 @@ class InprocEndpoint(Endpoint):
 
     def _deliver(self, peer: int) -> bool:
         """One frame of ``peer`` to whoever takes it; a frame that nobody takes stays where it is."""
-        if not (inbox := self._inbox[peer]):
-            return False
+        inbox = self._inbox[peer]
         head, payload = inbox[0]
         if head.kind is not Kind.DATA:
             inbox.popleft()
@@ -125,15 +138,15 @@ class InprocEndpoint(Endpoint):
             if by_name or self._place_any is None:  # the error of the call under way
                 raise
             inbox.clear()
-            self._others[peer]._inbox[self.member].append((self._goodbye(refusal), b""))
-            self._others[peer]._wake()
+            self._others[peer]._put(self._goodbye(refusal), b"")
             self._has_lost(Lost(peer, head.incarnation, f"its frame was refused: {refusal}"))
             return True
         if receiving is None:
             return False
         inbox.popleft()
         self._heard[peer] = time.monotonic()
-        self._others[peer]._wake()  # it may wait for room
+        if len(inbox) >= MAX_QUEUED - 1:
+            self._others[peer]._wake()  # it may wait for room
         at = 0
         for index, view in enumerate(receiving.views):
             view[:] = payload[at : at + len(view)]
