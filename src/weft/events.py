@@ -24,6 +24,9 @@ Kinds and their ``values``:
   rounds    at an evaluation, of all so far: rounds, reported (how often clients did), dropped (how often, by why), received, sent (bytes, by all
             clients), staleness (of what they sent, in steps of the server), hours (by the virtual clock), times, examples (how often clients took
             part, and how many they have, over the mean: 101 quantiles)
+  mixed     of each peer, when all take the mean of their models: at (the step), digest (of that mean), taken (since the last time, for each
+            contributor: its number, exchanges, sum of its weights)
+  agreed    the same moment, once: at, peers, digest, distance (of the peers from the mean, as a part of its norm)
   saved     path, seconds, bytes
   resumed   path, step; pattern, world: what saved it
   open      address, most: others may join there until there are so many workers

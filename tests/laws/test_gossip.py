@@ -391,3 +391,9 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
 def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str, Any], cause: str) -> None:
     with pytest.raises(weft.WeftError, match=cause):
         weft.run(Regression(), pattern, workers=5, cluster="inprocess", run_dir=tmp_path / "run", **more)
+
+
+@pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
+def test_more_liars_than_the_rule_bears_are_told(tmp_path: Path, pattern: Any) -> None:
+    with pytest.warns(UserWarning, match="attackers=2 are more than the 1 that"):
+        train(tmp_path, Regression(), 5, pattern(combine=weft.Combine("trimmed", f=1)), attack="ipm", attackers=2)

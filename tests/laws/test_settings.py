@@ -147,6 +147,8 @@ PATTERN_CHANGES["gossip"] = {
     "outer": "diloco",
     "compress": "int8",
     "pull": 0.5,
+    "drop": 0.5,
+    "delay": 0.1,
     "accumulate": 2,
     "clip_norm": 0.01,
     "autocast": "bf16",

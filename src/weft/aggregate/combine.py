@@ -59,6 +59,10 @@ class Combine:
         """Members without whom it says nothing."""
         return self.least_without(0)
 
+    def bears(self, members: int) -> int:
+        """How many of so many may lie: as many as it was told, or else less than half."""
+        return (self.f or (members - 1) // 2) if self.robust else 0
+
     def least_without(self, known: int) -> int:
         """The same where so many liars were found out before."""
         liars = max(0, self.f - known)

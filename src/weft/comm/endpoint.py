@@ -154,7 +154,7 @@ class Endpoint(ABC):
         self._look_again = 0.0
         self._place_any: Place | None = None
         self._interruption: CommError | None = None
-        #: Hears of a frame that has come and that nobody takes; it may raise.
+        #: Hears of a frame that has come and that nobody takes; it may take it (``irecv``), or raise.
         self.on_unclaimed: Callable[[int, Head], None] | None = None
 
     # What a transport brings
@@ -406,13 +406,13 @@ class Endpoint(ABC):
 
     def _taker(self, peer: int, head: Head) -> Receiving | None:
         """Who takes this data frame; it has said where the payload goes. None: nobody wants it yet."""
+        if not self._posted.get(peer) and self._place_any is None and self.on_unclaimed is not None:
+            self.on_unclaimed(peer, head)
         if posted := self._posted.get(peer):
             receiving = posted.popleft()
         elif self._place_any is not None:
             receiving = _ReceivingAny(peer, self._place_any, self._events)
         else:
-            if self.on_unclaimed is not None:
-                self.on_unclaimed(peer, head)
             return None
         receiving.begin(head)
         return receiving

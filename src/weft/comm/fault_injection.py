@@ -177,6 +177,10 @@ class FaultyLink(WrappedLink):
         if self._strike([given]):
             self._link.send(given)
 
+    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
+        if self._strike(tensors):
+            self._link.post(rank, tag, tensors)
+
     def receive(self) -> torch.Tensor:
         return self._link.receive()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -62,6 +62,14 @@ class Traffic:
         """A transport begins a call, or (None) has ended it. ``what`` is hashable."""
         if self.on_call is not None:
             self.on_call(number, what)
+
+
+class Posted(NamedTuple):
+    """A message from ``Link.post``."""
+
+    sender: int  # its rank
+    tag: str
+    tensors: list[torch.Tensor]
 
 
 class Link(ABC):
@@ -152,6 +160,14 @@ class Link(ABC):
         self._check_two()
         return self.all_gather(torch.empty(0, dtype=torch.uint8))[1 - self.rank]
 
+    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
+        """Send a message to one rank without waiting; the tensors must not change any more. It must be fetched before the next collective."""
+        raise Incompatible(f"link {self.transport!r} carries collectives alone.")
+
+    def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
+        """The messages that have arrived, those of each sender in their order; if there are none, wait at most so long. Each has tensors ``like`` these, or none."""
+        raise Incompatible(f"link {self.transport!r} carries collectives alone.")
+
     def _check_two(self) -> None:
         if self.world != 2:
             raise CommError(f"only a link of two passes messages one way, and this one has {self.world} members.")
@@ -199,6 +215,12 @@ class WrappedLink(Link):
 
     def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
         return self._link.views(buffer)
+
+    def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
+        self._link.post(rank, tag, tensors)
+
+    def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
+        return self._link.fetch(like, wait_s)
 
     @property
     def error(self) -> CommError | None:

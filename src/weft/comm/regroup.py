@@ -12,19 +12,24 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from weft.comm.collectives import RingLink
+from weft.comm.collectives import RingLink, as_bytes
 from weft.comm.endpoint import Endpoint, Place, Receiving, allocate
 from weft.comm.framing import Head, Meta, decode_meta
-from weft.comm.link import DEADLINE_S
+from weft.comm.link import DEADLINE_S, Posted
 from weft.errors import CommError, DeadlineExceeded, PeerLost
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 CALL, FORM = "calls all together", "forms a group"
 PLACE_BITS = 32  # of a frame's sequence number, for its place within the group: 0 is of one that calls or forms
+POSTED = (1 << PLACE_BITS) - 1  # the place of all frames that belong to no collective
 LOOK_S = 0.05
 
 
@@ -43,6 +48,47 @@ class GroupLink(RingLink):
         super().__init__(endpoint, rank, len(group.members), deadline_s=deadline_s, members=group.members)
         self.group = group
         self._seq = group.number << PLACE_BITS
+        self._posted_seq = self._seq | POSTED
+        self._fetches: Sequence[Tensor] | None = None  # while it does: what the tensors of a message are like
+        self._arriving: list[tuple[Receiving, Posted]] = []
+
+    def post(self, rank: int, tag: str, tensors: Sequence[Tensor] = ()) -> None:
+        payload = [as_bytes(tensor.cpu()) for tensor in tensors]
+        with self._exchanging():
+            self._endpoint.isend(self._ids[rank], self._posted_seq, Meta("post", tag=tag).encode(), payload)
+        self.traffic.messages += 1
+        self.traffic.bytes_sent += sum(map(len, payload))
+
+    def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
+        with self._exchanging():
+            self._fetches = like
+            self._endpoint.look(self._others, "a look for messages")
+            if wait_s and not any(receiving.done for receiving, _ in self._arriving):
+                begin = time.monotonic()
+                self._endpoint.serve(wait_s)
+                self.traffic.waited(begin, time.monotonic())
+            self._fetches = None
+        arrived = [message for receiving, message in self._arriving if receiving.done]
+        self._arriving = [each for each in self._arriving if not each[0].done]
+        return [m._replace(tensors=[t.to(own.device) for t, own in zip(m.tensors, like)]) for m in arrived]
+
+    @contextmanager
+    def _exchanging(self) -> Iterator[None]:
+        """Outside of collectives: keeps the time, and the error that breaks the link."""
+        if self._error is not None:
+            raise self._error
+        begin, waited = time.monotonic(), self.traffic.wait_s
+        try:
+            yield
+        except CommError as error:
+            self.fail(error)
+            raise
+        self.traffic.busy_s += time.monotonic() - begin - (self.traffic.wait_s - waited)
+
+    def _take_posted(self, peer: int, head: Head, like: Sequence[Tensor]) -> None:
+        tensors = [tensor.new_empty(tensor.shape, device="cpu") for tensor in like] if head.payload_bytes else []
+        receiving = self._endpoint.irecv(peer, lambda head: [as_bytes(tensor) for tensor in tensors])
+        self._arriving.append((receiving, Posted(self._ids.index(peer), decode_meta(head.meta).tag, tensors)))
 
     def fail(self, error: CommError) -> None:
         self._error = self._error or error
@@ -61,10 +107,12 @@ class GroupLink(RingLink):
     def _see_unclaimed(self, peer: int, head: Head) -> None:
         if calls(head):
             raise self._called(peer)
-        if number_of(head) == self.group.number and peer in self.group.members:
+        if number_of(head) != self.group.number or peer not in self.group.members:
+            self._endpoint.irecv(peer, allocate)  # of an earlier group, from one that was silent for long
+        elif head.seq != self._posted_seq:
             super()._see_unclaimed(peer, head)
-        else:  # of an earlier group, from one that was silent for long
-            self._endpoint.irecv(peer, allocate)
+        elif self._fetches is not None:
+            self._take_posted(peer, head, self._fetches)
 
     def _called(self, peer: int) -> PeerLost:
         return PeerLost(f"member {peer} calls all together", (peer,))

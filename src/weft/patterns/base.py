@@ -512,6 +512,10 @@ class Pattern(ABC):
             return next(iter(fates.values()))
         return "; ".join(f"a {name}: {fate}" for name, fate in fates.items())
 
+    def liars_borne(self, config: Config) -> int | None:
+        """How many workers or clients may lie before its `combine` fails; None: that cannot be told."""
+        return None
+
     def lead(self, workers: int) -> int:
         """The member that tells what all have done together."""
         return 0

@@ -158,6 +158,7 @@ class Summary:
         self.evals: list[tuple[int, dict[str, float]]] = []  # (step, metrics)
         self.memory: dict[tuple[str, int], int] = {}  # bytes that a member took at the peak of its first steps
         self.saves: list[Event] = []
+        self.agreed: Event | None = None  # the last time that peers took the mean of their models
         self.balances: list[tuple[int, list[int]]] = []  # (step, shares from then on)
         self.restarts: list[int] = []  # the steps it went back to
         self.failures: list[Event] = []  # of the current attempt, the culprit first
@@ -184,6 +185,8 @@ class Summary:
                 self.memory[event.role, event.member] = values["peak_bytes"]
             case "eval":
                 self.evals.append((event.step, {name: number(value) for name, value in values.items()}))
+            case "agreed":
+                self.agreed = event
             case "saved":
                 self.saves.append(event)
             case "balance":

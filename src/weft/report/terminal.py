@@ -251,6 +251,8 @@ class LiveView:
             f"{format_count(s.examples_per_s)} examples/s",
             _shares_text(s.shares).plain,
         ]
+        if s.agreed is not None:
+            parts.append(f"distance {format_metric(number(s.agreed.values['distance']))}")
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
 
     def _left(self) -> str:
@@ -279,6 +281,8 @@ class LiveView:
             rows.append(("held-out", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
         speed = f"{format_count(s.examples_per_s)} examples/s"
         rows.append(("speed", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
+        if s.agreed is not None:
+            rows.append(("peers", _agreement(s.agreed)))
         if s.balances:
             rows.append(("shares", _shares_of_batch(s)))
         return Group(title, Facts(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
@@ -366,6 +370,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         rows += [("time", _shares_text(summary.shares)), ("sent", _sent(summary))]
     if summary.memory:
         rows.append(("memory", _memory(summary, plan)))
+    if summary.agreed is not None:
+        rows.append(("peers", _agreement(summary.agreed)))
     if summary.balances:
         rows.append(("shares", _shares_of_batch(summary)))
     if result.get("equivalence"):
@@ -399,6 +405,12 @@ def _note(name: str, value: float, loss: float) -> str:
         return text
     gap = value - loss
     return f"{abs(gap):.2f} {'below' if gap >= 0 else 'ABOVE'} {text}" if math.isfinite(gap) else text
+
+
+def _agreement(agreed: Event) -> str:
+    values = agreed.values
+    distance = format_metric(number(values["distance"]))
+    return f"distance {distance} at step {values['at']} · all {values['peers']} confirm their mean, digest {values['digest']}"
 
 
 def _sent(summary: Summary) -> str:

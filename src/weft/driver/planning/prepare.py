@@ -139,4 +139,7 @@ def plan(choices: Choices, notes: Sequence[str], warnings: Sequence[str]) -> Pre
     if choices.short:
         plan.notes.insert(0, choices.short.text)
     plan.choices.update(choices.in_words)
+    if config.attackers and (borne := pattern.liars_borne(config)) and config.attackers > borne:
+        too_many = f"attackers={config.attackers} are more than the {borne} that -o combine= bears here, so training may fail: raise combine.f, or give each more honest neighbours"
+        warnings = [*warnings, too_many]
     return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])

@@ -144,6 +144,9 @@ class AllReduce(Pattern):
     def clips(self) -> bool:
         return self.clip_norm is not None
 
+    def liars_borne(self, config: Config) -> int:
+        return self.combine.bears(config.workers)
+
     def differs(self, facts: Facts, steps: int) -> str:
         return f"combine={self.combine.rule} is no mean" if self.combine.robust else differs_by(self.compress)
 

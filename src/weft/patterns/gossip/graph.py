@@ -123,6 +123,11 @@ class Graph:
         return all(np.allclose(w.sum(axis=1), 1.0, atol=ROUNDING) for w in self.rounds)
 
     @cached_property
+    def is_symmetric(self) -> bool:
+        """Each edge leads both ways, with one weight."""
+        return all(np.allclose(w, w.T, atol=ROUNDING) for w in self.rounds)
+
+    @cached_property
     def is_connected(self) -> bool:
         """What one peer has comes to all others in the course of time."""
         links = np.eye(self.peers, dtype=bool) | np.logical_or.reduce([w != 0 for w in self.rounds])
@@ -193,6 +198,21 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
     return graph
 
 
+def nearest_possible(text: str, peers: int) -> str:
+    """The graph that peers go on in when their number has changed: ``text``, unless there is none of that kind for so many."""
+    kind, numbers, _ = parse(text)
+    if kind == "torus" and _height(peers) == 1:
+        return "regular:4"
+    if kind in ("regular", "random") and 1 < numbers[0] < peers - 1 and peers * numbers[0] % 2:
+        return f"{kind}:{int(numbers[0]) + 1}"
+    return text
+
+
+def _height(n: int) -> int:
+    """Of the grid of ``n`` peers that is nearest to a square."""
+    return max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
+
+
 def _apart(graph: Graph) -> list[int]:
     """Peers outside the largest part in which all hear of each other."""
     import networkx
@@ -230,7 +250,7 @@ def _undirected(spec: Spec, n: int, seed: int) -> Matrix:
     if spec.kind == "star":
         return metropolis(networkx.star_graph(n - 1))
     if spec.kind == "torus":
-        height = max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
+        height = _height(n)
         if height == 1:
             raise ConfigError(
                 f"graph='torus' needs a grid, and {n} peers are none but a single row: use ring, or another number of peers."

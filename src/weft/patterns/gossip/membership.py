@@ -91,9 +91,11 @@ class Membership:
     def _train_in(self, link: Link) -> Iterator[SafePoint]:
         """As one of a group, to the end of the run or of the group."""
         config = msgspec.structs.replace(self.ctx.config, workers=link.world)
-        ctx = dataclasses.replace(self.ctx, link=link, rank=link.rank, world=link.world, config=config)
+        pattern = cast(Gossip, self.ctx.pattern).among(link.world)
+        ctx = dataclasses.replace(self.ctx, pattern=pattern, link=link, rank=link.rank, world=link.world, config=config)
         peer, exchange = self._begin_together(ctx) if self.group.number else set_up(ctx)
         self.peer, self.begun = cast(Peer, peer), peer.step
+        self.peer.members = self.group.members
         for point in run(ctx, peer, exchange):
             yield dataclasses.replace(point, leads=link.rank == 0 and self.speaks, link=link)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import statistics
 import zlib
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,12 +15,14 @@ from weft.codecs.spec import NONE, parse
 from weft.comm.collectives import as_bytes
 from weft.comm.link import SoloLink, tell_all
 from weft.config import part_of
+from weft.data.sampler import Draw
 from weft.errors import CommError
 from weft.patterns.base import OWN
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, large_ones
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
 from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
+from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
@@ -33,7 +36,9 @@ if TYPE_CHECKING:
     from weft.patterns.base import Resume
     from weft.patterns.gossip.pattern import Gossip
 
-DISTANCE = "distance"  # between the peers, among an evaluation's metrics
+#: Among an evaluation's metrics: the root mean square over peers of how far each is from their mean, as a part of its norm; the part of all local batches
+#: that was skipped; the simulated clock.
+DISTANCE, SKIPPED, SIMULATED = "distance", "skipped", "simulated_s"
 
 
 class Peer(Replica):
@@ -41,8 +46,19 @@ class Peer(Replica):
 
     buffers_settled = "by then peers have settled what they mix"
     own: Mapping[str, Tensor] | None = None
-    #: Root mean square over peers of how far each was from that mean, as a part of its norm.
-    distance = 0.0
+    #: What all peers found when they last took that mean.
+    of_all: Mapping[str, float] = {}
+    #: Who is rank 0, 1, ..., where peers come and go.
+    members: Sequence[int] = ()
+    #: Up to this step it draws its batches and does not train on them, to catch up with the others.
+    skips_to = 0
+    skipped_steps = 0.0
+    #: Simulated: seconds of its own computing, and of waiting for messages.
+    clock_s = 0.0
+
+    @property
+    def skips(self) -> bool:
+        return self.step < self.skips_to
 
     def mixed(self) -> dict[str, Tensor]:
         """All that peers mix: parameters that are trained, and running means."""
@@ -52,6 +68,23 @@ class Peer(Replica):
     def gradients(self) -> Update:
         self.go_on_from_own()
         return super().gradients()
+
+    def _compute(self, draw: Draw) -> tuple[float, float, float]:
+        return (0.0, 0.0, 0.0) if self.skips else super()._compute(draw)
+
+    def step_optimizer(self) -> None:
+        self.clock_s += self.seconds
+        if self.skips:
+            self.skipped_steps += 1
+        else:
+            super().step_optimizer()
+
+    def meta(self) -> dict[str, Any]:
+        return super().meta() | {"peers": [self.skipped_steps, self.of_all.get(SIMULATED, 0.0)]}
+
+    def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:
+        super().load(state, meta)
+        self.skipped_steps, self.clock_s = meta.get("peers", (0.0, 0.0))
 
     @torch.no_grad()
     def go_on_from_own(self) -> None:
@@ -71,8 +104,16 @@ class Peer(Replica):
         torch._foreach_copy_(tensors, mean)
 
     def evaluate(self) -> dict[str, float]:
-        metrics = super().evaluate()
-        return metrics | ({DISTANCE: self.distance} if self.ctx.world > 1 else {})
+        return {**super().evaluate(), **self.of_all}
+
+
+class Confirmation(NamedTuple):
+    """What a peer tells all others when they have taken the mean. ``away``: its squared distance from it; ``digest``: of the mean as it has it."""
+
+    away: float | None  # JSON has no NaN
+    digest: int
+    skipped_steps: float
+    clock_s: float
 
 
 class Mixing(Exchange):
@@ -86,6 +127,9 @@ class Mixing(Exchange):
             return
         self.writers = range(ctx.world)
         self.graph = pattern.graph_of(ctx.world, ctx.config)
+        self.network = SimulatedNetwork(replica.seed, pattern.drop, pattern.delay, one_way=self.rule == "push-sum")
+        #: Since the last mean of all, by rank: in how many exchanges it has contributed to this peer's model, and the sum of its weights.
+        self.contributed: dict[int, tuple[int, float]] = {}
         compress = pattern.compress != NONE
         first = large_ones(replica.mixed()) if compress else ()
         self.flat = FlatBuffers(replica.mixed(), SoloLink(), first)  # as it travels
@@ -139,11 +183,13 @@ class Mixing(Exchange):
         self._fill()
         if self.replica.ctx.stop_requested():
             self.stops[(number - 1) % len(self.stops)] = 1.0  # heard by all when this number comes round again
-        takes, gives = self.graph.takes(rank, number), self.graph.gives(rank, number)
+        takes, gives = self.network.neighbours(self.graph, rank, number)
+        if self.network.drop or self.network.delay_s:
+            self._simulate(number)
         if self.robust is not None:
             assert self.last is not None
             self.link.mix([self.stops], takes, gives)
-            self.robust.mix(self.flat.buffers, self.last.buffers, takes, gives)
+            takes = self.robust.mix(self.flat.buffers, self.last.buffers, takes, gives)
         elif self.compressed is not None:
             self.compressed.mix(number, [self.stops], takes, gives)
         else:
@@ -157,10 +203,25 @@ class Mixing(Exchange):
             self.outer.step()
         self._take()
         self._keep_last()
+        self._count(takes)
         self.stops = (self.stops > 0).double()
         due = number % len(self.stops)
         self.stop = bool(self.stops[due])
         self.stops[due] = 0.0
+
+    def _simulate(self, number: int) -> None:
+        """Neighbours' clocks and wishes to stop are no part of the simulation: they come over all links of the round, also those that fail."""
+        rank, replica = self.link.rank, self.replica
+        own = torch.cat([self.stops, self.stops.new_tensor([replica.clock_s])])
+        heard = self.link.collect(own, self.graph.takes(rank, number), self.graph.gives(rank, number))
+        for sender, told in heard.items():
+            self.stops += told[:-1]
+            replica.clock_s = max(replica.clock_s, float(told[-1]) + self.network.seconds(sender, rank, number))
+
+    def _count(self, takes: Mapping[int, float]) -> None:
+        for rank in takes.keys() - {self.link.rank}:
+            exchanges, weight = self.contributed.get(rank, (0, 0.0))
+            self.contributed[rank] = exchanges + 1, weight + takes[rank]
 
     @torch.no_grad()
     def flush(self) -> None:
@@ -171,7 +232,18 @@ class Mixing(Exchange):
         own = {name: tensor.clone() for name, tensor in replica.mixed().items()}
         self._take_mean_of_all()
         replica.own = own
-        self._confirm(own)
+        self._tell(self._confirm(own))
+
+    def _tell(self, digest: int) -> None:
+        replica = self.replica
+        members = replica.members or range(self.link.world)
+        taken = [[members[rank], *counted] for rank, counted in sorted(self.contributed.items())]
+        self.contributed.clear()
+        replica.ctx.tell("mixed", at=replica.step, taken=taken, digest=f"{digest:08x}")
+        if self.link.rank == 0:
+            replica.ctx.tell(
+                "agreed", at=replica.step, peers=len(members), distance=replica.of_all[DISTANCE], digest=f"{digest:08x}"
+            )
 
     @torch.no_grad()
     def take_mean(self, share: float) -> None:
@@ -196,18 +268,30 @@ class Mixing(Exchange):
             multiply(self.flat.buffers, 1 / self.link.world)
         self._take()
 
-    def _confirm(self, own: Mapping[str, Tensor]) -> None:
-        """All have the same model now; and how far they were apart."""
+    def _confirm(self, own: Mapping[str, Tensor]) -> int:
+        """Check that all have the same model now, and learn how far they were apart. Returns its digest."""
+        replica = self.replica
         away = math.fsum(_square(own[name] - mean) for name, mean in self.flat.views.items())
         digest = 0
         for flat in self.flat.buffers:
             digest = zlib.crc32(as_bytes(flat.cpu()), digest)
-        told = tell_all(self.link, [away, digest])
-        if len(digests := {digest for _, digest in told}) > 1:
+        mine = Confirmation(away, digest, replica.skipped_steps, replica.clock_s if self.network.delay_s else 0.0)
+        told = [Confirmation(*each) for each in tell_all(self.link, mine)]
+        if len(digests := {each.digest for each in told}) > 1:
             raise CommError(f"peers hold {len(digests)} different models after they took the mean of all: {told}", ())
         norm = math.fsum(map(_square, self.flat.buffers))
-        honest = [away for rank, (away, _) in enumerate(told) if rank not in self.liars.members]
-        self.replica.distance = math.sqrt(math.fsum(honest) / len(honest) / norm) if norm else 0.0
+        honest = [
+            math.nan if each.away is None else each.away
+            for rank, each in enumerate(told)
+            if rank not in self.liars.members
+        ]
+        replica.of_all = found = {DISTANCE: math.sqrt(statistics.fmean(honest) / norm) if norm else 0.0}
+        replica.skipped_steps = statistics.fmean(each.skipped_steps for each in told)
+        if self.rule == "adpsgd":
+            found[SKIPPED] = replica.skipped_steps / max(1, replica.step)
+        if self.network.delay_s:
+            found[SIMULATED] = replica.clock_s = max(each.clock_s for each in told)
+        return digest
 
     def _fill(self) -> None:
         """What this peer gives: its model, or by push-sum its part of the mean, from which its steps have led it as far as they led the model."""

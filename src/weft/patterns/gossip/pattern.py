@@ -6,6 +6,7 @@ One rule (optimizer, graph, what is mixed and when). With mixing matrix W, param
   tracking    as atc, with y_i = sum_j W_ij y_j + g_i - g_i'   gradient tracking (Di Lorenzo & Scutari 2016, arXiv 1602.00591); g' is the last step's
   push-sum    x_i and a number w_i are pushed along edges,     stochastic gradient push (Assran et al. 2019, arXiv 1811.10792): also where edges lead one way
               the model is x_i / w_i
+  adpsgd      x_i, x_j = (x_i + x_j) / 2, when both are ready   AD-PSGD (Lian et al. 2018, arXiv 1710.06952): nobody waits for a slow peer
 where ``lr g`` stands for a step of the task's optimizer. ``every`` steps there is a round of mixing.
 """
 
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
@@ -36,7 +37,18 @@ from weft.patterns.base import (
     check_autocast,
     check_clip_norm,
 )
-from weft.patterns.gossip.graph import AGREED, AUTO, DEFAULT, DENSE, FIXED, Graph, make_graph, parse, usages
+from weft.patterns.gossip.graph import (
+    AGREED,
+    AUTO,
+    DEFAULT,
+    DENSE,
+    FIXED,
+    Graph,
+    make_graph,
+    nearest_possible,
+    parse,
+    usages,
+)
 from weft.patterns.gossip.report import about_peers
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.outer_optimizer import Outer
@@ -49,7 +61,7 @@ if TYPE_CHECKING:
 
 FINE = 64  # levels of qsgd, by which rounding in blocks of 1024 leaves less than it was given
 
-Rule = Literal["atc", "dpsgd", "tracking", "push-sum"]
+Rule = Literal["atc", "dpsgd", "tracking", "push-sum", "adpsgd"]
 
 
 @dataclass(frozen=True)
@@ -85,7 +97,7 @@ class Gossip(Pattern):
     rule: Rule = field(
         default="atc",
         metadata={
-            "doc": "step, then mix (atc); mix, then step (dpsgd); with the gradients of all (tracking); or along edges that lead one way (push-sum)"
+            "doc": "step, then mix (atc); mix, then step (dpsgd); with the gradients of all (tracking); along edges that lead one way (push-sum); or in pairs, without waiting (adpsgd)"
         },
     )
     every: int = field(default=1, metadata={"doc": "steps between two rounds of mixing"})
@@ -105,6 +117,8 @@ class Gossip(Pattern):
     autocast: Literal["none", "bf16"] = field(
         default="none", metadata={"doc": "compute in bfloat16 where torch holds it safe"}
     )
+    drop: float = field(default=0.0, metadata={"doc": "simulated: the probability that a link fails in a round"})
+    delay: float = field(default=0.0, metadata={"doc": "simulated: seconds that a message takes on average"})
 
     def __post_init__(self) -> None:
         if self.graph != AUTO:
@@ -116,11 +130,17 @@ class Gossip(Pattern):
             raise Incompatible(
                 f"rule=tracking follows the gradients of all peers at each step, and every={self.every} would leave them apart: use rule=atc."
             )
-        if self.combine.robust and self.rule in ("tracking", "push-sum"):
+        if self.combine.robust and self.rule not in ("atc", "dpsgd"):
             raise Incompatible(
                 f"rule={self.rule} believes what each neighbour says, and combine={self.combine.rule} does not: use rule=atc."
             )
         check_clip_norm(self.clip_norm)
+        if self.rule == "adpsgd" and self.outer != Outer():
+            raise Incompatible(f"outer={self.outer} steps after each round, and rule=adpsgd has none: use rule=atc.")
+        if not 0 <= self.drop < 1:
+            raise ConfigError(f"drop={self.drop} is not possible: give a probability of 0 or more, below 1.")
+        if not 0 <= self.delay < math.inf:
+            raise ConfigError(f"delay={self.delay} is not possible: give seconds, 0 or more.")
         self._check_compress()
 
     def _check_compress(self) -> None:
@@ -135,6 +155,10 @@ class Gossip(Pattern):
         if parse_codec(self.compress).arguments.get("levels", FINE) < FINE:
             raise Incompatible(
                 f"compress={self.compress} may round further away from a model than its neighbours were before: give qsgd:{FINE} or more, int8, or sign."
+            )
+        if self.drop:
+            raise Incompatible(
+                f"compress={self.compress} sends changes, of which no neighbour may miss one, and drop={self.drop} loses some: leave one out."
             )
         if self.rule != "atc" or self.combine.robust:
             other = f"combine={self.combine.rule}" if self.combine.robust else f"rule={self.rule}"
@@ -156,6 +180,10 @@ class Gossip(Pattern):
     def graph_of(self, workers: int, config: Config) -> Graph:
         return make_graph(self.chosen_graph, workers, config.seed)
 
+    def among(self, peers: int) -> Gossip:
+        """As so many go on with it, after some have come or gone."""
+        return replace(self, graph=nearest_possible(self.chosen_graph, peers))
+
     @property
     def chosen_graph(self) -> str:
         if self.graph != AUTO:
@@ -170,7 +198,12 @@ class Gossip(Pattern):
                 f"graph={self.graph!r} has edges that lead one way, and peers have different numbers of them, so that by rule={self.rule} some would count for more than "
                 "others: use -o rule=push-sum, or edges that lead both ways."
             )
-
+        in_pairs = self.rule == "adpsgd" or (self.drop and self.rule != "push-sum")
+        if in_pairs and not self.graph_of(config.workers, config).is_symmetric:
+            lossy = f" with drop={self.drop}" if self.drop else ""
+            raise Incompatible(
+                f"graph={self.graph!r} has edges that lead one way, and rule={self.rule}{lossy} needs them both ways: use -o rule=push-sum, or graph={DEFAULT}."
+            )
         if self.compress != NONE and len(self.graph_of(config.workers, config).rounds) > 1:
             raise Incompatible(
                 f"compress={self.compress} tells neighbours what has changed since they were told last, and in graph={self.graph!r} a peer has others in each round: use -o "
@@ -195,6 +228,10 @@ class Gossip(Pattern):
                 f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers, and in the graph {self.chosen_graph} one has {fewest} with its own: use "
                 "-o graph=complete, more --workers, or a smaller combine.f."
             )
+
+    def liars_borne(self, config: Config) -> int:
+        """Wherever in the graph they stand."""
+        return self.combine.bears(self.graph_of(config.workers, config).fewest)
 
     def differs(self, facts: Facts, steps: int) -> str:
         return "gossip's peers step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
@@ -244,13 +281,18 @@ class Gossip(Pattern):
         partners = f"{most} neighbour{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbours on average"
         often = "each step" if self.every == 1 else f"every {self.every} steps"
         what = f"parameters, {once:,} bytes to {partners} {often}; at evaluations and saves the mean of all"
+        if self.rule == "adpsgd":  # an offer and its answer take two steps at least
+            mean, tail = min(2, self.every) * (workers - 1) / workers, 0
+            what = f"parameters, {once:,} bytes to a neighbour whenever both are ready; at evaluations and saves the mean of all"
         total = config.total_steps(facts.train_examples)
         means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
         return [
             LinkPlan(
                 members=f"neighbours in the graph {self.chosen_graph}, of {workers} peers",
                 transport=transport,
-                bytes_per_step=round(mean * (once + tail) / self.every + means * bytes_for(once, workers) / total),
+                bytes_per_step=round(
+                    (1 - self.drop) * mean * (once + tail) / self.every + means * bytes_for(once, workers) / total
+                ),
                 what=what,
             )
         ]
@@ -264,15 +306,13 @@ class Gossip(Pattern):
             "activations": facts.activation_bytes // self.accumulate,
         }
         if workers > 1:
-            copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2}[self.rule]
+            copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[self.rule]
             copies += 2 * (self.compress != NONE) + 2 * (self.outer != Outer())
             result["mixing"] = copies * trained
         return result
 
     def sections(self, events: Iterable[Event]) -> Sequence[Section]:
-        events = list(events)
-        peers = len({event.member for event in events if event.kind == "started"})
-        return about_peers(self.chosen_graph, make_graph(self.chosen_graph, peers), events) if peers > 1 else ()
+        return about_peers(self.chosen_graph, events)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         if config.workers == 1:
@@ -285,15 +325,26 @@ class Gossip(Pattern):
             rounds = graph.rounds_to_agree
             agree = f"of the distance between peers that stood still, {AGREED:.0%} would be left after {rounds} rounds of mixing"
         result = [f"{agree}, which takes {round(rounds * sent):,} bytes from each"]
+        if self.rule == "adpsgd":
+            result = ["nobody waits: a peer that falls behind skips batches, and `skipped` tells which part of all was"]
         if self.combine.robust:
-            liars = self.combine.f or (graph.fewest - 1) // 2  # less than half of those whose models a peer has
-            result.append(f"combined by {self.combine}, which bears {liars} among the neighbours of each peer")
+            result.append(
+                f"combined by {self.combine}, which bears {self.liars_borne(config)} among the neighbours of each peer"
+            )
+        if self.drop:
+            result.append(
+                f"simulated: in each round {100 * self.drop:g} % of the links fail, so that peers agree later"
+            )
+        if self.delay:
+            result.append(
+                f"simulated: a message takes {self.delay:g} s on average; simulated_s tells how long the run would take"
+            )
         if facts.running:
             result.append("running buffers (BatchNorm): mixed as the parameters are")
         result.append(
             "evaluated and saved is the mean of all peers' models, which they have at the end; until then each goes on from its own"
         )
-        hear = graph.rounds_to_hear
+        hear = 1 if self.rule == "adpsgd" else graph.rounds_to_hear
         when = (
             "in the next round of mixing" if hear == 1 else f"after {hear} rounds of mixing, when all have heard of it"
         )

@@ -3,28 +3,52 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.patterns.gossip.graph import Graph
-from weft.report_data import Drawing, Pictures, Section
+from weft.report_data import Chart, Drawing, Line, Pictures, Section, Table
 
 if TYPE_CHECKING:
     from weft.events import Event
 
 MOST_STEPS = 6  # of which pictures are shown
 MOST_PEERS = 16
+MOST_ROWS = 24
 SIDE = 240  # of the drawing of the graph
 
 
-def about_peers(name: str, graph: Graph, events: Iterable[Event]) -> Sequence[Section]:
+def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
     drawn: dict[int, dict[int, str]] = {}  # by step and peer
+    distances: dict[int, float] = {}  # by step
+    taken: dict[tuple[int, int], tuple[int, float]] = {}  # by who took and who gave: exchanges, sum of weights
     for event in events:
+        values = event.values
         if event.kind == "picture":
-            drawn.setdefault(event.step, {})[event.member] = event.values["png"]
-    text = f"{graph.peers} peers in the graph {name}. A line joins neighbours, in any of its rounds."
-    drawing = Drawing(f"who talks to whom: {name}", draw(graph))
-    return [Section("Peers", text, drawings=[drawing], pictures=gallery(drawn))]
+            drawn.setdefault(event.step, {})[event.member] = values["png"]
+        elif event.kind == "agreed" and values["distance"] is not None:
+            distances[values["at"]] = values["distance"]
+        elif event.kind == "mixed":
+            for giver, exchanges, weight in values["taken"]:
+                before = taken.get((event.member, giver), (0, 0.0))
+                taken[event.member, giver] = before[0] + exchanges, before[1] + weight
+    if not taken:
+        return [Section("Peers", pictures=gallery(drawn))] if drawn else ()
+    text = f"The graph is {name}. A line joins peers that have exchanged models."
+    if len(taken) > MOST_ROWS:
+        text += f" The table has the first {MOST_ROWS} of {len(taken)} pairs; all are in events.jsonl."
+    rows = [(str(a), str(b), str(n), weight / n) for (a, b), (n, weight) in sorted(taken.items())[:MOST_ROWS]]
+    steps = sorted(distances)
+    line = Line("distance", steps, [distances[step] for step in steps], dots=True)
+    return [
+        Section(
+            "Peers",
+            text,
+            charts=[Chart("Distance from the mean model, as a part of its norm", "step", [line], from_zero=True)],
+            tables=[Table(["peer", "took from", "exchanges", "mean weight"], rows)],
+            drawings=[Drawing(f"who talks to whom: {name}", draw(taken))],
+            pictures=gallery(drawn),
+        )
+    ]
 
 
 def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
@@ -38,16 +62,17 @@ def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
     return [Pictures("What each peer's own model shows", [f"peer {peer}" for peer in peers], rows)]
 
 
-def draw(graph: Graph) -> str:
+def draw(pairs: Collection[tuple[int, int]]) -> str:
     """As SVG: peers on a circle."""
-    middle, radius, dot = SIDE / 2, SIDE / 2 - 14, max(2.0, min(8.0, 160 / graph.peers))
-    turn = 2 * math.pi / graph.peers
-    at = [(middle + radius * math.sin(k * turn), middle - radius * math.cos(k * turn)) for k in range(graph.peers)]
-    edges = sorted({(min(i, j), max(i, j)) for w in graph.rounds for i, j in zip(*w.nonzero(), strict=True) if i != j})
+    peers = sorted({peer for pair in pairs for peer in pair})
+    middle, radius, dot = SIDE / 2, SIDE / 2 - 14, max(2.0, min(8.0, 160 / len(peers)))
+    turn = 2 * math.pi / len(peers)
+    at = {p: (middle + radius * math.sin(k * turn), middle - radius * math.cos(k * turn)) for k, p in enumerate(peers)}
+    edges = sorted({(min(pair), max(pair)) for pair in pairs})
     lines = "".join(
         f'<line x1="{at[i][0]:.1f}" y1="{at[i][1]:.1f}" x2="{at[j][0]:.1f}" y2="{at[j][1]:.1f}"/>' for i, j in edges
     )
-    dots = "".join(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{dot:.1f}"/>' for x, y in at)
+    dots = "".join(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{dot:.1f}"/>' for x, y in at.values())
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {SIDE} {SIDE}" width="{SIDE}" height="{SIDE}">'
         f'<g stroke="#8a94a0" stroke-opacity="0.5">{lines}</g><g fill="#2b7bba">{dots}</g></svg>'

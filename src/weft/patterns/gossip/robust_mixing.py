@@ -18,11 +18,15 @@ class RobustMixing:
 
     def mix(
         self, buffers: Sequence[Tensor], begun: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]
-    ) -> None:
-        """``buffers`` become what the rule makes of the neighbours' and this peer's own. ``begun``: this peer's as of the last round, from which liars lead astray."""
+    ) -> dict[int, float]:
+        """``buffers`` become what the rule makes of the neighbours' and this peer's own. ``begun``: this peer's as of the last round, from which liars lead astray.
+
+        Returns ``takes`` without those whose models were not finite."""
         own = flattened(buffers)
         given = self.link.collect(own, takes, gives)
-        fill(buffers, self._combined(own, self.liars.believed(given, flattened(begun), self.link.rank), takes))
+        believed = self.liars.believed(given, flattened(begun), self.link.rank)
+        fill(buffers, self._combined(own, believed, takes))
+        return {rank: takes[rank] for rank in believed}
 
     def mean_of_all(self, buffers: Sequence[Tensor]) -> None:
         """``buffers`` become what the rule makes of all peers' models, the same on each."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from weft.patterns.base import Context
 from weft.patterns.gossip.mixing import Mixing, Peer
+from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.training.loop import Exchange, Replica
 from weft.update import ClipNorm
@@ -16,4 +17,5 @@ def make_replica(ctx: Context, pattern: Gossip) -> Replica:
 
 def make_exchange(replica: Replica, pattern: Gossip) -> Exchange:
     assert isinstance(replica, Peer)
-    return Mixing(replica, pattern)
+    in_pairs = pattern.rule == "adpsgd" and replica.ctx.world > 1
+    return (PairAveraging if in_pairs else Mixing)(replica, pattern)

@@ -1,0 +1,193 @@
+"""Gossip where nobody waits (AD-PSGD), and over simulated links that lose messages and deliver late."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from tests.laws.reference import Regression, distance
+from tests.laws.test_allreduce import EQUAL
+from tests.laws.test_gossip import STEPS, mean_of, train, train_peers
+from tests.laws.test_join import Watcher, events_of
+
+import weft
+from weft import Gossip
+from weft.errors import Interrupted
+from weft.patterns.gossip.graph import Graph, make_graph
+from weft.patterns.gossip.mixing import Peer
+from weft.patterns.gossip.pair_averaging import PairAveraging
+from weft.patterns.gossip.simulated_network import SimulatedNetwork
+from weft.testing import kill, slow_loading
+
+# -- asynchronous pairs
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"graph": "ring", "every": 2}, {"graph": "complete", "drop": 0.3, "delay": 0.001}], ids=str
+)
+def test_pairs_take_their_mean_in_whatever_order_they_come(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    """The run says in which order steps and exchanges came; numpy follows by the paper's rule. A mean of two takes place at once there, and the steps that
+    the first peer has made since its offer come after it."""
+    models: dict[int, np.ndarray] = {}
+    delayed: dict[int, Any] = {}  # of each peer whose offer is open: its steps since then
+    counts = Counter[str]()
+    step_optimizer, post, move = Peer.step_optimizer, PairAveraging._post, PairAveraging._move
+
+    def values(peer: Peer) -> np.ndarray:
+        return torch.cat([tensor.flatten() for tensor in peer.mixed().values()]).numpy()
+
+    def stepping(peer: Peer) -> None:
+        rank, before = peer.ctx.rank, values(peer)
+        models.setdefault(rank, before)
+        if rank not in delayed:
+            np.testing.assert_allclose(before, models[rank], atol=1e-12)
+            counts["compared"] += 1
+        step_optimizer(peer)
+        into = delayed if rank in delayed else models
+        into[rank] = into[rank] + values(peer) - before
+
+    def posting(self: PairAveraging, rank: int, kind: Any, tensors: Any = ()) -> None:
+        own = self.link.rank
+        if kind == "offer":
+            delayed[own] = 0.0
+        elif kind == "answer":
+            models[own] = models[rank] = (models[own] + models[rank]) / 2
+            counts["means"] += 1
+        post(self, rank, kind, tensors)
+
+    def moving(self: PairAveraging, partner: int, way: Any, sign: float) -> None:
+        move(self, partner, way, sign)
+        own = self.link.rank
+        if partner > own:  # the answer has come
+            models[own] = models[own] + delayed.pop(own)
+            np.testing.assert_allclose(values(self.replica), models[own], atol=1e-12)
+
+    monkeypatch.setattr(Peer, "step_optimizer", stepping)
+    monkeypatch.setattr(PairAveraging, "_post", posting)
+    monkeypatch.setattr(PairAveraging, "_move", moving)
+    got = train(tmp_path, Regression("sgd"), 5, Gossip(rule="adpsgd", **options), eval_every=5)
+    names = [name for name, p in Regression().model().named_parameters() if p.requires_grad]
+    mean = torch.cat([got[name].flatten() for name in names]).numpy()
+    np.testing.assert_allclose(mean, np.mean(list(models.values()), axis=0), atol=1e-12)
+    assert min(counts["means"], counts["compared"]) >= 5
+    assert not delayed
+    told = [n for event in events_of(tmp_path / "run", "mixed") for _, n, _ in event.values["taken"]]
+    assert sum(told) == 2 * counts["means"]
+
+
+@pytest.mark.multiprocess
+def test_a_slow_peer_skips_what_the_others_would_wait_for(tmp_path: Path) -> None:
+    faults = [slow_loading(0, 0.3)]
+    result = weft.run(
+        "digits-mlp", Gossip(rule="adpsgd"), workers=3, steps=600, save_every=200, faults=faults, run_dir=tmp_path
+    )
+    weights = [w for e in events_of(tmp_path, "ticks") if e.member == 0 for w in e.values["own_weight"]]
+    assert len(weights) == result.steps == 600
+    assert result.metrics["skipped"] >= weights.count(0) / (3 * 600) - 1e-9 > 0.2
+    assert result.metrics["accuracy"] > 0.8
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"drop": 0.8, "graph": "ring"}], ids=str)
+def test_all_stop_at_one_step(tmp_path: Path, options: dict[str, Any]) -> None:
+    stops = Watcher(saved=lambda event: os.kill(os.getpid(), signal.SIGINT))
+    with pytest.raises(Interrupted, match="and saved"):
+        weft.run(
+            "digits-mlp", Gossip(**options), workers=4, steps=10**6, save_every=7, observer=stops, run_dir=tmp_path
+        )
+    last = {event.member: (event.values["at"], event.values["digest"]) for event in events_of(tmp_path, "mixed")}
+    assert len(last) == 4
+    ((step, _),) = set(last.values())
+    assert step == events_of(tmp_path, "saved")[-1].step
+    assert not events_of(tmp_path, "view")
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"graph": "torus"}, {"graph": "regular:3"}], ids=str)
+def test_five_go_on_where_six_began(tmp_path: Path, options: dict[str, Any]) -> None:
+    """Five peers make no grid, and cannot have three neighbours each."""
+    faults = [kill(2, step=10)]
+    result = weft.run("digits-mlp", Gossip(**options), workers=6, steps=60, restarts=0, faults=faults, run_dir=tmp_path)
+    assert result.steps == 60
+    ends = [event for event in events_of(tmp_path, "mixed") if event.values["at"] == 60]
+    assert {event.member for event in ends} == {0, 1, 3, 4, 5}
+    assert 2 not in {giver for event in ends for giver, _, _ in event.values["taken"]}
+
+
+# -- simulated links
+
+
+def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
+    """What a lost message would have brought stays with its sender."""
+    matrices = []
+    for number in range(rounds):
+        matrix = graph.rounds[number % len(graph.rounds)].copy()
+        lost = np.array([[network.loses(j, i, number) for j in range(graph.peers)] for i in range(graph.peers)])
+        matrices.append(matrix * ~lost + np.diag((matrix * lost).sum(axis=0)))
+    return Graph(tuple(matrices))
+
+
+@pytest.mark.parametrize(("rule", "graph"), [("atc", "base"), ("tracking", "ring"), ("push-sum", "exponential")])
+def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph: str) -> None:
+    lossy = after_losses(make_graph(graph, 5, 3), SimulatedNetwork(3, 0.3, 0.0, rule == "push-sum"), STEPS)
+    weights = np.linalg.multi_dot(lossy.rounds[::-1]) @ np.ones(5)
+    truth = mean_of(train_peers(Regression("plain"), lossy, rule), list(weights / 5))
+    got = train(tmp_path, Regression("plain"), 5, Gossip(graph=graph, rule=rule, drop=0.3, delay=1.0))
+    assert distance(got, truth) <= EQUAL
+    assert lossy.keeps_mean == (rule != "push-sum")
+    told = np.diag(np.diag(sum(lossy.rounds)))
+    for event in events_of(tmp_path / "run", "mixed"):
+        for giver, _, weight in event.values["taken"]:
+            told[event.member, giver] += weight
+    np.testing.assert_allclose(told, sum(lossy.rounds))
+
+
+@given(drop=st.floats(0, 0.99), seed=st.integers(0, 1000))
+def test_links_fail_and_delay_as_asked(drop: float, seed: int) -> None:
+    network = SimulatedNetwork(seed, drop, 0.5, one_way=True)
+    assert np.mean([network.loses(0, 1, k) for k in range(500)]) == pytest.approx(drop, abs=0.1)
+    assert np.mean([network.seconds(0, 1, k) for k in range(500)]) == pytest.approx(0.5, abs=0.1)
+
+
+def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> None:
+    delay_s, clocks = 1e9, [0.0] * 4  # beside which computing takes no time
+    network = SimulatedNetwork(3, 0.0, delay_s, one_way=False)
+    for number in range(STEPS):
+        clocks = [max(clocks[j % 4] + network.seconds(j % 4, i, number) for j in (i - 1, i, i + 1)) for i in range(4)]
+    train(tmp_path, Regression(), 4, Gossip(graph="ring", delay=delay_s))
+    assert events_of(tmp_path / "run", "eval")[-1].values["simulated_s"] == pytest.approx(max(clocks))
+
+
+@pytest.mark.slow
+def test_two_hundred_peers_in_one_process(tmp_path: Path) -> None:
+    pattern = Gossip(rule="push-sum", graph="one-peer", drop=0.1, delay=0.05)
+    weft.run("digits-mlp", pattern, "inprocess", workers=200, batch=1442, steps=8, run_dir=tmp_path)
+    digests = [event.values["digest"] for event in events_of(tmp_path, "mixed")]
+    assert digests == digests[:1] * 200
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ({"drop": 1.0}, "drop=1.0 is not possible"),
+        ({"delay": -1.0}, "delay=-1.0 is not possible"),
+        ({"drop": 0.1, "compress": "int8"}, "no neighbour may miss one"),
+        ({"drop": 0.1, "graph": "one-peer"}, "rule=atc with drop=0.1 needs them both ways"),
+        ({"rule": "adpsgd", "graph": "one-peer"}, "rule=adpsgd needs them both ways"),
+        ({"rule": "adpsgd", "outer": weft.Outer.presets["diloco"]}, "rule=adpsgd has none"),
+        ({"rule": "adpsgd", "combine": weft.Combine("median")}, "believes what each neighbour says"),
+    ],
+)
+def test_what_does_not_go_together(tmp_path: Path, options: dict[str, Any], cause: str) -> None:
+    with pytest.raises(weft.WeftError, match=cause):
+        train(tmp_path, Regression(), 5, Gossip(**options))
