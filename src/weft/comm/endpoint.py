@@ -250,13 +250,9 @@ class Endpoint(ABC):
         finally:
             self._place_any = None
 
-    def _ask_after_s(self, patience_s: float) -> float:
-        """Of silence; and how long an answer may take."""
-        return min(1.0, patience_s / 4)
-
     @property
     def _look_every_s(self) -> float:
-        return self._ask_after_s(min([self.deadline_s, *self.patience.values()])) / 4
+        return ask_after_s(min([self.deadline_s, *self.patience.values()])) / 4
 
     def _look_for_silent(self) -> None:
         """What has come was read before: who has no sign of life there was asked in time, and did not answer."""
@@ -267,7 +263,7 @@ class Endpoint(ABC):
         for peer in self.peers:
             quiet_s, asked = now - self._heard.setdefault(peer, now), self._asked.get(peer)
             patience_s = self.patience.get(peer, self.deadline_s)
-            answer_s = self._ask_after_s(patience_s)
+            answer_s = ask_after_s(patience_s)
             if quiet_s < answer_s:
                 self._asked.pop(peer, None)
                 self._silent.discard(peer)
@@ -433,6 +429,11 @@ class Endpoint(ABC):
         self._silent.discard(lost.peer)
         self._events.append(lost)
         self._posted.pop(lost.peer, None)
+
+
+def ask_after_s(patience_s: float) -> float:
+    """The silence after which a peer is asked for a sign of life; and how long its answer may take."""
+    return min(1.0, patience_s / 4)
 
 
 def error_in(goodbye: Head) -> CommError | None:

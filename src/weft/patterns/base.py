@@ -316,6 +316,7 @@ class Group:
 
 #: What kinds of state only some patterns have, and leave in their checkpoints.
 HELD_BACK, INNER, OUTER = "held back", "inner", "outer"
+OUTER_MOMENTUM = "outer momentum"  # the key of what is OUTER
 SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past"
 
 

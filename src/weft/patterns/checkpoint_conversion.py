@@ -10,8 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from weft.config import FIRST_PART
-from weft.patterns.base import CLIENTS, HELD_BACK, INNER, OUTER, OWN, PAST, SERVED, UNSENT
-from weft.patterns.local_sgd.periodic_averaging import MOMENTUM
+from weft.patterns.base import CLIENTS, HELD_BACK, INNER, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, with_momentum
 from weft.patterns.training.optimizer_state import mean_state
@@ -31,7 +30,7 @@ def without(parts: Parts, kinds: Collection[str]) -> Parts:
                 del part["optimizer"]
                 part.pop(ATTRIBUTES, None)
     if OUTER in kinds:
-        del exchange[MOMENTUM]
+        del exchange[OUTER_MOMENTUM]
     for kind in {SERVED, PAST}.intersection(kinds):
         del exchange[kind]
     if CLIENTS in kinds:

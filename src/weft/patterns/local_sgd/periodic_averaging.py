@@ -10,7 +10,7 @@ from torch import nn
 from weft.codecs.spec import NONE
 from weft.comm.link import Link, SoloLink
 from weft.config import FIRST_PART, part_of
-from weft.patterns.base import own_rows_numel
+from weft.patterns.base import OUTER_MOMENTUM, own_rows_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from weft.patterns.training.outer_optimizer import Outer
 
 WEIGHT, STOP, LATE = range(3)
-MOMENTUM = "outer momentum"
 
 
 class PeriodicMean(Exchange):
@@ -144,7 +143,7 @@ class PeriodicMean(Exchange):
         flats = [self.optimizer.state[flat].get("momentum_buffer") for flat in self.optimizer.param_groups[0]["params"]]
         met = all(flat is not None for flat in flats)
         kept = self.delta.state()
-        return {MOMENTUM: self.anchor.by_name(flats) if met else {}} | ({STATE: kept} if kept else {})
+        return {OUTER_MOMENTUM: self.anchor.by_name(flats) if met else {}} | ({STATE: kept} if kept else {})
 
     def own_state(self) -> dict[str, Any]:
         own: dict[str, Any] = {
@@ -155,7 +154,7 @@ class PeriodicMean(Exchange):
 
     def load(self, resume: Resume) -> None:
         """The inner optimizer is this island's own, if it was before; else the replica has loaded that of all."""
-        if (momentum := resume.parts[FIRST_PART]["exchange"].get(MOMENTUM)) and self.outer.momentum:
+        if (momentum := resume.parts[FIRST_PART]["exchange"].get(OUTER_MOMENTUM)) and self.outer.momentum:
             flats = [torch.zeros_like(flat) for flat in self.anchor.buffers]
             for name, view in self.anchor.by_name(flats).items():
                 view.copy_(momentum[name])
