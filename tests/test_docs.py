@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
 import runpy
 import shlex
 import shutil
+import socket
+import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow.parquet
 import pytest
 import torch
 from tests.laws.reference import Regression, distance
@@ -33,8 +38,14 @@ ROOT = Path(__file__).parents[1]
 QUICK = ("README.md", "getting_started.md")  # what a newcomer meets
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
-#: Commands that other tests run, or nobody can here: a second host, another terminal, this very suite.
-ELSEWHERE = ("make ", "git ", ". ", "torchrun ", "python bench/", "python examples/", "weft join ")
+#: Commands that this file leaves out: the set-up and this very suite (.ci/run), benchmarks, and joining from a second host (tests/laws/test_gossip_peers.py).
+ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
+#: Stands in for a job on one node.
+SLURM = """
+SLURM_JOB_NODELIST=127.0.0.1 SLURM_CPUS_PER_TASK=2 SLURM_NNODES=1 SLURM_JOB_ID=17
+scontrol() { echo "$3"; }
+srun() { shift; "$@"; }
+"""
 
 
 class Block(NamedTuple):
@@ -83,6 +94,11 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         re.findall(r"^```\n(0 1\n.*?)```", (ROOT / "docs/gossip.md").read_text(), re.M | re.S)[0]
     )
     make_key(place / "swarm.key")
+    (place / "my_task.py").write_text(sine.replace("class Sine", "class MyTask"))
+    (place / "clicks").mkdir()
+    clicks = pyarrow.table({"age": range(16), "price": [0.5] * 16, "clicked": [0, 1] * 8})
+    for name in ("train", "test"):
+        pyarrow.parquet.write_table(clicks, place / "clicks" / f"{name}-0.parquet")
     (place / "books").mkdir()
     for name in ("book.txt", "books/one.txt"):
         (place / name).write_text("It is a truth universally acknowledged. " * 200)
@@ -99,9 +115,11 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_command(workplace: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
-    assert program == "weft"
+    if program != "weft":
+        run_in_shell(command.replace("examples/", f"{shlex.quote(str(ROOT))}/examples/"))
+        return
     if verb == "suggest":
-        pytest.skip("needs a run of `keyboard`: tests/tasks/test_keyboard.py asks one")
+        args[0] = weft.run("keyboard", steps=1).run_dir
     args = [re.sub(r"^size=\w+$", "size=tiny" if verb == "compare" else "size=small", arg) for arg in args]
     args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # where pages say that this machine is
     if verb == "key":
@@ -122,6 +140,32 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     assert result.exit_code == 0, f"{page}: {result.output[-2000:]}"
 
 
+def run_in_shell(script: str) -> None:
+    """With all of torchrun's processes on this host, and two of them."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    for written, here in {
+        r"--nnodes \d": "--nnodes 1",
+        r"--nproc-per-node \d": "--nproc-per-node 2",
+        "HOST:": "127.0.0.1:",
+        ":29400": f":{port}",
+        "/shared/": "shared/",
+        "hospitals.py": "hospitals.py --deals 1",
+        "-m weft run": "-m weft run --steps 2",
+    }.items():
+        script = re.sub(written, here, script)
+    env = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    done = subprocess.run(["bash", "-ec", script], env=env, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr[-2000:]
+
+
+@pytest.mark.slow
+def test_the_batch_script_for_slurm(workplace: Path) -> None:
+    (script,) = (block.text for block in blocks() if block.kind == "bash")
+    run_in_shell(SLURM + script)
+    assert (workplace / "shared" / "17" / "result.json").is_file()
+
+
 class Fragments(weft.Task):
     """What the fragments of a task on the pages are put into."""
 
@@ -139,7 +183,7 @@ class Fragments(weft.Task):
         return examples, examples
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        return model(batch["x"]).pow(2).mean()
+        return model(batch["x"] if isinstance(batch, dict) else torch.as_tensor(batch[0])).pow(2).mean()
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(params, lr=0.1)
@@ -155,14 +199,12 @@ def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
     names: dict[str, Any] = {"torch": torch, "np": np, "weft": weft}
     tree = ast.parse(block.text)
     methods = [node.name for node in tree.body if isinstance(node, ast.FunctionDef) and node.args.args[0].arg == "self"]
-    if methods == ["data", "batch"]:
-        pytest.skip("tests/data/test_shards.py trains on such files")
     if "MyTask" in block.text:
         import safetensors.torch
 
         weft.export(workplace / "RUN", output=workplace / "digits.safetensors", force=True)
         names |= {"MyTask": DigitsMLP, "safetensors": safetensors}
-    exec(compile(tree, block.page, "exec"), names | {"__name__": "docs"})
+    exec(compile(tree, block.page, "exec"), names | {"__name__": "__main__"})
     if methods:
         exec(compile(tree, block.page, "exec"), names)
         task = type("Documented", (Fragments,), {name: names[name] for name in methods})()
