@@ -133,6 +133,7 @@ class ColumnTypes:
             self._check_utf8(data, part)
         if open_ones and all(kind in NUMERIC for kind in open_ones.values()) and not matches(data, self._codes):
             if quick := self._quickly(data, part, open_ones):
+                check_stray_quotes(data, part, self.table, self.file)
                 return quick
         records = records_in(data, part, self.table, self.file)
         return records.num_rows, {name: classify(records[name], self.table.decimal) for name in open_ones}
@@ -255,7 +256,37 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
     if parsed.table.num_rows + parsed.blank != part.lines:
         first = lines_before(file, part.begin) + 1
         raise wrong_quotes(table.path, first, first + data.count(b"\n"))
+    check_stray_quotes(data, part, table, file)
     return parsed.table
+
+
+def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: BinaryIO) -> None:
+    """DataError where quotes join lines that are each a record, as in a file that was written without quoting.
+
+    Prose has commas too. So unless tabs separate, it takes three lines with a column of numbers.
+    """
+    width, separator = len(table.columns), table.separator.encode()
+    if width < 2 or b'"' not in data or data.count(b"\n", 0, -1) < part.lines:
+        return
+    rows: list[list[bytes]] = []
+    is_open = False
+    for number, line in enumerate(data.split(b"\n"), 1):
+        is_open ^= line.count(b'"') % 2 == 1
+        if is_open or rows:
+            rows.append(line.split(separator))
+        if is_open or not rows:
+            continue
+        if all(len(row) == width for row in rows) and (separator == b"\t" or (len(rows) > 2 and _has_numbers(rows))):
+            last = lines_before(file, part.begin) + number
+            raise DataError(
+                f"{table.path}: lines {last - len(rows) + 1} to {last} each look like a record, and quotes make one of them all. A quote within a value is written "
+                '"", and the value stands in quotes; if they are one record, save the table as Parquet.'
+            )
+        rows = []
+
+
+def _has_numbers(rows: list[list[bytes]]) -> bool:
+    return any(all(re.fullmatch(rb"\s*-?\d[\d.]*\s*", cell) for cell in column) for column in zip(*rows, strict=True))
 
 
 def _parse_text(data: bytes, part: Part, table: TableFormat, file: BinaryIO, only: Iterable[str] = ()) -> Parsed:
