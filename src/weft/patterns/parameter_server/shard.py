@@ -22,6 +22,7 @@ from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows, held_of
 from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.elementwise_optimizers import has_hooks, is_large
+from weft.patterns.training.exchanged_parameters import inherit
 from weft.patterns.training.loop import all_finite, first_names, stored_once, trainable
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.rng_state import drawing_for_step, seed_everything
@@ -106,6 +107,8 @@ class ShardCopy:
         self.given = built.params
         if pattern.servers > 1:
             self.given = {n: nn.Parameter(p.detach()) for n, p in built.params.items()}
+            for name, p in self.given.items():
+                inherit(p, vars(built.params[name]))
         self.optimizer, self.schedule = built.optimizer(self.given)
         if pattern.servers > 1 and has_hooks(self.optimizer):
             raise Incompatible(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -26,16 +27,10 @@ def about_joined_buffers(
 
     BatchNorm's, which the plan always tells of, are left out.
     """
-    if examples < 2 * HALF or not (names := beside_norms(model, running)):
+    if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
     chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
-
-    def after(indices: Indices, seed: int = 0) -> dict[str, Tensor]:
-        with leaving_no_trace(model):
-            seed_everything(seed)
-            task.loss(model, batch(indices))
-            return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
-
+    after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
         drawn = after(chosen, seed=1)  # of what depends on random numbers nothing can be told
@@ -53,25 +48,50 @@ def about_joined_buffers(
     )
 
 
-def about_micro_batches(task: Task, model: nn.Module, running: Collection[str]) -> str:
-    """What to say of those that are written to once for each micro-batch, where one process writes once in a step."""
-    if not (names := beside_norms(model, running)):
+def about_repeated_buffers(
+    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
+) -> str:
+    """What to say of those that hold something else after a whole batch than after its halves in turn: a counter, spectral_norm's vectors."""
+    if examples < 2 or not (names := without_batch_norm(model, running)):
+        return ""
+    chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
+    after = partial(buffers_after, task, model, batch, names)
+    try:
+        whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
+        found = [repr(name) for name in names if not is_join(whole[name], in_turn[name], in_turn[name])]
+    except Exception:  # of a task's code that does not take batches of this size
+        return ""
+    if not found:
         return ""
     return (
-        f"training writes to buffer {some_of([repr(name) for name in names])} of {type(task).__name__}'s model, and here it does so for each micro-batch, several "
-        "times in a step, so that a running mean moves faster than in one process. For the result of one process use --pattern allreduce or sharded, without accumulate"
+        f"{type(task).__name__}'s model changes buffer {some_of(found)} in each forward, and here that is for each micro-batch, several times in a step: "
+        "without micro-batches it changes once, as in one process"
     )
 
 
-def beside_norms(model: nn.Module, buffers: Collection[str]) -> list[str]:
-    """The names of those buffers that do not belong to a BatchNorm."""
-    of_norms = {
+def without_batch_norm(model: nn.Module, running: Collection[str]) -> list[str]:
+    normal = {
         f"{at}.{name}" if at else name
         for at, module in model.named_modules()
         if isinstance(module, nn.modules.batchnorm._NormBase)
         for name, _ in module.named_buffers(recurse=False)
     }
-    return sorted({*buffers} - of_norms)
+    return sorted({*running} - normal)
+
+
+def buffers_after(
+    task: Task,
+    model: nn.Module,
+    batch: Callable[[Indices], Any],
+    names: Collection[str],
+    *parts: Indices,
+    seed: int = 0,
+) -> dict[str, Tensor]:
+    with leaving_no_trace(model):
+        seed_everything(seed)
+        for indices in parts:
+            task.loss(model, batch(indices))
+        return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
 
 
 def is_join(whole: Tensor, one: Tensor, other: Tensor) -> bool:

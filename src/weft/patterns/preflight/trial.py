@@ -25,7 +25,7 @@ from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
 from weft.patterns.preflight.data import Data, load_data, some_examples, without_small
 from weft.patterns.preflight.data_samples import samples_of
-from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_micro_batches
+from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_repeated_buffers
 from weft.patterns.preflight.joined_gradients import about_joined_gradients
 from weft.patterns.preflight.loss import about_weights, fewest_examples
 from weft.patterns.preflight.metrics import about_metrics, trial_evaluation
@@ -39,7 +39,9 @@ from weft.patterns.preflight.optimizer import (
     rate_drop,
 )
 from weft.patterns.preflight.trial_step import moved, trial_step
+from weft.patterns.preflight.written_parameters import about_written_parameters
 from weft.patterns.training.attributes.attribute_state import some_of
+from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import Batches
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
@@ -133,7 +135,7 @@ def preflight(
         learn = importlib.import_module(pattern.preflight).learn
         of_pattern = learn(pattern, task, model, batch_of, held_out, config, beside)
     if pattern.accumulates or ((stages := of_pattern.get("pipeline")) and stages.microbatches > 1):
-        told.append(about_micro_batches(task, model, running))
+        told.append(about_repeated_buffers(task, model, *some, running))
         if step.again:
             told.append(
                 f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
@@ -157,7 +159,9 @@ def preflight(
         samples=samples,
         plain_tensors=batches.tensors is not None,
         optimizer=type(optimizer).__name__,
-        optimizer_bytes=sum(t.nbytes for s in optimizer.state.values() for t in s.values() if isinstance(t, Tensor)),
+        optimizer_bytes=sum(
+            t.numel() * t.itemsize for s in optimizer.state.values() for t in s.values() if isinstance(t, Tensor)
+        ),
         elementwise=type(optimizer) in ELEMENTWISE,
         has_momentum=has_momentum(optimizer),
         momentum=None if isinstance(momentum, str) else momentum,
@@ -194,6 +198,10 @@ def preflight(
     if pattern.splits or getattr(pattern, "compress", None) == AUTO:
         seconds = step_seconds(task, model, batch, optimizer)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
+    if step.changes and workers > 1 and other is not None and not about_max_norm(model, name, workers):
+        # last of all, for the task may keep the model that it made
+        if text := about_written_parameters(task, lambda: place_model(task.model(), device, casting), batch, other()):
+            facts.warnings.append(text)
     return facts
 
 

@@ -23,7 +23,23 @@ def exchange(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
                 replaced.append((module._parameters, name, p))
     for parameters, name, p in replaced:
         parameters[name] = others[id(p)]
+        inherit(others[id(p)], vars(p))
     return replaced
+
+
+def inherit(parameter: nn.Parameter, attributes: Mapping[str, object]) -> None:
+    """Gives it the attributes of the one whose place it takes: optimizers make groups by them (``p.no_weight_decay = True``)."""
+    for key, value in attributes.items():
+        vars(parameter).setdefault(key, value)
+
+
+@contextmanager
+def keeping_attributes(model: nn.Module) -> Iterator[None]:
+    """Parameters that are replaced meanwhile leave their attributes to the new ones of their names."""
+    before = {name: dict(vars(p)) for name, p in model.named_parameters(remove_duplicate=False)}
+    yield
+    for name, p in model.named_parameters():
+        inherit(p, before.get(name, {}))
 
 
 @contextmanager

@@ -33,6 +33,7 @@ from weft.patterns.model_parallel.replica.whole_state import WholeState
 from weft.patterns.model_parallel.tensor.parallelize import computing
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.evaluation import checked_parts
+from weft.patterns.training.exchanged_parameters import keeping_attributes
 from weft.patterns.training.loop import Replica, check_inputs, first_names
 from weft.update import Update
 
@@ -87,7 +88,8 @@ class SplitReplica(Replica):
         mesh = self.at_end.enter_context(device_mesh(position))
         partitioner = ModelPartitioner(position, mesh, deferred, self.first_names, ctx.resume is not None)
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
-        partitioner.partition(self.task, model, tensor, self.split.gathers_twice, self.gather_log)
+        with keeping_attributes(model):
+            partitioner.partition(self.task, model, tensor, self.split.gathers_twice, self.gather_log)
         if position.chosen is not None:
             self._keep_stages(model, position.chosen)
         return model

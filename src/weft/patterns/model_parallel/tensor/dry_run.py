@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
+from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
-from weft.errors import CommError
+from weft.errors import CommError, Incompatible
 from weft.patterns.base import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
@@ -33,6 +34,22 @@ REPEATS = 2  # of a step that is timed
 
 class BufferLost(Exception):
     """A step wrote to a copy of this buffer and left the buffer as it was: torch's BatchNorm does, on channels in parts."""
+
+
+class NoDataAssigned(TorchFunctionMode):
+    """Incompatible for ``a.data = b`` with a DTensor, whose values lie elsewhere: what reads ``a`` then may crash the process."""
+
+    def __init__(self, who: str) -> None:
+        super().__init__()
+        self.who = who
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_assigned = getattr(func, "__self__", None) is torch.Tensor.data and func.__name__ == "__set__"
+        if is_assigned and any(isinstance(each, DTensor) for each in args):
+            raise Incompatible(
+                f"{self.who}.loss assigns to .data of a tensor (p.data = ...), which torch cannot do where tensors are cut: use --pattern allreduce."
+            )
+        return func(*args, **(kwargs or {}))
 
 
 def dry_run(
@@ -100,7 +117,8 @@ class CutModel:
     def first_step(self, batch: Any) -> int:
         """Refuses what cannot be computed in parts. Returns the bytes that forward keeps for backward."""
         saved = SavedBytes(self.model)
-        self._step(batch, self._between_pairs, saved, WritesArrive())  # type: ignore[no-untyped-call]
+        assigned = NoDataAssigned(type(self.task).__name__)
+        self._step(batch, self._between_pairs, saved, assigned, WritesArrive())  # type: ignore[no-untyped-call]
         return saved.total
 
     def timed_step(self, batch: Any) -> float:

@@ -1,0 +1,33 @@
+"""Whether what a loss writes to parameters depends on its batch, as where a layer is initialised by the first (ActNorm)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+
+from weft.patterns.training.attributes.attribute_state import some_of
+from weft.patterns.training.rng_state import seed_everything
+from weft.task import Task
+
+
+def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
+    """``one``, ``other``: batches of two workers. Each gets a new model, for a layer may write only once."""
+
+    def norms_after(batch: Any) -> dict[str, float]:
+        seed_everything(0)
+        model = new_model()
+        task.loss(model, batch)
+        return {name: float(p.detach().double().norm()) for name, p in model.named_parameters()}
+
+    try:
+        first, second, again = norms_after(one), norms_after(other), norms_after(one)
+    except Exception:  # of a task that is bound to its first model
+        return ""
+    if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
+        return ""
+    return (
+        f"{type(task).__name__}.loss sets parameter {some_of(found)} by the examples of its batch, and each worker has others, so their models will differ: "
+        "if that initialises a layer, run a batch through it in model(); or use --workers 1"
+    )

@@ -1,0 +1,116 @@
+"""Models that mark their parameters, or write to them and to buffers in forward: equal to one process, or told before training."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from tests.laws.reference import Regression, distance, train_plainly
+from torch import Tensor, nn
+
+import weft
+from weft.errors import Incompatible, MemberFailed
+from weft.finished_run.difference import final_parameters
+
+pytestmark = pytest.mark.multiprocess
+
+EQUAL = 1e-9
+
+
+def off(task: weft.Task, pattern: str, path: Path, **options: Any) -> float:
+    weft.run(task, pattern, pattern_options=options, dtype="float64", steps=4, batch=24, workers=2, run_dir=path)
+    return distance(final_parameters(path), train_plainly(task, steps=4, batch=24))
+
+
+def layers(*between: nn.Module) -> nn.Sequential:
+    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), *between, nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+class Marked(Regression):
+    def model(self) -> nn.Module:
+        model = layers()
+        model[0].weight.rate = 0.001
+        return model
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD([{"params": [p], "lr": getattr(p, "rate", 0.1)} for p in params])
+
+
+@pytest.mark.parametrize("pattern", ["ps", "sharded", "tensor", "pipeline"])
+def test_the_optimizer_sees_attributes_of_parameters(pattern: str, tmp_path: Path) -> None:
+    assert off(Marked(), pattern, tmp_path, **({"servers": 2} if pattern == "ps" else {})) < EQUAL
+
+
+class Spectral(Regression):
+    def model(self) -> nn.Module:
+        return layers(nn.utils.spectral_norm(nn.Linear(8, 8)))
+
+
+@pytest.mark.parametrize(("pattern", "options"), [("pipeline", {}), ("allreduce", {"accumulate": 2})])
+def test_buffers_that_each_micro_batch_moves_are_told(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match="weight_u.*each micro-batch"):
+        off(Spectral(), pattern, tmp_path, **options)
+
+
+class WithTeacher(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.student, self.teacher = layers(), layers().requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            for new, mean in zip(self.student.parameters(), self.teacher.parameters(), strict=True):
+                mean.data = (mean.data + new.data) / 2
+        return self.student(x) - 0.3 * self.teacher(x)
+
+
+class Taught(Regression):
+    def model(self) -> nn.Module:
+        return WithTeacher()
+
+
+def test_assigning_data_is_refused_where_tensors_are_cut(tmp_path: Path) -> None:
+    with pytest.raises(Incompatible, match=r"assigns to \.data"):
+        off(Taught(), "tensor", tmp_path)
+
+
+def test_writes_that_are_the_same_for_all_batches_need_no_word(tmp_path: Path) -> None:
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        assert off(Taught(), "allreduce", tmp_path) < EQUAL
+
+
+class Centre(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.mean, self.is_set = nn.Parameter(torch.zeros(8)), False
+
+    def forward(self, x: Tensor) -> Tensor:
+        if not self.is_set:
+            self.mean.data.copy_(x.mean(0))
+            self.is_set = True
+        return x - self.mean
+
+
+class Centred(Regression):
+    def model(self) -> nn.Module:
+        return layers(Centre())
+
+
+def test_a_parameter_that_the_first_batch_sets_is_told(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match=r"'2\.mean' by the examples"), pytest.raises(MemberFailed):
+        off(Centred(), "allreduce", tmp_path)
+
+
+class SparseMomentum(Regression):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Embedding(200, 1, sparse=True), nn.Flatten(), layers())
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, ((batch[0] * 50).long() % 200, batch[1]))
+
+
+def test_an_optimizer_may_keep_sparse_state(tmp_path: Path) -> None:
+    assert off(SparseMomentum(), "allreduce", tmp_path) < EQUAL
