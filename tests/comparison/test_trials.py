@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import weft
 from weft.comparison.folder import SAVED, read
 from weft.comparison.results import Comparison
-from weft.errors import RunFolderError, TaskError
+from weft.errors import ConfigError, RunFolderError, TaskError
 from weft.finished_run.difference import diff_runs
 
 pytestmark = pytest.mark.multiprocess
@@ -138,3 +138,10 @@ def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
     assert isinstance(read(tmp_path / "all"), Comparison)
     assert (tmp_path / "all" / SAVED).stat().st_size < 100_000
     assert not torch.cuda.is_initialized()
+
+
+@pytest.mark.parametrize("target", [None, "loss=1"])
+def test_if_none_can_be_tried_that_is_refused(target: str | None, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"mesh cannot be tried: .* use --workers 4"):
+        weft.compare(Regression(), "mesh", target=target, run_dir=tmp_path / "all", **SETTINGS)
+    assert not (tmp_path / "all").exists()

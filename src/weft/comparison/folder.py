@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import hashlib
 import inspect
-import re
 import secrets
 import shutil
 from collections.abc import Mapping
@@ -17,6 +16,7 @@ import msgspec
 from weft.comparison.results import Comparison
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
+from weft.tasks import TASKS
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -63,17 +63,25 @@ def open_folder(
 
 
 def code_of(task: Task | str) -> str:
-    """A digest of the file or class that defines it; empty: it comes with a package, or nobody can tell."""
+    """A digest of the file or class that defines it; empty: it comes with Weft, or nobody can tell."""
     try:
         if not isinstance(task, str):
             text = inspect.getsource(type(task))
-        elif (path := Path(re.sub(r"(\.py):\w+$", r"\1", task))).suffix == ".py":
+        elif task not in TASKS and (path := _file_of(task)):
             text = path.read_text()
         else:
             return ""
     except (OSError, TypeError, UnicodeDecodeError):
         return ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _file_of(task: str) -> Path | None:
+    """Of "path/to/file.py" or "package.module", with or without ":Class". The task is not imported."""
+    from weft.task_loading.task_source import source_of
+
+    place = task.rsplit(":", 1)[0]
+    return Path(place) if place.endswith(".py") else source_of(place)
 
 
 def make_folder(path: Path) -> None:

@@ -15,7 +15,7 @@ from weft.comparison.entries import Entry
 from weft.comparison.folder import is_done, save
 from weft.comparison.forecast import forecast
 from weft.comparison.goal import asked_goal, implied_goal
-from weft.comparison.length import steps_of, steps_within
+from weft.comparison.length import corrected, misses, steps_of, steps_within
 from weft.comparison.local import Progress, ThisMachine
 from weft.comparison.measure import trial_of
 from weft.comparison.results import Comparison, Goal, Row, Trial
@@ -98,6 +98,8 @@ class Trials:
                 self.failures[entry.text] = error.message
         if errors and not self.prepared:  # it is the task, or a setting, and is said once
             raise next(iter(errors.values()))
+        if not self.prepared:
+            raise ConfigError(" ".join(f"{text} cannot be tried: {why}." for text, why in self.failures.items()))
         for text, why in self.failures.items():
             self.watcher.on_failure(text, why)
         if self.asked.target is not None:
@@ -148,8 +150,8 @@ class Trials:
         path = self.folder / f"{re.sub(r'[^A-Za-z0-9.=_-]+', '-', entry.text)}-{number + 1}"
         try:
             if "seconds" in self.asked.settings and entry.text not in self.steps:
-                self.find_length(entry)
-            trial = self.train(entry, path, eval_every(self.prepared[entry.text].plan))
+                self.find_length(entry, path)
+            trial = self.train(entry, path)
         except Interrupted:
             raise
         except WeftError as error:
@@ -162,11 +164,20 @@ class Trials:
         save(self.result(), self.folder)
         self.watcher.on_trial(entry.text, trial)
 
-    def find_length(self, entry: Entry) -> None:
-        batch = self.prepared[entry.text].config.batch
-        self.steps[entry.text] = steps_within(
-            self.asked.settings["seconds"], batch, lambda steps: self.try_out(entry, steps)
-        )
+    def find_length(self, entry: Entry, first: Path) -> None:
+        """That of its ``first`` run, if that is done. Else short runs estimate it, and the first, which tells the pace better, stays only if it bears them out."""
+        if is_done(first) and (steps := RunFolder.open(first).config().steps):
+            self.set_length(entry, steps)
+            return
+        seconds, batch = self.asked.settings["seconds"], self.prepared[entry.text].config.batch
+        steps = steps_within(seconds, batch, lambda steps: self.try_out(entry, steps))
+        self.set_length(entry, steps)
+        if (better := corrected(steps, self.train(entry, first).seconds, seconds)) != steps:
+            shutil.rmtree(first)
+            self.set_length(entry, better)
+
+    def set_length(self, entry: Entry, steps: int) -> None:
+        self.steps[entry.text] = steps
         self.prepared[entry.text] = self.place.plan(entry.pattern, entry.options, self.settings_of(entry))
 
     def try_out(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
@@ -185,10 +196,11 @@ class Trials:
     def settings_of(self, entry: Entry) -> dict[str, Any]:
         return self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {})
 
-    def train(self, entry: Entry, path: Path, eval_every: int) -> Trial:
+    def train(self, entry: Entry, path: Path) -> Trial:
         """Unless that has been done."""
         if not is_done(path):
-            settings = {**self.settings_of(entry), "save_every": 0, "eval_every": eval_every}
+            every = eval_every(self.prepared[entry.text].plan)
+            settings = {**self.settings_of(entry), "save_every": 0, "eval_every": every}
             watch = Progress(self.watcher.on_progress, self.warnings)
             self.place.run(entry.pattern, entry.options, settings, path, watch, self.interrupts)
         return trial_of(RunFolder.open(path))
@@ -221,10 +233,22 @@ class Trials:
             advice=advise(rows, goal),
             folder=str(self.folder),
             predictions=forecast(rows, self.prepared, goal) if goal is not None else [],
-            warnings=self.warnings,
+            warnings=[*self.warnings, *self._missed(rows)],
             asked_network=self.asked.network,
             code=self.asked.code,
         )
+
+    def _missed(self, rows: Sequence[Row]) -> list[str]:
+        """A warning if some have trained much longer or shorter than the seconds that were asked for."""
+        if (seconds := self.asked.settings.get("seconds")) is None:
+            return []
+        took = {row.entry: row.spread("seconds").middle for row in rows if row.trials}
+        off = [f"{entry} trained for {format_seconds(s)}" for entry, s in took.items() if misses(s, seconds)]
+        if not off:
+            return []
+        return [
+            f"The budget was {format_seconds(seconds)}, but {', '.join(off)}: the machine's pace changed, or steps are too long for it."
+        ]
 
     def _budget(self) -> str:
         found = next(iter(self.prepared.values()), None)
