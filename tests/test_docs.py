@@ -67,7 +67,9 @@ def commands() -> list[Any]:
         lines = block.text.replace("\\\n", " ").splitlines()
         for line in lines if block.kind == "console" else ():
             if line.startswith("$ ") and not line[2:].startswith(ELSEWHERE):
-                found.setdefault(" ".join(shlex.split(line[2:].removeprefix(".venv/bin/"), comments=True)), block.page)
+                found.setdefault(
+                    shlex.join(shlex.split(line[2:].removeprefix(".venv/bin/"), comments=True)), block.page
+                )
     return [
         pytest.param(page, command, marks=[] if page in QUICK else pytest.mark.slow, id=command[:70])
         for command, page in found.items()
