@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import difflib
 import errno
+import re
 from collections.abc import Iterable
 from typing import Any
 
@@ -141,6 +142,11 @@ _CURES = {
     errno.EIO: "The disk may be damaged: look into it, or choose another run folder",
     errno.EMFILE: "Allow more open files (ulimit -n)",
 }
+
+
+def kind_of(error: WeftError) -> str:
+    """The same for failures of several runs that have one cause, whichever worker met it at whichever step."""
+    return re.sub(r"\d+", "N", (getattr(error, "cause", "") or error.message).strip())
 
 
 def cure_of(error: OSError) -> str:

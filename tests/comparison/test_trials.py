@@ -19,8 +19,10 @@ from torch import Tensor, nn
 import weft
 from weft.comparison.folder import SAVED, read
 from weft.comparison.results import Comparison
+from weft.comparison.trials import Watcher
 from weft.errors import ConfigError, RunFolderError, TaskError
 from weft.finished_run.difference import diff_runs
+from weft.tasks.digits import DigitsMLP
 
 pytestmark = pytest.mark.multiprocess
 
@@ -145,3 +147,22 @@ def test_if_none_can_be_tried_that_is_refused(target: str | None, tmp_path: Path
     with pytest.raises(ConfigError, match=r"mesh cannot be tried: .* use --workers 4"):
         weft.compare(Regression(), "mesh", target=target, run_dir=tmp_path / "all", **SETTINGS)
     assert not (tmp_path / "all").exists()
+
+
+def test_what_fails_under_every_pattern_is_told_once(tmp_path: Path) -> None:
+    class Tires(DigitsMLP):
+        def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> torch.optim.lr_scheduler.LRScheduler:
+            return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1e30 if step > 5 else 1.0)
+
+    told: list[str] = []
+
+    class Hears(Watcher):
+        def on_failure(self, entry: str, why: str) -> None:
+            told.append(why)
+
+    with pytest.raises(weft.MemberFailed):
+        weft.compare(
+            Tires(), "allreduce,localsgd:every=2", workers=1, steps=20, watcher=Hears(), run_dir=tmp_path / "all"
+        )
+    assert "the loss is" in told[0]
+    assert told[1:] == ["it failed in the same way"]

@@ -107,7 +107,5 @@ def test_a_buffer_that_each_micro_batch_moves_is_told(tmp_path: Path, pattern: w
         def model(self) -> nn.Module:
             return nn.Sequential(nn.Linear(6, 6), Net("mean"), nn.Linear(1, 1))
 
-    with pytest.warns(
-        UserWarning, match="buffer '1.kept' in each forward, and here that is for each micro-batch"
-    ):
+    with pytest.warns(UserWarning, match="buffer '1.kept' in each forward, and here that is for each micro-batch"):
         weft.run(InStages(), pattern, workers=workers, steps=1, batch=16, run_dir=tmp_path)

@@ -61,7 +61,7 @@ def about_failure(rows: Sequence[Row], goal: Goal) -> str:
     if not known:
         return f"No pattern came to {goal}: all diverged. Lower the learning rate."
     nearest = (max if goal.direction == "max" else min)(known, key=lambda entry: known[entry])
-    return f"No pattern came to {goal} in this budget: {nearest} came nearest, to {format_metric(known[nearest])}. Give more --epochs or --steps, or another --target."
+    return f"No pattern came to {goal} in this budget: {nearest} came nearest, to {format_metric(known[nearest])} at its best. Give more --epochs or --steps, or another --target."
 
 
 def reason(first: Racer, second: Racer) -> str:

@@ -85,6 +85,7 @@ def compare(
         trials.warnings.append(
             f"{workers} workers share {cores} cores: patterns that wait for each other are slower than on machines of their own."
         )
+        trials.watcher.on_warning(trials.warnings[-1])
     with interrupts, place:
         trials.make_plans()
         make_folder(folder)

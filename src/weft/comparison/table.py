@@ -48,6 +48,9 @@ class Live(Watcher):
     def on_failure(self, entry: str, why: str) -> None:
         self._say(f"{entry}: left out: {why}")
 
+    def on_warning(self, text: str) -> None:
+        self._say(f"warning: {text}")
+
     def on_check(self, entry: str) -> None:
         self.status.update(f"checking what is predicted of {entry} over {MBIT} Mbit/s")
 

@@ -22,7 +22,7 @@ from weft.comparison.results import Comparison, Goal, Row, Trial
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
-from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError
+from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, kind_of
 from weft.patterns import registry
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
@@ -47,6 +47,9 @@ class Watcher:
 
     def on_failure(self, entry: str, why: str) -> None:
         pass
+
+    def on_warning(self, text: str) -> None:
+        """Of what is known before the first run."""
 
     def on_check(self, entry: str) -> None:
         """What is predicted of it is compared with some steps over a slower link."""
@@ -155,7 +158,7 @@ class Trials:
         except Interrupted:
             raise
         except WeftError as error:
-            again = error.message in self.failures.values()
+            again = self.first_error is not None and kind_of(error) == kind_of(self.first_error)
             self.watcher.on_failure(entry.text, "it failed in the same way" if again else error.message)
             self.failures[entry.text] = error.message
             self.first_error = self.first_error or error
