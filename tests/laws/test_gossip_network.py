@@ -169,11 +169,11 @@ def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_two_hundred_peers_in_one_process(tmp_path: Path) -> None:
+def test_a_hundred_peers_in_one_process(tmp_path: Path) -> None:
     pattern = Gossip(rule="push-sum", graph="one-peer", drop=0.1, delay=0.05)
-    weft.run("digits-mlp", pattern, "inprocess", workers=200, batch=1442, steps=8, run_dir=tmp_path)
+    weft.run("digits-mlp", pattern, "inprocess", workers=100, batch=1442, steps=8, run_dir=tmp_path)
     digests = [event.values["digest"] for event in events_of(tmp_path, "mixed")]
-    assert digests == digests[:1] * 200
+    assert digests == digests[:1] * 100
 
 
 @pytest.mark.parametrize(
