@@ -290,10 +290,20 @@ def resume(
 @app.command()
 def join(
     address: Annotated[
-        str, typer.Argument(help="where the run listens, HOST:PORT, as it tells (`weft run ... --max-workers N`)")
+        str,
+        typer.Argument(
+            help="HOST:PORT, as the run prints it (`weft run ... --max-workers N`), or under gossip any `weft join`"
+        ),
     ],
     threads: Annotated[int | None, typer.Option(help="compute threads [default: as the run's own]")] = None,
     key: Annotated[str, typer.Option(metavar="FILE", help="the run's key file, if it has one")] = "",
+    join_at: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="under gossip: where others may join through this machine [default: the address by which it reaches the run, any free port]",
+        ),
+    ] = "",
     json_: Json = False,
 ) -> None:
     """Work for a run that others began. Until it ends, or Ctrl-C: then the worker leaves after the share under way."""
@@ -307,7 +317,7 @@ def join(
     def say(line: str) -> None:
         console.print(line, markup=False, highlight=False, soft_wrap=True)
 
-    stay = join(address, threads=threads, key=key, say=say, interrupts=Interrupts(lasting=True))
+    stay = join(address, threads=threads, key=key, join_at=join_at, say=say, interrupts=Interrupts(lasting=True))
     say(f"{stay.run}: {'the run has ended' if stay.ended else 'left; the others go on'}")
     if json_:
         _print_json(dataclasses.asdict(stay))

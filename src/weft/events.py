@@ -29,7 +29,7 @@ Kinds and their ``values``:
   agreed    the same moment, once: at, peers, digest, distance (of the peers from the mean, as a part of its norm)
   saved     path, seconds, bytes
   resumed   path, step; pattern, world: what saved it
-  open      address, most: others may join there until there are so many workers
+  open      address, most, key: others may join there, with that key file if any, until there are so many workers
   joined    member, host: a worker that came later
   left      member, role, cause: the others go on without it
   back      of a server that was started anew in the place of one that was killed: it is there, and is to be given copies

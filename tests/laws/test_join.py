@@ -27,7 +27,8 @@ from weft import ParameterServer
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, RunFolder, TaskRef
 from weft.driver.join_client import Stay, Visit
-from weft.driver.supervision.join_server import Hello, JoinServer, Refusal
+from weft.driver.supervision.entrance import Hello, Refusal
+from weft.driver.supervision.join_server import JoinServer
 from weft.driver.supervision.stopping import Interrupts
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event, read_events

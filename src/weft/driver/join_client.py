@@ -19,12 +19,14 @@ from weft.comm.tcp import dial
 from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.request import refer
-from weft.driver.supervision.join_server import MEMBER_BYTES, Hello, Over, Place, Refusal
+from weft.driver.supervision.entrance import Entrance, Hello, Redirect, Refusal, address_text, send_away
+from weft.driver.supervision.join_server import MEMBER_BYTES, Over, Place
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.temporary_workers import failure_of
-from weft.errors import CommError, ConfigError, Interrupted, MemberFailed, from_wire
+from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
 from weft.report.lines import Lines
 from weft.resilience.failure_policy import Failure
+from weft.shell_commands import join_command
 from weft.validation import join_address
 from weft.version import __version__
 
@@ -52,6 +54,7 @@ def join(
     task: Task | None = None,
     threads: int | None = None,
     key: str = "",
+    join_at: str = "",
     say: Callable[[str], None] = lambda line: None,
     interrupts: Interrupts | None = None,
 ) -> Stay:
@@ -60,6 +63,9 @@ def join(
     What role it is depends on the run (under ``ps`` a worker). Its task is found here by the name that the run has for it; ``task``: where the run
     was started with an object. ``threads``: compute threads (None: as many as the run's own). ``key``: the run's key file, if it has one. Ctrl-C leaves after the share under way.
 
+    Under ``gossip`` others may then join through this machine, too: at ``join_at`` (HOST or HOST:PORT), by default at a free port of the address by which it
+    reaches the run. ``say`` is told the command for that.
+
     Raises ConfigError if the run cannot be joined, and says why; CommError if it cannot be reached or is lost; what the member raises.
 
         weft.join("127.0.0.1:41234")
@@ -67,16 +73,51 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is not possible: give a whole number of 1 or more.")
-    with pick_cluster("local").open(PRELOAD) as session, interrupts:
+    signpost = Signpost(join_at, key, say)
+    with contextlib.closing(signpost), pick_cluster("local").open(PRELOAD) as session, interrupts:
         try:
             interrupts.training = True
             while True:
-                stay = Visit(session, address, task, threads, say, interrupts, key).run()
-                if stay is not None:
+                visit = Visit(session, address, task, threads, say, interrupts, key)
+                if (stay := visit.run(signpost)) is not None:
                     return stay
+                address = visit.address  # the run's own: who sent us there may have left
+                signpost.answer()
                 time.sleep(AGAIN_S)
         finally:
             interrupts.training = False
+
+
+class Signpost:
+    """Sends newcomers on to the run, so that any peer's address will do. It keeps its address when the run begins anew."""
+
+    def __init__(self, join_at: str, key: str, say: Callable[[str], None]) -> None:
+        self.at = join_address(join_at) if join_at else None
+        self.key, self.say = key, say
+        self.entrance: Entrance | None = None
+        self.run_address = ""
+
+    def open(self, to_run: Pipe, place: Place) -> None:
+        """Listen, if the members of this run are peers."""
+        config, has_peers = place.job.config, place.link.open_from is not None
+        if self.at is not None and not has_peers:
+            raise Incompatible(
+                f"--join-at lets others join through a peer of gossip, and the run's pattern is {config.pattern!r}: leave it out."
+            )
+        if has_peers and self.entrance is None:
+            self.run_address = address_text(*to_run.sock.getpeername()[:2])
+            self.entrance = Entrance(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
+            self.say(f"others may join here, too: {join_command(self.entrance.address, self.key)}")
+
+    def answer(self) -> None:
+        """All who have asked; without waiting."""
+        if self.entrance is not None:
+            for pipe, _ in self.entrance.poll():
+                send_away(pipe, Redirect(self.run_address))
+
+    def close(self) -> None:
+        if self.entrance is not None:
+            self.entrance.close()
 
 
 class Visit:
@@ -101,7 +142,7 @@ class Visit:
         self.over_s = 0.0
         self.left_s: float | None = None  # when it was asked to leave
 
-    def run(self) -> Stay | None:
+    def run(self, signpost: Signpost, redirected: bool = False) -> Stay | None:
         """None: the run begins anew."""
         pipe = self.connect()
         with contextlib.closing(pipe):
@@ -110,7 +151,13 @@ class Visit:
                 if answer.waits and not self.interrupts.count:
                     return None
                 raise ConfigError(f"cannot join the run at {self.address}: {answer.why}")
-            return self.stay(pipe, answer)
+            if isinstance(answer, Place):
+                return self.stay(pipe, answer, signpost)
+        if redirected:
+            raise CommError(f"a peer said that the run listens at {self.address}, but another peer answers there.")
+        self.say(f"{self.address} is a peer of the run at {answer.address}")
+        self.address = answer.address
+        return self.run(signpost, redirected=True)
 
     def connect(self) -> Pipe:
         host, port = join_address(self.address)
@@ -126,7 +173,7 @@ class Visit:
                 "weft run ... --max-workers N"
             ) from error
 
-    def ask(self, pipe: Pipe) -> Place | Refusal:
+    def ask(self, pipe: Pipe) -> Place | Refusal | Redirect:
         name = "" if self.task is None else type(self.task).__name__
         try:
             pipe.send(msgspec.to_builtins(Hello(__version__, platform.node(), name)))
@@ -135,6 +182,8 @@ class Visit:
                 for said in pipe.read():
                     if "refused" in said:
                         return msgspec.convert(said["refused"], Refusal)
+                    if "redirect" in said:
+                        return msgspec.convert(said["redirect"], Redirect)
                     return msgspec.convert(said["place"], Place, strict=False)
         except (Closed, KeyError, TypeError, msgspec.ValidationError) as error:
             raise CommError(
@@ -143,11 +192,12 @@ class Visit:
             ) from error
         raise CommError(f"who answers at {self.address} says nothing within {CONNECT_S:g} s")
 
-    def stay(self, pipe: Pipe, place: Place) -> Stay | None:
+    def stay(self, pipe: Pipe, place: Place, signpost: Signpost) -> Stay | None:
         config = self.own(place.job.config)
         job = msgspec.structs.replace(place.job, config=config)
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
         self.say(f"joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
+        signpost.open(pipe, place)
         around = place.job.surroundings
         if self.task is not None:  # made here, and so are its paths
             around = msgspec.structs.replace(around, folder="")
@@ -157,6 +207,7 @@ class Visit:
         while self.exited is None:
             self.hear(pipe)
             self.forward(pipe)
+            signpost.answer()
             now = time.monotonic()
             if self.interrupts.count and self.left_s is None:
                 self.say("leaving after the share under way; Ctrl-C again leaves at once")

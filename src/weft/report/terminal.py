@@ -39,7 +39,7 @@ from weft.report.formatting import (
 from weft.report.lines import Lines
 from weft.report.summary import RESULT_KEYS, SHARES, Summary, number
 from weft.report.widgets import SHARE_LOOK, Curve, Facts, Progress, share_bar
-from weft.shell_commands import weft_command
+from weft.shell_commands import join_command, weft_command
 from weft.tracebacks import is_library
 
 T = TypeVar("T")
@@ -218,9 +218,8 @@ class LiveView:
                 lost = f"; {n} steps since then are lost" if (n := values.get("lost_steps", 0)) else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "open":
-                return Text(
-                    f"others may join, up to {values['most']} workers: {weft_command('join', values['address'])}"
-                )
+                command = join_command(values["address"], values.get("key", ""))
+                return Text(f"others may join, up to {values['most']} workers: {command}")
             case "joined":
                 return Text(f"step {step}: worker {values['member']} joined, on {values['host']}", "bold")
             case "left":

@@ -16,9 +16,10 @@ from weft.clusters.base import Asked, Exited, Listens, MemberSpec, Message, Outp
 from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
+from weft.driver.supervision.entrance import Hello
 from weft.driver.supervision.failures import FailedAttempt, Failures
 from weft.driver.supervision.job import Job
-from weft.driver.supervision.join_server import Hello, Joined, JoinServer, offer_of
+from weft.driver.supervision.join_server import Joined, JoinServer, offer_of
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, StopRequest
@@ -155,7 +156,7 @@ class Attempt:
         server = self.run.join_server
         assert server is not None
         server.open(offer_of(self.job, self.members, listens.addresses, self.found, self.run.folder, self.count))
-        self.run.log.tell("open", address=server.address, most=self.job.config.max_workers)
+        self.run.log.tell("open", address=server.address, most=server.most, key=self.job.config.key)
 
     def count(self, role: str) -> int:
         return sum(each == role for each in self.alive.values())

@@ -1,13 +1,11 @@
 """Where others ask to join a run: one socket of the driver's, beside the session.
 
 Who joins says which version it is, and is told what every member is told, and where the servers listen. From then on it is a member whose
-process stands elsewhere: what it says comes over this connection, and when that ends it is gone. With a key file (comm/tls.py) only who holds it gets in; without, the address
-is a loopback one unless the user says otherwise. What a stranger sends is bounded, and ends its own connection at the worst.
+process stands elsewhere: what it says comes over this connection, and when that ends it is gone. Until it has said hello, entrance.py deals with it.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -17,28 +15,15 @@ import msgspec
 
 from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, SessionEvent
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.comm.tcp import listen
-from weft.comm.tls import secured
 from weft.config import Config, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.supervision.entrance import ANY_HOST, Entrance, Hello, Refusal, send_away
 from weft.driver.supervision.job import Begun, Job
 from weft.errors import WeftError
 from weft.events import Event
 from weft.validation import join_address
-from weft.version import __version__
 
-HELLO_S = 5.0  # to say who one is, and to take what we say
-MOST_STRANGERS = 64
-HELLO_BYTES = 64 << 10  # at most, of one message of a stranger
-MEMBER_BYTES = 16 << 20  # of a member
-
-
-class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What who joins says first."""
-
-    version: str
-    host: str
-    task: str = ""  # the name of the one that it brings
+MEMBER_BYTES = 16 << 20  # at most, of one message of a member
 
 
 class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -49,11 +34,6 @@ class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     job: Job
     link: LinkSpec
     name: str  # of the run
-
-
-class Refusal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    why: str
-    waits: bool = False  # it may be another time
 
 
 class Over(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -99,9 +79,8 @@ class JoinServer:
     """``most``: workers at once."""
 
     def __init__(self, address: tuple[str, int], insecure: bool, most: int, key: str = "") -> None:
-        self.listener, self.key = listen(*address, insecure=insecure or bool(key)), key
+        self.entrance = Entrance(address, insecure, key)
         self.most = most
-        self.strangers: list[tuple[Pipe, float]] = []  # and until when they have to say who they are
         self.joined: dict[int, Joined] = {}
         self.left: set[int] = set()  # who was asked to leave, there
         self.offer: Offer | None = None
@@ -109,8 +88,7 @@ class JoinServer:
 
     @property
     def address(self) -> str:
-        host, port = self.listener.getsockname()[:2]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return self.entrance.address
 
     def open(self, offer: Offer) -> None:
         """From now on others may come."""
@@ -125,52 +103,26 @@ class JoinServer:
             self._lose(joined)
 
     def close(self) -> None:
-        for pipe in (*(pipe for pipe, _ in self.strangers), *(joined.pipe for joined in self.joined.values())):
-            pipe.close()
-        self.listener.close()
+        for joined in self.joined.values():
+            joined.pipe.close()
+        self.entrance.close()
 
     def poll(self) -> list[tuple[Hello, Joined] | SessionEvent]:
         """Who has come, and what those say who are there; without waiting."""
         events: list[tuple[Hello, Joined] | SessionEvent] = []
-        self._accept()
-        now = time.monotonic()
-        for stranger in list(self.strangers):
-            pipe, until = stranger
+        for pipe, hello in self.entrance.poll():
+            if (refusal := self._refusal(hello)) is not None:
+                send_away(pipe, refusal)
+                continue
             try:
-                messages = pipe.read() if pipe.ready(0) else []
-                if messages:
-                    self.strangers.remove(stranger)
-                    if (come := self._admit(pipe, messages[0])) is not None:
-                        events.append(come)
-                elif now > until:
-                    raise Closed("it does not say who it is")
-            except Closed:
+                events.append((hello, self._admit(pipe)))
+            except (Closed, OSError):  # it has gone again
                 pipe.close()
-                with suppress(ValueError):
-                    self.strangers.remove(stranger)
         for joined in list(self.joined.values()):
             events += self._hear(joined)
         return events
 
-    def _accept(self) -> None:
-        with suppress(OSError):  # nobody, or one that has gone again
-            while True:
-                sock, _ = self.listener.accept()
-                if len(self.strangers) == MOST_STRANGERS:
-                    self.strangers.pop(0)[0].close()
-                stranger = secured(sock, self.key, server_side=True)
-                stranger.settimeout(HELLO_S)
-                self.strangers.append((Pipe(stranger, HELLO_BYTES), time.monotonic() + HELLO_S))
-
-    def _admit(self, pipe: Pipe, said: Any) -> tuple[Hello, Joined] | None:
-        try:
-            hello = msgspec.convert(said, Hello)
-        except msgspec.ValidationError as error:
-            raise Closed(str(error)) from error
-        if (refusal := self._refusal(hello)) is not None:
-            tell(pipe, {"refused": refusal})
-            pipe.close()
-            return None
+    def _admit(self, pipe: Pipe) -> Joined:
         assert self.offer is not None
         offer, joined = self.offer, Joined(pipe, self.next, self.offer.role)
         self.next += 1
@@ -184,18 +136,14 @@ class JoinServer:
             host=pipe.sock.getpeername()[0] if offer.meet else "127.0.0.1",
             insecure=offer.job.config.insecure,
             open_from=offer.first if offer.meet else None,
-            addresses={
-                m: (own if host in ("0.0.0.0", "::") else host, port) for m, (host, port) in offer.addresses.items()
-            },
+            addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in offer.addresses.items()},
         )
         tell(pipe, {"place": Place(joined.member, joined.role, offer.job, spec, offer.name)})
         pipe.limit = MEMBER_BYTES
         self.joined[joined.member] = joined
-        return hello, joined
+        return joined
 
     def _refusal(self, hello: Hello) -> Refusal | None:
-        if hello.version != __version__:
-            return Refusal(f"the run is of Weft {__version__}, and who asks of {hello.version}: use the same version.")
         if self.offer is None:
             return Refusal("the run is between two attempts, or about to end.", waits=True)
         if self.offer.present() >= self.most:
@@ -282,5 +230,5 @@ def open_join_server(config: Config) -> Iterator[JoinServer | None]:
         server.close()
 
 
-def tell(pipe: Pipe, what: Mapping[Literal["refused", "place", "over"], msgspec.Struct]) -> None:
+def tell(pipe: Pipe, what: Mapping[Literal["place", "over"], msgspec.Struct]) -> None:
     pipe.send({kind: msgspec.to_builtins(said) for kind, said in what.items()})
