@@ -8,6 +8,7 @@ another, and the model; it had no part in it. Two halves of a network that was c
 from __future__ import annotations
 
 import dataclasses
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
@@ -15,10 +16,11 @@ import msgspec
 import torch
 from torch import Tensor
 
+from weft.comm.collectives import as_bytes
 from weft.comm.link import Link, SoloLink, tell_all
 from weft.comm.regroup import PeerGroup, regroup
 from weft.config import FIRST_PART
-from weft.errors import CommError, Mismatch, PeerFailed
+from weft.errors import CommError, DamagedCheckpoint, Incompatible, Mismatch, PeerFailed
 from weft.patterns.base import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
@@ -42,6 +44,7 @@ class Membership:
         self.ctx, self.endpoint, self.form = ctx, ctx.endpoint, ctx.form
         self.group, self.link = PeerGroup(0, tuple(range(ctx.world))), ctx.link
         self.peer: Peer | None = None
+        self.untrained: Peer | None = None  # of one that joins, until it is in
         self.begun = 0  # the step at which its group was formed
         #: It speaks for the run. Where a network was cut, one half does, the larger one: it evaluates and saves.
         self.speaks = True
@@ -51,6 +54,8 @@ class Membership:
             self.ctx = dataclasses.replace(ctx, stop_requested=lambda: False)
 
     def train(self) -> Iterator[SafePoint]:
+        if self.ctx.joins:  # nobody waits while it reads its data, or is disturbed if they are others
+            self.untrained = make_alone(dataclasses.replace(self.ctx, rank=0, resume=None))
         if self.ctx.comes:
             self.endpoint.reach(self.group.members, wait_s=self.endpoint.deadline_s)
             self._regroup(None)
@@ -94,7 +99,7 @@ class Membership:
         pattern = cast(Gossip, self.ctx.pattern).among(link.world)
         ctx = dataclasses.replace(self.ctx, pattern=pattern, link=link, rank=link.rank, world=link.world, config=config)
         peer, exchange = self._begin_together(ctx) if self.group.number else set_up(ctx)
-        self.peer, self.begun = cast(Peer, peer), peer.step
+        self.peer, self.begun, self.untrained = cast(Peer, peer), peer.step, None
         self.peer.members = self.group.members
         for point in run(ctx, peer, exchange):
             yield dataclasses.replace(point, leads=link.rank == 0 and self.speaks, link=link)
@@ -105,11 +110,11 @@ class Membership:
         if before is not None:
             before.go_on_from_own()
         elif not ctx.comes:  # somebody was lost, or came, before training began
-            before = cast(Peer, make_replica(dataclasses.replace(ctx, link=SoloLink()), cast(Gossip, ctx.pattern)))
+            before = make_alone(ctx)
         own = Standing(joined=ctx.joins)
         if before is not None:
             made = 0 if self.peer is None else 1 + before.step - self.begun
-            own = Standing(before.step, made, before.meta(), ctx.joins)
+            own = Standing(before.step, made, before.meta(), ctx.joins, layout_of(before))
         all_told = [msgspec.convert(told, Standing) for told in tell_all(link, msgspec.to_builtins(own))]
         first = max(range(link.world), key=lambda rank: all_told[rank].step)
         step = all_told[first].step
@@ -117,10 +122,12 @@ class Membership:
             raise CommError("nobody of those that are there has trained: the run has to begin again", ())
         state = own_state(before) if before is not None else None
         if any(told.step < 0 for told in all_told):
-            given = give(link, first, state)
-            state = state or given
+            state = give(link, first, state)
         assert state is not None
-        data = (before.train, before.test_batches.dataset) if before is not None else None
+        if self.untrained is not None:
+            check_layout(layout_of(self.untrained), all_told[first].layout)
+        known = before or self.untrained
+        data = (known.train, known.test_batches.dataset) if known is not None else None
         resume = Resume(
             step, link.world, {FIRST_PART: {**state, "exchange": {}}}, all_told[first].meta | {"step": step}
         )
@@ -157,18 +164,60 @@ class Standing(msgspec.Struct, frozen=True):
     made: int = 0
     meta: dict[str, Any] = {}
     joined: bool = False
+    layout: dict[str, str] = {}
 
 
-def give(link: Link, root: int, state: Mapping[str, Any] | None) -> dict[str, Any]:
-    """The ``state`` of rank ``root``, to all. Nothing that comes is code."""
+def make_alone(ctx: Context) -> Peer:
+    """Without a word to the others."""
+    return cast(Peer, make_replica(dataclasses.replace(ctx, link=SoloLink()), cast(Gossip, ctx.pattern)))
+
+
+def layout_of(peer: Peer) -> dict[str, str]:
+    """Type, shape and place of each tensor that it mixes, by name."""
+    return {
+        name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at place {place}"
+        for place, (name, tensor) in enumerate(peer.mixed().items())
+    }
+
+
+def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:
+    """Raises Incompatible, which ends this peer alone: a Mismatch in an exchange would end all."""
+    for name in (*theirs, *own):
+        here, there = (layout.get(name, "absent or frozen") for layout in (own, theirs))
+        if here != there:
+            raise Incompatible(
+                f"cannot join with another model than the run's: {name} is {here} here, and {there} in the run. "
+                "Use the same code of the task on each machine."
+            )
+
+
+def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
+    """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
+
+    Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
+    """
     tree, tensors = encode("the state for a new peer", state) if link.rank == root else (None, {})
-    told = tell_all(link, [tree, {name: [str(t.dtype)[6:], list(t.shape)] for name, t in tensors.items()}])
-    tree, kinds = told[root]
-    if link.rank != root:
-        tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
+    kinds = {name: (str(t.dtype).removeprefix("torch."), list(t.shape)) for name, t in flat.items()}
+    tree, kinds, sent = tell_all(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
+    if link.rank != root:
+        flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
     link.broadcast([as_numbers(tensor) for tensor in flat.values()], root)
+    if state is not None:
+        return state
+    if (found := checksum([tree, kinds], flat)) != sent:
+        raise DamagedCheckpoint(
+            f"the state that this peer was given is damaged: its checksum is {found:08x}, and was {sent:08x} when it was sent. "
+            "Join again; if that fails too, check this machine's memory and network."
+        )
     return cast(dict[str, Any], decode(tree, flat))
+
+
+def checksum(description: object, tensors: Mapping[str, Tensor]) -> int:
+    crc = zlib.crc32(msgspec.json.encode(description))
+    for tensor in tensors.values():
+        crc = zlib.crc32(as_bytes(as_numbers(tensor)), crc)
+    return crc
 
 
 def as_numbers(tensor: Tensor) -> Tensor:

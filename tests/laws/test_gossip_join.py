@@ -1,0 +1,144 @@
+"""Joining a run of `gossip` by any peer's address; who is refused hears why, and the others go on."""
+
+from __future__ import annotations
+
+import contextlib
+import platform
+import queue
+import shlex
+import socket
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.laws.reference import Odd, Regression
+from tests.laws.test_join import OtherData, OtherModel, Watcher, events_of
+from torch import Tensor, nn
+
+import weft
+from weft.clusters.base import LinkSpec
+from weft.clusters.message_pipe import Pipe
+from weft.comm.regroup import GroupLink
+from weft.comm.tls import make_key
+from weft.config import Config, TaskRef
+from weft.driver import join_client
+from weft.driver.supervision.job import Job
+from weft.driver.supervision.join_server import Place
+from weft.errors import CommError, ConfigError, DamagedCheckpoint, DataError, Incompatible
+
+WAIT_S = 120.0
+
+
+class Frozen(Regression):
+    def model(self) -> nn.Module:
+        model = super().model()
+        next(model.parameters()).requires_grad = False
+        return model
+
+
+class Damaging(Regression):
+    """In the process that trains it, one bit flips in what is broadcast."""
+
+    def data(self) -> Any:
+        broadcast = GroupLink.broadcast
+
+        def flip(link: GroupLink, buffers: list[Tensor], root: int = 0) -> None:
+            broadcast(link, buffers, root)
+            buffers[-1][0] ^= 1
+
+        GroupLink.broadcast = flip  # type: ignore[assignment]
+        return super().data()
+
+
+Frozen.__name__ = Damaging.__name__ = "Regression"
+
+
+@contextlib.contextmanager
+def run_that_lacks_one(folder: Path, key: str) -> Iterator[tuple[str, str]]:
+    """Its address, and that of a peer that has joined it. Afterwards the last one joins through that peer, and all end with one model."""
+    said: queue.Queue[str] = queue.Queue()
+    opened: Future[str] = Future()
+    observer = Watcher(open=lambda event: opened.set_result(event.values["address"]))
+    settings: dict[str, Any] = {"workers": 2, "min_workers": 4, "max_workers": 5, "steps": 10, "key": key}
+    with ThreadPoolExecutor(2) as pool:
+        run = pool.submit(weft.run, Regression(), "gossip", run_dir=folder / "run", observer=observer, **settings)
+        stay = pool.submit(weft.join, opened.result(WAIT_S), task=Regression(), key=key, say=said.put)
+        while "weft join" not in (line := said.get(timeout=WAIT_S)):
+            pass
+        address, *options = shlex.split(line.partition("weft join")[2])
+        with weft.warm():
+            try:
+                yield opened.result(), address
+            finally:
+                assert weft.join(address, task=Regression(), key=key).ended
+        assert run.result(WAIT_S).steps == 10
+        assert stay.result(WAIT_S).ended
+    assert options == (["--key", key] if key else [])
+    digests = [event.values["digest"] for event in events_of(folder / "run", "mixed") if event.values["at"] == 10]
+    assert digests == digests[:1] * 4
+    assert not events_of(folder / "run", "failed", "restarted")
+
+
+@pytest.mark.multiprocess
+def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(tmp_path: Path) -> None:
+    key, other = tmp_path / "our swarm.key", tmp_path / "other.key"
+    make_key(key)
+    make_key(other)
+    with run_that_lacks_one(tmp_path, str(key)) as addresses:
+        assert len(set(addresses)) == 2
+        for address in addresses:
+            with pytest.raises(CommError, match=r"it has a key file \(--key\)"):
+                weft.join(address, task=Regression())
+            with pytest.raises(CommError, match="it has another key file"):
+                weft.join(address, task=Regression(), key=str(other))
+            with pytest.raises(ConfigError, match="trains Regression, and who asks brings Odd"):
+                weft.join(address, task=Odd(), key=str(key))
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(join_client, "__version__", "0.0.0")
+                with pytest.raises(ConfigError, match="of 0.0.0: use the same version"):
+                    weft.join(address, task=Regression(), key=str(key))
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: Path) -> None:
+    refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
+        (Damaging, DamagedCheckpoint, "is damaged: its checksum is"),
+        (OtherModel, Incompatible, "another model than the run's: 0.weight is float32"),
+        (Frozen, Incompatible, "0.weight is absent or frozen here"),
+        (OtherData, DataError, "gives other examples"),
+    ]
+    with run_that_lacks_one(tmp_path, "") as (_, address):
+        for task, kind, cause in refused:
+            with pytest.raises(kind, match=cause):
+                weft.join(address, task=task())
+    for left, (_, _, cause) in zip(events_of(tmp_path / "run", "left"), refused, strict=True):
+        assert cause in left.values["cause"]
+
+
+def printed_by_signpost(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:
+    said: list[str] = []
+    job = Job(config=Config(task=TaskRef("mine"), pattern=pattern, insecure=insecure), run_dir="")
+    place = Place(2, "worker", job, LinkSpec("tcp", 1, 1.0, open_from=2 if pattern == "gossip" else None), "run")
+    with (
+        socket.create_server(("127.0.0.1", 0)) as run,
+        socket.create_connection(run.getsockname(), 5) as to_run,
+        contextlib.closing(join_client.Signpost(join_at, "", said.append)) as signpost,
+    ):
+        signpost.open(Pipe(to_run), place)
+    return "".join(said)
+
+
+def test_where_one_that_joined_listens() -> None:
+    assert "weft join 127.0.0.1:" in printed_by_signpost("")
+    assert "weft join 127.0.0.2:" in printed_by_signpost("127.0.0.2")
+    assert f"weft join {platform.node()}:" in printed_by_signpost("0.0.0.0", insecure=True)
+    assert not printed_by_signpost("", "ps")
+    with pytest.raises(ConfigError, match="refusing to listen on '0.0.0.0'"):
+        printed_by_signpost("0.0.0.0")
+    with pytest.raises(Incompatible, match="the run's pattern is 'ps'"):
+        printed_by_signpost("127.0.0.1", "ps")
+    with pytest.raises(ConfigError, match="is no address"):
+        printed_by_signpost("127.0.0.1:x")
