@@ -12,7 +12,7 @@ from tests.comm.test_endpoint import Mesh, in_thread, kill
 
 from weft.comm.endpoint import Endpoint
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.regroup import GroupLink, PeerGroup, in_order, regroup
+from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Gathering, in_order, regroup
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError
 
@@ -124,3 +124,28 @@ def test_nobody_agrees_for_ever() -> None:
     first, second = inproc_endpoints(2)
     assert regroup(first, PeerGroup(0, (0, 1)), 0.2).members == (0,)
     second.close()
+
+
+@pytest.mark.parametrize(("called", "told"), [((1, 2), 1), ((1, 2), 2), ((1,), 1)])
+def test_the_first_is_lost_when_it_has_told_only_one_who_they_are(called: tuple[int, ...], told: int) -> None:
+    """That one has begun as the new group, and sends frames of it to the other."""
+    members, first = Mesh(3).members, PeerGroup(0, (0, 1, 2))
+    has_begun = threading.Event()
+
+    def survive(member: int) -> PeerGroup:
+        group = regroup(members[member], first, PATIENCE_S)
+        if member == told:
+            GroupLink(members[member], group).post(3 - told, "an offer")
+            has_begun.set()
+        return work(members[member], group, 2)[0]
+
+    waits = [in_thread(lambda k=k: survive(k)) for k in (1, 2)]
+    gathering = _Gathering(members[0], first, PATIENCE_S)
+    for member in called:
+        gathering._send(member, CALL, first.members)
+    gathering._send(told, FORM, first.members)
+    assert has_begun.wait(30)
+    kill(members[0])
+    (group,) = {wait() for wait in waits}
+    assert group.members == (1, 2)
+    assert not members[1]._events  # nothing piles up of who came and went

@@ -337,6 +337,12 @@ class Endpoint(ABC):
         """Nobody waits any more for frames that have not begun to come."""
         self._posted.clear()
 
+    def take_events(self) -> list[Event]:
+        """Who has joined or was lost since the last call, for a member that never calls ``recv_any``."""
+        events = list(self._events)
+        self._events.clear()
+        return events
+
     def raise_if_failed(self) -> None:
         """PeerFailed if one that is gone has ended by a mistake of its own."""
         for lost in self._lost.values():

@@ -2,7 +2,8 @@
 
 Members that exchange all the time form a group, which has a number. Whoever loses one of the others, or wants to come in, calls all that it can reach together, to form
 the group of the next number; so does whoever is called. When all have called that are there, the first of them says who belongs to the new group. One that is silent is
-waited for until the deadline, and then left out; it comes in again when it calls.
+waited for until the deadline, and then left out; it comes in again when it calls. If one is lost meanwhile, some may have begun as a group with it already: so
+all are called anew, for the next number.
 
 What was sent in an earlier group is thrown away: connections keep the order of frames, so that nothing of it can come after its sender has called. Where a network was cut in
 two, each half forms a group of its own, and what each had called into the other half brings them together when it gets through.
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from weft.comm.collectives import RingLink, as_bytes
-from weft.comm.endpoint import Endpoint, Place, Receiving, allocate
+from weft.comm.endpoint import Endpoint, Lost, Place, Receiving, allocate
 from weft.comm.framing import Head, Meta, decode_meta
 from weft.comm.link import DEADLINE_S, Posted
 from weft.errors import CommError, DeadlineExceeded, PeerLost
@@ -31,6 +32,7 @@ CALL, FORM = "calls all together", "forms a group"
 PLACE_BITS = 32  # of a frame's sequence number, for its place within the group: 0 is of one that calls or forms
 POSTED = (1 << PLACE_BITS) - 1  # the place of all frames that belong to no collective
 LOOK_S = 0.05
+MEET_S = 1.0  # to hear from a member of whom another has told
 
 
 class PeerGroup(NamedTuple):
@@ -146,6 +148,7 @@ class _Gathering:
         self.endpoint, self.patience_s = endpoint, patience_s
         self.own = last.members if last is not None else ()
         self.proposed: PeerGroup | None = None
+        self.dialled: dict[int, float] = {}  # and until when each is waited for
         self._call((last.number if last is not None else 0) + 1)
 
     def _call(self, number: int) -> None:
@@ -173,20 +176,26 @@ class _Gathering:
 
     def _formed(self) -> PeerGroup | None:
         """The new group, once its members are known and have all called. The first of those that are there says who they are, when all have called or have had the time to."""
+        lost = {event.peer for event in self.endpoint.take_events() if isinstance(event, Lost)}
+        waits_in_vain = self.proposed is not None and not self._all_proposed_called() and time.monotonic() > self.until
+        if lost & self.told or waits_in_vain:
+            self._call(self.number + 1)
         there = {*self.endpoint.peers, self.endpoint.member}
         for peer in there - self.told - {self.endpoint.member}:
             self._send(peer, CALL, self.own)
         self.told = there
         self.heard = {member: last for member, last in self.heard.items() if member in there}
-        is_complete = self.heard.keys() == there or time.monotonic() > self.until
+        self.dialled = {peer: at for peer, at in self.dialled.items() if peer not in there and time.monotonic() < at}
+        is_complete = (self.heard.keys() == there and not self.dialled) or time.monotonic() > self.until
         if min(self.heard) == self.endpoint.member and is_complete:
             members = in_order(self.heard)
             for peer in self.endpoint.peers:
                 self._send(peer, FORM, members)
             return PeerGroup(self.number, members)
-        if self.proposed is not None and set(self.proposed.members) <= self.heard.keys():
-            return self.proposed
-        return None
+        return self.proposed if self._all_proposed_called() else None
+
+    def _all_proposed_called(self) -> bool:
+        return self.proposed is not None and set(self.proposed.members) <= self.heard.keys()
 
     def _send(self, peer: int, what: str, members: tuple[int, ...]) -> None:
         told = Told(members, dict(self.endpoint.addresses))
@@ -215,6 +224,7 @@ class _Gathering:
             self.heard[peer] = members
         elif self.endpoint.member in members:
             self.proposed = PeerGroup(number, members)
+            self.until = time.monotonic() + min(MEET_S, self.patience_s)
         else:  # too late for this one
             self._call(number + 1)
 
@@ -222,11 +232,14 @@ class _Gathering:
         """Others that the sender has, and this member has not met. Of two the one with the lower number goes to the other."""
         self.endpoint.learn(there)
         if unknown := {peer for peer in there if peer > self.endpoint.member} - {*self.endpoint.peers}:
-            self.endpoint.reach(unknown)
+            for peer in unknown - self.endpoint.reach(unknown):
+                self.dialled.setdefault(peer, time.monotonic() + MEET_S)
 
 
 def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
     """Members by the group that each was in before: first those of whom most come, in their order; who is new comes last."""
+    # Groups that differ only by who is gone count as one: so the first stays the first.
+    heard = {member: tuple(each for each in last if each in heard) for member, last in heard.items()}
     come = Counter(heard.values())
 
     def place(member: int) -> tuple[Any, ...]:
