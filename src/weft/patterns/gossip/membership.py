@@ -48,6 +48,7 @@ class Membership:
         self.begun = 0  # the step at which its group was formed
         #: It speaks for the run. Where a network was cut, one half does, the larger one: it evaluates and saves.
         self.speaks = True
+        self.silent: set[int] = set()  # of all its earlier groups, those that may go on as the other half
         #: One that joined may leave by itself; what others are asked to do, all do.
         self.asked_to_leave = ctx.stop_requested if ctx.joins else lambda: False
         if ctx.joins:
@@ -85,8 +86,9 @@ class Membership:
         self.group = regroup(self.endpoint, last, self.endpoint.deadline_s)
         self.endpoint.raise_if_failed()  # the others would save what the run is not resumed from
         self.link = self.form(self.group)
-        silent = {*(last.members if last is not None else ())} & {*self.endpoint.peers} - {*self.group.members}
-        self.speaks = size_and_first(self.group.members) >= size_and_first(silent)
+        self.silent.update(last.members if last is not None else ())
+        self.silent &= {*self.endpoint.peers} - {*self.group.members}
+        self.speaks = size_and_first(self.group.members) >= size_and_first(self.silent)
 
     def _await_enough(self) -> None:
         """Of fewer peers than the run needs none trains, until others call."""
