@@ -11,9 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
+from tests.laws.gossip_kills import PRELOAD, run_with_kills
 from tests.laws.reference import Regression, distance, train_plainly
 from tests.laws.test_allreduce import EQUAL
 from tests.laws.test_join import Joiners, Watcher, events_of, helpers
@@ -24,11 +26,13 @@ from weft import Gossip
 from weft.clusters.base import Exited
 from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.local import Local
+from weft.comm.inproc import inproc_endpoints
 from weft.data.sampler import Sampler
 from weft.driver.supervision.attempt import Attempt
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
+from weft.patterns.gossip.membership import Membership
 from weft.testing import freeze, kill, raise_error
 from weft.testing.hosts import hosts
 
@@ -207,6 +211,25 @@ def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, patt
             joined.append(host.popen([*weft_command, "join", at, "--key", "swarm.key"], cwd=tmp_path))
         assert [process.wait(120) for process in (run, *joined)] == [0, 0, 0]
     assert {event.values["member"] for event in events_of(tmp_path / "run", "joined")} == {2, 3}
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) -> None:
+    """A little of what ``python -m tests.laws.gossip_chaos`` does."""
+    with weft.warm(PRELOAD):
+        for seed, pattern in enumerate([Gossip(), Gossip(rule="adpsgd")]):
+            outcome = run_with_kills(pattern, "tcp", 5, seed, tmp_path / pattern.rule)
+            assert (outcome.kills, outcome.faults) == (5, [])
+            assert outcome.compared
+
+
+def test_the_smaller_half_does_not_speak_for_the_run_however_often_it_regroups() -> None:
+    endpoints = inproc_endpoints(3, deadline_s=0.1)
+    alone = Membership(mock.Mock(endpoint=endpoints[2], world=3, joins=False))
+    for _ in range(2):
+        alone._regroup(alone.group)
+        assert (alone.group.members, alone.speaks) == ((2,), False)
 
 
 def wait_for(condition: Callable[[], bool]) -> None:
