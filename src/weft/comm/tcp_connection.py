@@ -115,6 +115,8 @@ class Connection:
             if budget <= 0:
                 self.wake_at(1)  # the rest of the frame may be here, and be less than it would wake for
                 return False
+            if self.secure is not None:
+                self.secure.awaits_read = False  # this read may end the handshake, and nothing more may come to wake us
             try:
                 num_bytes = self.sock.recv_into(space[:CHUNK_BYTES])
             except BlockingIOError:

@@ -1,0 +1,31 @@
+"""A hello waits for the handshake, and no longer."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from weft.comm.tcp import TcpEndpoint, listen
+from weft.comm.tls import make_key
+
+
+def test_a_hello_leaves_also_if_the_handshake_ends_within_a_read(tmp_path: Path) -> None:
+    """As when its last bytes come between the attempt to write and the read that follows."""
+    make_key(key := tmp_path / "key")
+    listeners = [listen(), listen()]
+    addresses = {member: listener.getsockname() for member, listener in enumerate(listeners)}
+    first, second = (TcpEndpoint(k, listeners[k], addresses, 10.0, dials=False, key=str(key)) for k in (0, 1))
+    with contextlib.closing(first), contextlib.closing(second):
+        first.reach([1])
+        second.serve(10.0)
+        (connection,) = second._strangers
+        until = time.monotonic() + 10.0
+        while not second.peers and time.monotonic() < until:
+            first.serve(0.01)
+            with second._serving(connection):
+                connection.read(second._take_head, second._heard)
+        while not first.peers and time.monotonic() < until:
+            second.serve(0.01)
+            first.serve(0.01)
+        assert (first.peers, second.peers) == ((1,), (0,))
