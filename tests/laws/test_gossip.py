@@ -345,6 +345,16 @@ def test_goes_on_as_if_undisturbed(tmp_path: Path, options: dict[str, Any]) -> N
     assert distance(final_parameters(resumed.run_dir), final_parameters(whole.run_dir)) == 0
 
 
+def test_a_graph_from_a_file_is_found_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("chain.txt").write_text("0 1\n1 2\n")
+    with pytest.raises(weft.MemberFailed):
+        train(tmp_path, Regression(), 3, Gossip(graph="file:chain.txt"), save_every=4, faults=[raise_error(1, step=6)])
+    monkeypatch.chdir(tmp_path / "run")
+    make_graph.cache_clear()
+    assert weft.resume(tmp_path / "run", task=Regression()).steps == STEPS
+
+
 def test_the_table_of_graphs_in_the_docs_holds() -> None:
     page = (Path(__file__).parents[2] / "docs" / "gossip.md").read_text()
     rows = [line.split("|") for line in page.splitlines() if line.startswith("| `") and line.count("|") == 5]
@@ -384,6 +394,8 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
         (Gossip(), {"attack": "nan"}, "attack=nan and attackers=0 go together"),
         (Gossip(), {"attack": "nan", "attackers": 5}, "attackers=5 leaves no honest peer of 5"),
         (Gossip(), {"attack": "lies", "attackers": 1}, "unknown attack 'lies'"),
+        (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "do not mix under rule=adpsgd"),
+        (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "do not mix under compress=int8"),
         (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "nobody can lie under localsgd"),
         (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, and there are 5"),
     ],
@@ -397,3 +409,12 @@ def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str
 def test_more_liars_than_the_rule_bears_are_told(tmp_path: Path, pattern: Any) -> None:
     with pytest.warns(UserWarning, match="attackers=2 are more than the 1 that"):
         train(tmp_path, Regression(), 5, pattern(combine=weft.Combine("trimmed", f=1)), attack="ipm", attackers=2)
+
+
+def test_a_model_that_is_not_finite_never_leaves_its_peer(tmp_path: Path) -> None:
+    class Explodes(Regression):
+        def schedule(self, optimizer: Any, total_steps: int) -> Any:
+            return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float("inf") if step == 2 else 1.0)
+
+    with pytest.raises(weft.MemberFailed, match="not finite after step 3, and this peer does not pass it on"):
+        train(tmp_path, Explodes("plain"), 2, Gossip())

@@ -110,6 +110,7 @@ def test_all_stop_at_one_step(tmp_path: Path, options: dict[str, Any]) -> None:
     ((step, _),) = set(last.values())
     assert step == events_of(tmp_path, "saved")[-1].step
     assert not events_of(tmp_path, "view")
+    assert None not in [loss for event in events_of(tmp_path, "loss") for loss in event.values["loss"]]
 
 
 @pytest.mark.multiprocess

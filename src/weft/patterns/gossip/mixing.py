@@ -16,7 +16,7 @@ from weft.comm.collectives import as_bytes
 from weft.comm.link import SoloLink, tell_all
 from weft.config import part_of
 from weft.data.sampler import Draw
-from weft.errors import CommError
+from weft.errors import CommError, TaskError
 from weft.patterns.base import OWN
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, large_ones
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
@@ -26,7 +26,7 @@ from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
-from weft.patterns.training.loop import Exchange, FlatBuffers, Replica
+from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, all_finite
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
@@ -296,6 +296,10 @@ class Mixing(Exchange):
     def _fill(self) -> None:
         """What this peer gives: its model, or by push-sum its part of the mean, from which its steps have led it as far as they led the model."""
         torch._foreach_copy_(list(self.flat.views.values()), list(self.replica.mixed().values()))
+        if self.robust is None and not all_finite(self.flat.buffers) and (broken := self.replica.broken()):
+            raise TaskError(
+                f"parameter {broken[0]!r} is not finite after step {self.replica.step}, and this peer does not pass it on. Look for sqrt, log, norm or a division at 0 in the loss, or lower the learning rate."
+            )
         if self.last is not None and self.weight != 1.0:
             torch._foreach_add_(self.flat.buffers, self.last.buffers, alpha=self.weight - 1.0)
 

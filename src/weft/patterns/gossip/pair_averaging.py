@@ -122,8 +122,8 @@ class PairAveraging(Mixing):
             self._check_deadline(missing, begun, "the mean of all")
             self._receive(WAIT_S)
         if any(told.kind == "stop" for told in self.at_barrier.values()):
-            # One step further than the furthest, which may be past the point of its step at which it could stop.
-            self.stop_at = replica.skips_to = 1 + max(told.step for told in self.at_barrier.values())
+            replica.skips_to = max(told.step for told in self.at_barrier.values())
+            self.stop_at = replica.skips_to + 1  # the furthest may be past the point of its step at which it could stop
         self.at_barrier.clear()
 
     def _post(self, rank: int, kind: Kind, tensors: Sequence[Tensor] = ()) -> None:

@@ -13,9 +13,10 @@ where ``lr g`` stands for a step of the task's optimizer. ``every`` steps there 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import ALONE, NONE
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
     from weft.config import Config
     from weft.events import Event
     from weft.report_data import Section
+    from weft.task import Task
 
 FINE = 64  # levels of qsgd, by which rounding in blocks of 1024 leaves less than it was given
 
@@ -180,6 +182,11 @@ class Gossip(Pattern):
     def graph_of(self, workers: int, config: Config) -> Graph:
         return make_graph(self.chosen_graph, workers, config.seed)
 
+    def left_open(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
+        """The whole path of a graph's file: a resume may start elsewhere."""
+        path = parse(self.chosen_graph).path
+        return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
+
     def among(self, peers: int) -> Gossip:
         """As so many go on with it, after some have come or gone."""
         return replace(self, graph=nearest_possible(self.chosen_graph, peers))
@@ -220,6 +227,11 @@ class Gossip(Pattern):
         """Whether each peer has so many neighbours that the rule says something of them."""
         if config.attackers >= config.workers:
             raise ConfigError(f"attackers={config.attackers} leaves no honest peer of {config.workers}: use fewer.")
+        if config.attackers and (self.rule not in ("atc", "dpsgd") or self.compress != NONE):
+            other = f"rule={self.rule}" if self.compress == NONE else f"compress={self.compress}"
+            raise Incompatible(
+                f"attack={config.attack} is played on whole models, which peers do not mix under {other}: leave one out."
+            )
         if not self.combine.robust or config.workers == 1:
             return
         fewest = self.graph_of(config.workers, config).fewest

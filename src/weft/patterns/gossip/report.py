@@ -73,7 +73,10 @@ def draw(pairs: Collection[tuple[int, int]]) -> str:
         f'<line x1="{at[i][0]:.1f}" y1="{at[i][1]:.1f}" x2="{at[j][0]:.1f}" y2="{at[j][1]:.1f}"/>' for i, j in edges
     )
     dots = "".join(f'<circle cx="{x:.1f}" cy="{y:.1f}" r="{dot:.1f}"/>' for x, y in at.values())
+    labelled = at.items() if len(peers) <= MOST_PEERS else ()
+    numbers = "".join(f'<text x="{x:.1f}" y="{y + 3.5:.1f}">{peer}</text>' for peer, (x, y) in labelled)
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {SIDE} {SIDE}" width="{SIDE}" height="{SIDE}">'
-        f'<g stroke="#8a94a0" stroke-opacity="0.5">{lines}</g><g fill="#2b7bba">{dots}</g></svg>'
+        f'<g stroke="#8a94a0" stroke-opacity="0.5">{lines}</g><g fill="#2b7bba">{dots}</g>'
+        f'<g fill="#fff" font-size="10" font-family="sans-serif" text-anchor="middle">{numbers}</g></svg>'
     )
