@@ -367,14 +367,7 @@ class Endpoint(ABC):
         if not self._lost:
             return
         gone = [lost for peer, lost in sorted(self._lost.items()) if peer in watch or peer in needed]
-        for lost in gone:
-            if lost.error is not None:
-                raise lost.error
-        if dead := [lost for lost in gone if not lost.left]:
-            ranks = tuple(lost.peer for lost in dead)
-            raise PeerLost(f"{doing}: {ranks_are(ranks)} gone ({dead[0].reason})", ranks)
-        if left := tuple(lost.peer for lost in gone if lost.peer in needed):
-            raise PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed)", left)
+        raise_for(gone, needed, doing)
 
     def _late(self, needed: Collection[int], watch: Collection[int], until: float, doing: object) -> DeadlineExceeded:
         silent = {p for p in watch if p in self.peers and self._heard.get(p, 0.0) < until - 4 * self._sign_every_s}
@@ -435,6 +428,18 @@ class Endpoint(ABC):
         self._silent.discard(lost.peer)
         self._events.append(lost)
         self._posted.pop(lost.peer, None)
+
+
+def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> None:
+    """First for one that said why it ended, then for those that died, last for those that left while they are ``needed``."""
+    for lost in gone:
+        if lost.error is not None:
+            raise lost.error
+    if dead := [lost for lost in gone if not lost.left]:
+        ranks = tuple(lost.peer for lost in dead)
+        raise PeerLost(f"{doing}: {ranks_are(ranks)} gone ({dead[0].reason})", ranks)
+    if left := tuple(lost.peer for lost in gone if lost.peer in needed):
+        raise PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed)", left)
 
 
 def ask_after_s(patience_s: float) -> float:
