@@ -104,6 +104,11 @@ def check_positive(name: str, value: float) -> None:
         raise ConfigError(f"{name}={value} is not possible: give a positive number.")
 
 
+def check_not_negative(name: str, value: float) -> None:
+    if not value >= 0:
+        raise ConfigError(f"{name}={value} is not possible: give a number of 0 or more.")
+
+
 def describe(cls: type) -> list[Option]:
     """The options of a class, with defaults. Docs come from a dataclass's ``field(metadata={"doc": ...})``, or, where
     ``__init__`` is written out, from ``Annotated[int, "..."]``."""

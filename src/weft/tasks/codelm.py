@@ -23,7 +23,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import key_int
 from weft.errors import ConfigError, TaskError, UnknownName
-from weft.options import check_positive
+from weft.options import check_not_negative, check_positive
 from weft.task import Defaults, Task
 
 VOCABULARY = 256
@@ -220,6 +220,7 @@ class ByteLM(Task):
     test_windows: int = field(
         default=256, metadata={"doc": "held-out windows at most, spread evenly over the held-out text"}
     )
+    weight_decay: float = field(default=0.01, kw_only=True, metadata={"doc": "of AdamW"})
 
     def __post_init__(self) -> None:
         if self.size not in SHAPES:
@@ -231,6 +232,7 @@ class ByteLM(Task):
                 raise ConfigError(f"{name}={value} is not possible: give a positive number, or 0 for the size's own.")
         for name in ("lr", "test_windows"):
             check_positive(name, getattr(self, name))
+        check_not_negative("weight_decay", self.weight_decay)
         self.seq_len = self.seq_len or SHAPES[self.size].seq_len
         self.layers = self.layers or SHAPES[self.size].layers
 
@@ -246,7 +248,7 @@ class ByteLM(Task):
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         # fused: 3 ms for `small` and 16 for `medium` on one core, against 8 and 60 to 100 of the loop and foreach
-        return torch.optim.AdamW(params, lr=self.lr, betas=ADAM_BETAS, fused=True)
+        return torch.optim.AdamW(params, lr=self.lr, betas=ADAM_BETAS, weight_decay=self.weight_decay, fused=True)
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> torch.optim.lr_scheduler.LRScheduler:
         warmup = total_steps // WARMUP

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from weft.errors import TaskError
-from weft.options import check_positive
+from weft.options import check_not_negative, check_positive
 from weft.task import Defaults, Task
 
 TEST_EVERY = 5  # of the examples of a label, in file order, one in five is held out
@@ -60,6 +60,13 @@ class _Classifier(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=64, epochs=15)
 
     lr: float
+    momentum: float
+    weight_decay: float
+
+    def _check_optimizer(self) -> None:
+        check_positive("lr", self.lr)
+        check_not_negative("momentum", self.momentum)
+        check_not_negative("weight_decay", self.weight_decay)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
         return split(*read_digits())
@@ -69,7 +76,7 @@ class _Classifier(Task):
         return F.cross_entropy(model(x), y)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=self.lr, momentum=0.9, fused=True)
+        return torch.optim.SGD(params, lr=self.lr, momentum=self.momentum, weight_decay=self.weight_decay, fused=True)
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, tuple[float | Tensor, float]]:
         x, y = batch
@@ -83,11 +90,13 @@ class Digits(_Classifier):
     """Two convolutions, each pooled, and a linear head."""
 
     width: int = field(default=16, metadata={"doc": "channels of the first convolution; the second has twice as many"})
-    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD with momentum 0.9"})
+    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})
+    momentum: float = field(default=0.9, metadata={"doc": "of SGD"})
+    weight_decay: float = field(default=0.0, metadata={"doc": "of SGD"})
 
     def __post_init__(self) -> None:
         check_positive("width", self.width)
-        check_positive("lr", self.lr)
+        self._check_optimizer()
 
     def model(self) -> nn.Module:
         w = self.width
@@ -108,11 +117,13 @@ class DigitsMLP(_Classifier):
     """Two hidden layers."""
 
     hidden: int = field(default=64, metadata={"doc": "width of the two hidden layers"})
-    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD with momentum 0.9"})
+    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})
+    momentum: float = field(default=0.9, metadata={"doc": "of SGD"})
+    weight_decay: float = field(default=0.0, metadata={"doc": "of SGD"})
 
     def __post_init__(self) -> None:
         check_positive("hidden", self.hidden)
-        check_positive("lr", self.lr)
+        self._check_optimizer()
 
     def model(self) -> nn.Module:
         h = self.hidden
