@@ -18,6 +18,7 @@ WeftError                     .code = exit status of the command line
 │   └── AddressInUse          the port is taken
 ├── MemberFailed              a member of the run raised or died; leads with the culprit
 └── Interrupted               the user stopped the run; says how to resume
+    └── Paused                the run has come to where it was to pause, and is evaluated and saved there
 """
 
 from __future__ import annotations
@@ -132,6 +133,10 @@ class Interrupted(WeftError):
     code = 130
 
 
+class Paused(Interrupted):
+    pass
+
+
 _NO_ROOM = "Free space, keep fewer checkpoints, or put the run folder on a larger disk"
 _NO_RIGHT = "Make it writable, or choose another run folder"
 _CURES = {
@@ -144,9 +149,14 @@ _CURES = {
 }
 
 
-def kind_of(error: WeftError) -> str:
+def cause_of(error: WeftError) -> str:
+    """Without who met it, and what became of the run."""
+    return getattr(error, "cause", "") or error.message
+
+
+def kind_of(cause: str) -> str:
     """The same for failures of several runs that have one cause, whichever worker met it at whichever step."""
-    return re.sub(r"\d+", "N", (getattr(error, "cause", "") or error.message).strip())
+    return re.sub(r"\d+", "N", cause.strip())
 
 
 def cure_of(error: OSError) -> str:

@@ -6,7 +6,7 @@ Kinds and their ``values``:
   started   pid
   ticks     steps that ended since the last tick: first, last, loss (list: mean over the global batch, one entry a
             step), examples (joined), compute_s, exchange_s, wait_s, skew_s (of wait_s: for slower members' compute), hidden_s
-            (of exchanges beside these two, while backward went on), data_s (this member's seconds), bytes_sent, messages; sent (bytes by group) where it stands in several.
+            (of exchanges beside these two, while backward went on), data_s (this member's seconds), bytes_sent, bytes_between (of these, for evaluations and saves), messages; sent (bytes by group) where it stands in several.
             Where the member knows its own share only: own_loss and own_weight (lists) in place of loss; neither where another
             member tells the loss. staleness: by updates since it was read, how many shares were joined
   loss      first, last, loss (list): the joined mean, put together by the driver from all members' own
@@ -47,6 +47,7 @@ import math
 import os
 import time
 from collections.abc import Iterator
+from io import FileIO
 from pathlib import Path
 from typing import Any
 
@@ -76,22 +77,7 @@ class EventLog:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a+b", buffering=0)
-        self._cut_torn_line()
-
-    def _cut_torn_line(self) -> None:
-        """Of a writer that was killed, or had no room: the next line would join it, and both be lost."""
-        end = self._file.seek(0, os.SEEK_END)
-        start = end
-        while start > 0:
-            begin = max(0, start - (1 << 16))
-            self._file.seek(begin)
-            found = (self._file.read(start - begin) or b"").rfind(b"\n")
-            if found >= 0:
-                start = begin + found + 1
-                break
-            start = begin
-        if start < end:
-            self._file.truncate(start)
+        cut_torn_line(self._file)
 
     def write(self, event: Event) -> None:
         """OSError where there is no room; the lines before stay whole."""
@@ -103,6 +89,22 @@ class EventLog:
 
     def close(self) -> None:
         self._file.close()
+
+
+def cut_torn_line(file: FileIO) -> None:
+    """Of a writer that was killed, or had no room: the next line would join it, and both be lost."""
+    end = file.seek(0, os.SEEK_END)
+    start = end
+    while start > 0:
+        begin = max(0, start - (1 << 16))
+        file.seek(begin)
+        found = (file.read(start - begin) or b"").rfind(b"\n")
+        if found >= 0:
+            start = begin + found + 1
+            break
+        start = begin
+    if start < end:
+        file.truncate(start)
 
 
 def read_events(path: Path) -> Iterator[Event]:

@@ -110,9 +110,13 @@ class ProcessSession(Session):
             self._process.wait(CLOSE_S)
         self._kill()
 
-    def _kill(self) -> None:
+    def abort(self) -> None:
+        """Kill all of its processes. From any thread: whoever polls the session then raises."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
+
+    def _kill(self) -> None:
+        self.abort()
         self._process.wait()
 
     def rest(self) -> bool:

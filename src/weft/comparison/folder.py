@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import hashlib
 import inspect
+import re
 import secrets
 import shutil
 from collections.abc import Mapping
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 SAVED, PAGE = "comparison.json", "comparison.html"
+#: What a script does when it is run, which workers never do.
+MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE)
 
 
 def open_folder(
@@ -68,7 +71,7 @@ def code_of(task: Task | str) -> str:
         if not isinstance(task, str):
             text = inspect.getsource(type(task))
         elif task not in TASKS and (path := _file_of(task)):
-            text = path.read_text()
+            text = MAIN.sub("", path.read_text())
         else:
             return ""
     except (OSError, TypeError, UnicodeDecodeError):

@@ -1,12 +1,12 @@
 """What a run has shown, read from its events: when it evaluated, and what it had drawn and sent by then.
 
-Seconds are those of training, as the workers tell them: evaluations, checkpoints and the start of processes are left out.
+Seconds and bytes are those of training, as the workers tell them: evaluations, checkpoints and the start of processes are left out.
 """
 
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 
 from weft.comparison.results import Evaluation, Trial
@@ -26,7 +26,13 @@ class Course:
         self.steps.append(values["last"])
         self.seconds.append(self.seconds[-1] + sum(values.get(key, 0.0) for key in SHARES.values()))
         self.examples.append(self.examples[-1] + values.get("examples", 0))
-        self.sent.append(self.sent[-1] + values["bytes_sent"])
+        self.sent.append(self.sent[-1] + values["bytes_sent"] - values.get("bytes_between", 0))
+
+    def go_back(self, step: int) -> None:
+        """The run goes on from a checkpoint: what came after it is done again."""
+        kept = bisect_right(self.steps, step)
+        for each in (self.steps, self.seconds, self.examples, self.sent):
+            del each[kept:]
 
     def at(self, step: int, of: list[float]) -> float:
         """Between two of its words it goes on evenly."""
@@ -49,6 +55,8 @@ def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
         summary.add(event)
         if event.kind == "ticks":
             courses.setdefault((event.role, event.member), Course()).add(event)
+        elif event.kind == "started" and (event.role, event.member) in courses:
+            courses[event.role, event.member].go_back(event.step)
         elif event.kind == "eval":
             evaluations.append(event)
     workers = [course for (role, _), course in courses.items() if role == "worker"]

@@ -22,7 +22,7 @@ from weft.comparison.results import Comparison, Goal, Row, Trial
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
-from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, kind_of
+from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, kind_of
 from weft.patterns import registry
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
@@ -158,7 +158,7 @@ class Trials:
         except Interrupted:
             raise
         except WeftError as error:
-            again = self.first_error is not None and kind_of(error) == kind_of(self.first_error)
+            again = self.first_error is not None and kind_of(cause_of(error)) == kind_of(cause_of(self.first_error))
             self.watcher.on_failure(entry.text, "it failed in the same way" if again else error.message)
             self.failures[entry.text] = error.message
             self.first_error = self.first_error or error

@@ -379,6 +379,7 @@ class Context:
     groups: Mapping[str, Link] = field(default_factory=dict)  # the smaller groups it stands in, by name
     endpoint: Endpoint | None = None  # of a pattern whose members exchange frames; ``link`` then joins nobody
     save_every: int = 0  # as the run was told: 0 is only at the end
+    pause_at: int = 0  # the step at which it is saved and evaluated, and stops; 0: none
     tell: Callable[..., None] = lambda kind, **values: None  # an event
     resume: Resume | None = None
     joins: bool = False  # it came later, and may leave when it is asked to
@@ -423,6 +424,7 @@ class StepReport:
     skew_s: float = 0.0  # of wait_s: until the slowest rank had computed
     hidden_s: float = 0.0  # of exchanges beside these, while backward went on
     bytes_sent: int = 0  # since the last report
+    bytes_between: int = 0  # of these, for an evaluation or a save before the step
     sent: dict[str, int] = field(default_factory=dict)  # the same by group, for a member of several
     messages: int = 0
     balance: Decision | None = None  # the shares change
@@ -672,6 +674,10 @@ class Pattern(ABC):
 
     def period(self, facts: Facts, config: Config) -> int:
         """Steps from one moment at which all replicas are equal to the next: saving there costs no exchange."""
+        return 1
+
+    def pauses_every(self, facts: Facts, config: Config) -> int:
+        """At the multiples of this step one more checkpoint changes nothing of the result; 0: there are no such steps."""
         return 1
 
     def sections(self, events: Iterable[Event]) -> Sequence[Section]:

@@ -43,7 +43,18 @@ from weft.task_loading import load_task
 from weft.trace_spans import Spans, local_clock
 
 TICK_S = 0.2
-SUMS = ("examples", "compute_s", "exchange_s", "wait_s", "skew_s", "hidden_s", "data_s", "bytes_sent", "messages")
+SUMS = (
+    "examples",
+    "compute_s",
+    "exchange_s",
+    "wait_s",
+    "skew_s",
+    "hidden_s",
+    "data_s",
+    "bytes_sent",
+    "bytes_between",
+    "messages",
+)
 USAGE_S = 1.0
 
 
@@ -174,6 +185,7 @@ def work(seat: Seat) -> None:
             groups=links,
             endpoint=endpoint,
             save_every=job.save_every,
+            pause_at=job.pause_at,
             tell=reporter.send,
             stop_requested=seat.stop_requested,
             resume=resume,
@@ -320,6 +332,7 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, spans: Spans | 
             reporter.leads = False
             reporter.add(point)
             continue
+        point.stop |= job.pauses(point.version)
         if point.leads is not None:
             reporter.leads = point.leads
         if point.version > told:
@@ -356,7 +369,7 @@ def keep(
         reporter.flush()
         with span("save"):
             save(point, reporter, job, link)
-    if point.ended or (eval_every and point.version % eval_every == 0):
+    if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
         reporter.flush()
         with span("evaluate"):
             metrics = point.evaluate()

@@ -42,6 +42,7 @@ class Run:
     log: RunLog
     limit: RestartLimit
     join_server: JoinServer | None  # where others may join
+    pause_at: int = 0  # a step
 
     @property
     def resume_command(self) -> str:
@@ -61,6 +62,7 @@ class Attempt:
             facts=prepared.facts,
             total_steps=prepared.total_steps,
             save_every=prepared.save_every,
+            pause_at=run.pause_at,
             resume_from=found.path if found else "",
         )
         payload = msgspec.to_builtins(self.job)
@@ -199,6 +201,8 @@ class Attempt:
                 f"stopped at once; what came after the newest checkpoint is lost. Go on with: {self.run.resume_command}"
             )
         failures = record.failures
-        if not (failures or self.run.interrupts.count) and log.totals.step < self.run.prepared.total_steps:
+        if not (failures or self.run.interrupts.count) and log.totals.step < (
+            self.run.pause_at or self.run.prepared.total_steps
+        ):
             failures = record.spared  # the others ended as if all were done
         return self.failures.summary(failures, self.restarts.checkpoint) if failures else None

@@ -28,7 +28,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     save_every: int = 0  # 0: only at the end
     per_host: int = 1  # workers on the host that has the most
     shares_gpus: bool = True  # they see the same; else a launcher may have given each its own
+    pause_at: int = 0  # the step at which the run is saved and evaluated, and stops; 0: none
     resume_from: str = ""
     saved: dict[str, tuple[int, ...]] = {}  # shapes of the model in the checkpoint to go on from, by name
     joins: Begun | None = None  # of a member that comes later
     surroundings: Surroundings = Surroundings()  # for the same: those of the others
+
+    def pauses(self, step: int) -> bool:
+        return 0 < self.pause_at <= step

@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from weft.clusters.base import Session
+from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.run_log import RunLog
 from weft.errors import Interrupted
 
@@ -24,11 +25,12 @@ class Interrupts:
 
     ``lasting``: and goes on to do so, for a program that has nothing else to do but to say how it ended. ``once``: a second
     signal counts for nothing: torchrun passes on what the terminal has sent us already, and ends us itself in time.
-    ``over``: the run has ended, and what is left is to say how: no signal cuts that short.
+    ``over``: the run has ended, and what is left is to say how: no signal cuts that short. ``pause_at``: the part of its steps
+    after which the run stops without a signal.
     """
 
-    def __init__(self, lasting: bool = False) -> None:
-        self.lasting = lasting
+    def __init__(self, lasting: bool = False, pause_at: float | None = None) -> None:
+        self.lasting, self.pause_at = lasting, pause_at
         self.once = False
         self.count = 0
         self.training = False
@@ -50,6 +52,15 @@ class Interrupts:
         self.count = 1 if self.once else self.count + 1
         if not self.training and not self.over:
             raise Interrupted("stopped before training began: nothing was lost.")
+
+
+def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
+    """The step nearest to this part of a run, after step ``done``, at which a pause changes nothing; 0: there is none."""
+    every = prepared.pattern.pauses_every(prepared.facts, prepared.config) or prepared.save_every
+    if part is None or not every:
+        return 0
+    step = every * max(round(part * prepared.total_steps / every), done // every + 1)
+    return step if step < prepared.total_steps else 0
 
 
 class StopRequest:

@@ -16,8 +16,8 @@ from weft.driver.supervision.join_server import Over, open_join_server
 from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
-from weft.driver.supervision.stopping import Interrupts
-from weft.errors import Interrupted, MemberFailed
+from weft.driver.supervision.stopping import Interrupts, pause_step
+from weft.errors import Interrupted, MemberFailed, Paused
 from weft.report.exporters import Observer
 
 
@@ -40,7 +40,8 @@ def supervise(
         interrupts.training = True
         with open_join_server(config) as join_server:
             limit = RestartLimit(config.restarts, prepared.pattern.roles(config.workers))
-            run = Run(prepared, folder, session, interrupts, log, limit, join_server)
+            pause_at = pause_step(interrupts.pause_at, prepared, found.step if found else 0)
+            run = Run(prepared, folder, session, interrupts, log, limit, join_server, pause_at)
             if found:
                 log.take_up(found.step)
                 log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
@@ -96,6 +97,8 @@ def check_finished(run: Run) -> None:
     step, total = run.log.totals.step, run.prepared.total_steps
     if step >= total:
         return
+    if 0 < run.pause_at <= step:
+        raise Paused(f"paused at step {step} of {total}, and saved. Go on with: {run.resume_command}")
     if not run.interrupts.count:
         raise MemberFailed(
             f"all members ended at step {step} of {total}, and nobody had asked them to. "

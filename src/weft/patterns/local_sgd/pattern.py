@@ -125,6 +125,12 @@ class LocalSGD(Pattern):
     def period(self, facts: Facts, config: Config) -> int:
         return config.steps_per_epoch(facts.train_examples or 1) if self.every == "epoch" else self.every
 
+    def pauses_every(self, facts: Facts, config: Config) -> int:
+        """Workers average for a checkpoint, so it has to come where they do so anyway."""
+        period = self.period(facts, config)
+        shifts = self.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
+        return 0 if shifts else period
+
     def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
         total = config.total_steps(facts.train_examples)
         return {"every": max(1, total // MEETINGS)} if total < MEETINGS * self.period(facts, config) else {}

@@ -490,14 +490,15 @@ class Meter:
         self.begin()
 
     def begin(self) -> None:
-        self.begun = [(t.busy_s, t.wait_s, t.messages) for t in self.traffics.values()]
+        self.begun = [(t.busy_s, t.wait_s, t.messages, t.bytes_sent) for t in self.traffics.values()]
 
     def end(self, report: StepReport) -> None:
-        for (name, t), (busy_s, wait_s, messages) in zip(self.traffics.items(), self.begun, strict=True):
+        for (name, t), (busy_s, wait_s, messages, sent_before) in zip(self.traffics.items(), self.begun, strict=True):
             if name not in self.aside:
                 report.exchange_s += t.busy_s - busy_s
                 report.wait_s += t.wait_s - wait_s
             report.messages += t.messages - messages
+            report.bytes_between += sent_before - self.sent[name]
             sent, self.sent[name] = t.bytes_sent - self.sent[name], t.bytes_sent
             report.bytes_sent += sent
             if len(self.traffics) > 1:

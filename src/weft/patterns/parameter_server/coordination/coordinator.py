@@ -116,7 +116,7 @@ class Coordinator(Server):
 
     def next_pause(self, version: int) -> int:
         """The next version at which the run is saved or evaluated."""
-        asked = [every for every in (self.ctx.save_every, self.ctx.config.eval_every) if every]
+        asked = [every for every in (self.ctx.save_every, self.ctx.config.eval_every, self.ctx.pause_at) if every]
         return min([self.ctx.total_steps, *((version // every + 1) * every for every in asked)])
 
     def safe_point(self, version: int, report: StepReport) -> SafePoint:
