@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from weft.patterns.training.outer_optimizer import Outer as Outer
     from weft.task import Defaults as Defaults
     from weft.task import Task as Task
+    from weft.tuning.api import tune as tune
 
 
 # Imported when first asked for: `weft --help` and `import weft` stay quick, and torch is left to those who train.
@@ -73,6 +74,7 @@ _HOMES = {
     "join": "weft.driver",
     "resume": "weft.driver",
     "run": "weft.driver",
+    "tune": "weft.tuning.api",
     "warm": "weft.clusters.local",
 }
 

@@ -253,6 +253,84 @@ def compare(
 
 
 @app.command()
+@takes_settings(COMPARED, left_open=COMPARED, unset={"workers": "1; 2 where patterns, their options or bytes matter"})
+def tune(
+    t: TaskSettings,
+    o: PatternSettings,
+    space: Annotated[
+        list[str],
+        typer.Option(
+            metavar="NAME=VALUES",
+            help="a setting to search: lr=1e-4..1:log, every=1,10,50, pattern=allreduce,localsgd; may be given again",
+            default_factory=list,
+            show_default=False,
+        ),
+    ],
+    task: Annotated[str | None, typer.Argument(help="as for `weft run` [default: that of --study]")] = None,
+    trials: Annotated[int | None, typer.Option(help="of the whole study, whoever runs them [default: 20]")] = None,
+    goal: Annotated[
+        str | None,
+        typer.Option(
+            help="accuracy, rmse:min, or several, also of seconds and bytes: loss,bytes [default: the task's first metric]"
+        ),
+    ] = None,
+    halving: Annotated[
+        bool | None, typer.Option(help="stop the worse half of trials early, twice [default: on]")
+    ] = None,
+    seeds: Annotated[int | None, typer.Option(help="train the finalists with so many seeds [default: 1]")] = None,
+    parallel: Annotated[int, typer.Option(help="trials at once; 0: as many as cores and GPUs allow")] = 0,
+    study: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PATH|URL",
+            help="a folder or a database; a study that is there is joined [default: a new one in runs/]",
+        ),
+    ] = None,
+    show: Annotated[bool, typer.Option("--show", help="train nothing: print what --study has found")] = False,
+    pattern: Annotated[str | None, typer.Option("--pattern", "-p", help="of all trials [default: allreduce]")] = None,
+    data: Data = None,
+    *,
+    run_dir: Annotated[
+        Path | None, typer.Option(help="with a database: the folder of the trials, which all hosts share")
+    ] = None,
+    json_: Json = False,
+    **settings: Any,
+) -> None:
+    """Search for the best settings of a task, its pattern and its codec."""
+    from weft.driver import Interrupts
+    from weft.options import parse_assignments
+    from weft.tuning.api import tune as search
+    from weft.tuning.space import split_assignments
+    from weft.tuning.terminal import Live
+
+    if data is not None:
+        t = [*t, _data_option(data)]
+    live = Live(_Console(stderr=json_))
+    with live.status:
+        found = search(
+            task,
+            split_assignments(space),
+            trials=trials,
+            goal=goal or (),
+            halving=halving,
+            seeds=seeds,
+            parallel=parallel,
+            study=study,
+            run_dir=run_dir,
+            show=show,
+            pattern=pattern,
+            task_options=parse_assignments(t, "task"),
+            pattern_options=parse_assignments(o, "pattern"),
+            watcher=live,
+            interrupts=Interrupts(lasting=True),
+            **settings,
+        )
+    live.show(found, whole=show)
+    if json_:
+        _print_json(found.as_json())
+
+
+@app.command()
 @takes_settings(resuming=True)
 def resume(
     run_dir: RunArgument,

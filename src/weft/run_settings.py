@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, TypeVar, get_type_hints
 
@@ -93,11 +93,16 @@ LEFT_OPEN = ("workers", "batch")
 
 
 def takes_settings(
-    names: Iterable[str] = SETTINGS, *, resuming: bool = False, unset: Mapping[str, str] | None = None
+    names: Iterable[str] = SETTINGS,
+    *,
+    resuming: bool = False,
+    left_open: Collection[str] = LEFT_OPEN,
+    unset: Mapping[str, str] | None = None,
 ) -> Callable[[F], F]:
     """A command gets options for these settings in the place of its ``**settings``, after its own that may be given by position.
 
-    ``resuming``: only those that may then be another, each of them None unless it is given. ``unset``: what some are in this command if nobody sets them.
+    ``resuming``: only those that may then be another, each of them None unless it is given. ``left_open``: those that are None then, in any case.
+    ``unset``: what some are in this command if nobody sets them.
     """
 
     def decorate(command: F) -> F:
@@ -105,7 +110,7 @@ def takes_settings(
         first = [each for each in own if each.kind is each.POSITIONAL_OR_KEYWORD]
         last = [each for each in own if each.kind is each.KEYWORD_ONLY]
         taken = [
-            option(name, resuming, (unset or {}).get(name, SETTINGS[name].unset))
+            option(name, resuming, name in left_open, (unset or {}).get(name, SETTINGS[name].unset))
             for name in names
             if not resuming or SETTINGS[name].resumes
         ]
@@ -117,10 +122,10 @@ def takes_settings(
     return decorate
 
 
-def option(name: str, resuming: bool, unset: str) -> inspect.Parameter:
+def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Parameter:
     setting, kind, default = SETTINGS[name], get_type_hints(Config)[name], DEFAULTS[name]
-    if name in LEFT_OPEN:
-        kind, default = kind | None, None
+    if is_open:
+        kind, default, unset = kind | None, None, unset or str(default)
     text, flags = setting.help, setting.flags
     if resuming and name != "insecure":  # which is to be said each time
         kind, default = kind | None, None

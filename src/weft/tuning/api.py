@@ -1,0 +1,204 @@
+"""``weft.tune``: open a study or begin one, work on it until it has ended, and say what it has found."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import hashlib
+import os
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import optuna
+
+from weft.comparison.folder import code_of
+from weft.config import COMPARED
+from weft.driver import Interrupts
+from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
+from weft.machine.resource_limits import usable_cores
+from weft.patterns.base import Pattern
+from weft.shell_commands import weft_command
+from weft.tuning.definition import Definition, Request
+from weft.tuning.importance import importance
+from weft.tuning.preflight import count_gpus, define
+from weft.tuning.request import arguments_of, flat_options, name_task
+from weft.tuning.resources import Resources, gpu_names
+from weft.tuning.results import Study
+from weft.tuning.runner import Runner
+from weft.tuning.search import Search, common_failure
+from weft.tuning.space import parse_dimension
+from weft.tuning.storage import JOURNAL, LOCKS, Storage, is_url
+from weft.tuning.watcher import Watcher
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+MOST_TRIALS = 10_000
+
+
+def tune(
+    task: Task | type[Task] | str | None = None,
+    space: Mapping[str, Any] | None = None,
+    *,
+    trials: int | None = None,
+    goal: str | Sequence[str] = (),
+    halving: bool | None = None,
+    seeds: int | None = None,
+    parallel: int = 0,
+    study: str | Path | None = None,
+    run_dir: str | Path | None = None,
+    show: bool = False,
+    pattern: Pattern | str | None = None,
+    task_options: Mapping[str, Any] | None = None,
+    pattern_options: Mapping[str, Any] | None = None,
+    workers: int | None = None,
+    steps: int | None = None,
+    epochs: float | None = None,
+    batch: int | None = None,
+    seed: int | None = None,
+    dtype: str | None = None,
+    device: str | None = None,
+    partition: str | None = None,
+    threads: int | None = None,
+    deadline_s: float | None = None,
+    watcher: Watcher | None = None,
+    interrupts: Interrupts | None = None,
+) -> Study:
+    """Search ``space`` for the settings with which ``task`` does best by ``goal``. The same as `weft tune`.
+
+    ``space``: by the name of an option of the task or the pattern, or "pattern", "batch", "workers" or "partition": a list of choices, a range
+    ``(low, high)`` or ``(low, high, "log")``, or the text of the command line. ``trials``: of the whole study. ``goal``: metrics, "seconds" or "bytes".
+    ``halving`` (on by default): stop poor trials early. ``seeds``: train the finalists with so many. ``parallel``: trials at once; 0: as many as cores and GPUs
+    allow. ``study``: a folder or a database URL; one that exists is joined, and what is not given is as it was there. ``run_dir``: the folder for the trials of a
+    study in a database. ``show``: only read the study. The other arguments are those of ``weft.run``.
+
+    Raises ConfigError, TaskError or DataError before the first trial; MemberFailed if all trials fail; Interrupted after Ctrl-C.
+
+        found = weft.tune("digits", {"lr": (1e-4, 1.0, "log"), "width": [8, 16]}, trials=16)
+        print(found.best.params, found.best.metrics["accuracy"], found.command(found.best))
+    """
+    settings = {name: value for name, value in locals().items() if name in COMPARED and value is not None}
+    counts = _checked_counts(trials, seeds, parallel, show)
+    if isinstance(pattern, Pattern):
+        pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
+    name, options, task_class = name_task(task, task_options or {})
+    dimensions = [parse_dimension(*each) for each in (space or {}).items()]
+    request = Request(
+        task=name,
+        task_options=options,
+        pattern_options=flat_options(pattern_options or {}),
+        settings=settings | ({"pattern": pattern} if pattern else {}),
+        space={each.name: str(each) for each in dimensions},
+        goal=[each.strip() for each in (goal.split(",") if isinstance(goal, str) else goal)],
+        halving=halving,
+    )
+    with _quiet_optuna(), interrupts or Interrupts() as signals, _runners() as runners:
+        storage, definition = _open(request, str(study or ""), run_dir, show)
+        if definition is None:
+            definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
+        if not show:
+            definition = _join(storage, definition, request, counts)
+            with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
+                gpus = gpu_names(runners[0].submit(count_gpus).result())
+                resources = Resources(max(1, int(usable_cores())), gpus, parallel)
+                _work(Search(storage, task_class, resources, runners, watcher or Watcher()), signals)
+        found = Study(definition, storage.trials(), {}, storage.folder)
+        if found.best is None and not show:
+            raise common_failure(found.trials)
+        found.importance.update(importance(definition.space, found.ranking))
+    from weft.tuning.page import write_page  # and with it jinja2, which nobody should wait for before
+
+    with storage.locked():  # launchers end together
+        write_page(found)
+    return found
+
+
+def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: bool) -> dict[str, int]:
+    """Those of the study that were given."""
+    counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
+    for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
+        if not 1 <= value <= MOST_TRIALS:
+            raise ConfigError(f"{name}={value} is not possible: give 1 to {MOST_TRIALS}.")
+        if show:
+            raise ConfigError(f"{name}={value} has no effect with --show, which trains nothing: leave one out.")
+    return counts
+
+
+def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) -> tuple[Storage, Definition | None]:
+    """Nothing is written yet. None: the study is new."""
+    if is_url(study):
+        own = Path("runs") / f"tune-{hashlib.blake2b(study.encode(), digest_size=4).hexdigest()}"
+        storage = Storage(Path(run_dir or own).absolute(), study)
+    elif study and run_dir:
+        raise ConfigError(f"--study {study} is the folder of its trials, too: --run-dir goes with a database URL.")
+    else:
+        when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        path = Path(study or run_dir or f"runs/tune-{request.task.rpartition(':')[2]}-{when}").absolute()
+        storage = Storage(path.parent if path.name == JOURNAL else path)
+    if (definition := storage.definition()) is not None:
+        request.check_same(definition.request, storage.shown)
+        if storage.url:
+            storage.folder = storage.folder if run_dir else Path(definition.folder)
+            if not (storage.folder / LOCKS).is_dir():
+                raise RunFolderError(
+                    f"the trials of this study are not in {str(storage.folder)!r}: all launchers need that folder. Say with --run-dir where this host has it."
+                )
+    elif show or not (request.task and request.space):
+        none = f"there is no study {storage.shown}" if study else "no --study is named"
+        raise ConfigError(f"{none}, and a new one needs a task and a space: weft tune digits --space lr=1e-4..1:log")
+    elif storage.folder.is_file() or (any(storage.folder.glob("*")) and not (storage.folder / LOCKS).exists()):
+        raise RunFolderError(f"{str(storage.folder)!r} is neither a study nor an empty folder: choose another one.")
+    return storage, definition
+
+
+def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[str, int]) -> Definition:
+    """Save the study, unless another launcher has done so meanwhile; or give it more trials or seeds."""
+    code = code_of(own.request.task)
+    with storage.locked():
+        saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))
+        request.check_same(saved.request, storage.shown)
+        if code != saved.code:
+            raise ConfigError(
+                f"the code of {saved.request.task} is not what the study {storage.shown} began with, so new trials would not go with its others: restore it, or choose another --study."
+            )
+        definition = msgspec.structs.replace(saved, **counts)
+        storage.define(definition)
+    return definition
+
+
+def _work(search: Search, interrupts: Interrupts) -> None:
+    command = weft_command("tune", "--study", search.storage.shown)
+    search.watcher.on_begin(search.definition, command)
+    interrupts.training = True  # from now on a signal is counted, and raises nothing
+    try:
+        search.run(interrupts)
+    except (Interrupted, RunFolderError, DeadlineExceeded) as error:
+        raise type(error)(f"{error.message.rstrip('.')}. Go on with: {command}") from error
+
+
+@contextlib.contextmanager
+def _runners() -> Iterator[list[Runner]]:
+    runners = [Runner()]
+    try:
+        yield runners
+    except BaseException:
+        for runner in runners:
+            runner.abort()
+        raise
+    finally:
+        for runner in runners:
+            runner.close()
+
+
+@contextlib.contextmanager
+def _quiet_optuna() -> Iterator[None]:
+    before = optuna.logging.get_verbosity()
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    try:
+        yield
+    finally:
+        optuna.logging.set_verbosity(before)

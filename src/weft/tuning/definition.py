@@ -1,0 +1,116 @@
+"""What a study searches, as plain data that is saved with it; and from a point of its space to the run that tries it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from weft.config import Config
+from weft.driver.request import make_config
+from weft.errors import ConfigError
+from weft.options import construct, parse_assignments
+from weft.patterns.registry import PATTERNS
+from weft.run_settings import DEFAULTS
+from weft.shell_commands import weft_command
+from weft.tuning.goals import Goal
+from weft.tuning.space import Dimension, Value, as_text, option_types
+
+FORMAT = 1
+DEFAULT_PATTERN = "allreduce"
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the user has said, in the words of the command line; what is empty was left open. ``settings``: of each run, the pattern among them."""
+
+    task: str = ""
+    task_options: dict[str, str] | None = None
+    pattern_options: dict[str, str] = {}
+    settings: dict[str, Any] = {}
+    space: dict[str, str] = {}
+    goal: list[str] = []
+    halving: bool | None = None
+
+    def check_same(self, saved: Request, study: str) -> None:
+        """Who joins a study may leave anything out, but may not ask for something else."""
+        asked, had = ({**msgspec.structs.asdict(each), "settings": None, **each.settings} for each in (self, saved))
+        had = DEFAULTS | {"pattern": DEFAULT_PATTERN} | had
+        for name, value in asked.items():
+            is_open = value is None or (value in ("", {}, []) and name != "task_options")
+            if not is_open and value != had.get(name):
+                raise ConfigError(
+                    f"the study {study} has {name.replace('_', ' ')} {_in_words(had.get(name))}, and now it is {_in_words(value)}: leave that out to go on with it, or choose another --study."
+                )
+
+
+def _in_words(value: Any) -> str:
+    if isinstance(value, dict | list):
+        value = " ".join(_assignments(value)) if isinstance(value, dict) else ",".join(value)
+    return "unset" if value in (None, "") else repr(value)
+
+
+def _assignments(options: Mapping[str, Any]) -> list[str]:
+    return [f"{name}={as_text(value)}" for name, value in options.items()]
+
+
+class RunArguments(NamedTuple):
+    """Both the run of a trial and the command that is printed for it are made of these, so the two cannot differ."""
+
+    task: str
+    task_options: list[str]
+    pattern_options: list[str]
+    settings: dict[str, Any]
+
+    def command(self) -> str:
+        words = [("-t", each) for each in self.task_options]
+        words += [(f"--{name.removesuffix('_s')}", str(value)) for name, value in self.settings.items()]
+        words += [("-o", each) for each in self.pattern_options]
+        return weft_command("run", self.task, *(word for pair in words for word in pair))
+
+    def config(self, task_class: type | None) -> Config:
+        """``task_class``: where the task was not given by name. Raises ConfigError for settings that do not go together."""
+        task: Any = self.task
+        options = parse_assignments(self.task_options, "task")
+        if task_class is not None:
+            task, options = construct(task_class, options, f"task {task_class.__name__!r}"), {}
+        settings: dict[str, Any] = {"partition": "shuffle", "batch": None, "workers": 1, **self.settings}
+        pattern = settings.pop("pattern", DEFAULT_PATTERN)
+        return make_config(
+            task, pattern, "local", options, parse_assignments(self.pattern_options, "pattern"), **settings
+        )
+
+
+class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """``request``: with what was left open filled in. ``code``: a digest of the task's source; ``cwd``: where its relative paths begin; ``folder``: of the trials."""
+
+    request: Request
+    space: list[Dimension]
+    goals: list[Goal] = []
+    trials: int = 20
+    seeds: int = 1
+    code: str = ""
+    cwd: str = ""
+    folder: str = ""
+    format: int = FORMAT
+
+    @property
+    def seed(self) -> int:
+        return int(self.request.settings.get("seed", 0))
+
+    def arguments(self, params: Mapping[str, Value], repeat: int = 0) -> RunArguments:
+        """``repeat``: how many seeds after the study's own."""
+        request = self.request
+
+        def drawn(owner: str) -> dict[str, Any]:
+            return {d.option: params[d.name] for d in self.space if d.owner == owner and d.name in params}
+
+        settings = request.settings | drawn("run") | ({"seed": self.seed + repeat} if repeat else {})
+        own = option_types(PATTERNS[settings.get("pattern", DEFAULT_PATTERN)])
+        fixed = {name: value for name, value in request.pattern_options.items() if name in own}
+        return RunArguments(
+            request.task,
+            _assignments((request.task_options or {}) | drawn("task")),
+            _assignments(fixed | drawn("pattern")),
+            settings,
+        )

@@ -1,0 +1,46 @@
+"""Which settings matter: how much of the trials' order each explains by itself, less what chance would (epsilon squared of ranks).
+
+By rank, so that pruned and failed trials count, too. Optuna's PED-ANOVA gives nearly all importance to an option that only some patterns have, also to
+one without any effect.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from weft.tuning.results import Trial
+from weft.tuning.space import Dimension
+
+LEAST_TRIALS = 8
+
+
+def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str, float]:
+    """Shares that add up to 1, the largest first; empty where nothing can be told."""
+    ended = [trial for trial in ranking if trial.ended]
+    if len(ended) < LEAST_TRIALS or len(space) < 2:
+        return {}
+    explained = {each.name: _explained(_groups(each, ended)) for each in space}
+    total = sum(explained.values())
+    return {name: x / total for name, x in sorted(explained.items(), key=lambda item: -item[1])} if total else {}
+
+
+def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:
+    """The ranks of the trials that have this setting: by its choice, or by quantiles of its range."""
+    values = {rank: t.params[dimension.name] for rank, t in enumerate(ranking) if dimension.name in t.params}
+    if values and not dimension.choices:
+        numbers = np.array(list(values.values()))
+        edges = np.quantile(numbers, np.linspace(0, 1, math.isqrt(len(numbers)) + 1)[1:-1])
+        values = dict(zip(values, np.searchsorted(edges, numbers).tolist()))
+    return [[rank for rank, own in values.items() if own == value] for value in set(values.values())]
+
+
+def _explained(groups: Sequence[Sequence[int]]) -> float:
+    ranks = [rank for group in groups for rank in group]
+    if not 1 < len(groups) < len(ranks):
+        return 0.0
+    within = sum(len(group) * float(np.var(group)) for group in groups)
+    between = len(ranks) * float(np.var(ranks)) - within
+    return max(0.0, between - (len(groups) - 1) * within / (len(ranks) - len(groups)))

@@ -1,0 +1,136 @@
+"""Before a study begins: whose options the searched settings are, whether their values are possible, and what the task measures."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from weft.clusters.base import Seat, Session
+from weft.config import TaskRef
+from weft.driver.planning.prepare import prepare
+from weft.driver.request import refer
+from weft.driver.temporary_workers import call
+from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
+from weft.patterns.registry import PATTERNS
+from weft.report.exporters import Silent
+from weft.task_loading import load_class, load_task
+from weft.tuning.definition import DEFAULT_PATTERN, Definition, Request
+from weft.tuning.goals import BYTES, parse_goals
+from weft.tuning.space import Dimension, Params, Value, option_types, with_owner
+
+TRIES = 8  # combinations with other settings, before a value counts as impossible
+
+
+def define(request: Request, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
+    """Raises ConfigError, TaskError or DataError for what no trial could do."""
+    searched = next((each.choices for each in space if each.name == "pattern"), ())
+    patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
+    _check_patterns(request, patterns)
+    if task_class is not None:
+        of_task = option_types(task_class)
+    else:
+        of_task = call(session, Silent(), f"{__name__}:tell_options", {"target": refer(request.task, {}).target})
+    space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
+    _check_not_fixed(request, space)
+    exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
+    exchanges = exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space)
+    settings = {"workers": 2 if exchanges else 1} | request.settings
+    request = msgspec.structs.replace(
+        request, settings=settings, task_options=request.task_options or {}, halving=request.halving is not False
+    )
+    definition = Definition(request=request, space=space, cwd=os.getcwd())
+    _check_values(definition, task_class, session)
+    goals = parse_goals(request.goal, _metrics(definition, task_class, session))
+    request = msgspec.structs.replace(request, goal=request.goal or [goal.metric for goal in goals])
+    return msgspec.structs.replace(definition, request=request, goals=goals)
+
+
+def _check_patterns(request: Request, patterns: Sequence[str]) -> None:
+    for name in patterns:
+        if name not in PATTERNS:
+            raise UnknownName.of("pattern", name, PATTERNS)
+    known = {option for name in patterns for option in option_types(PATTERNS[name])}
+    for option in request.pattern_options.keys() - known:
+        raise UnknownName.of(f"option of {' or '.join(patterns)}:", option, sorted(known))
+
+
+def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
+    fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
+    for each in space:
+        if each.option in fixed[each.owner]:
+            value = fixed[each.owner][each.option]
+            raise ConfigError(f"{each.option} is both searched and set to {value}: leave one out.")
+        if each.owner == "run" and each.option in ("batch", "workers") and str in map(type, each.choices):
+            raise ConfigError(f"--space {each.name}={each} is not possible: give whole numbers.")
+
+
+def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
+    """Some combinations of extreme values, in which those of ``fixed`` take effect."""
+    for number in range(max(TRIES, len(space[0].choices))):
+        point, rest = dict[str, Value](), number
+        for each in space:
+            if each.applies_to(point):
+                rest, at = (rest, 0) if each.name in fixed else divmod(rest, len(each.extremes))
+                point[each.name] = fixed.get(each.name, each.extremes[at])
+        if not rest and fixed.keys() <= point.keys():
+            yield point
+
+
+def _check_values(definition: Definition, task_class: type | None, session: Session) -> None:
+    """Each choice and each end of a range must be possible with some values of the other settings."""
+    groups: list[list[TaskRef]] = []
+    for dimension in definition.space:
+        for value in dimension.extremes:
+            tasks, errors = list[TaskRef](), list[ConfigError]()
+            for point in _points(definition.space, {dimension.name: value}):
+                try:
+                    tasks.append(definition.arguments(point).config(task_class).task)
+                except ConfigError as error:
+                    errors.append(error)
+            if not tasks:
+                raise errors[0]
+            if dimension.owner == "task" and task_class is None:
+                groups.append(tasks)
+    call(session, Silent(), f"{__name__}:build_tasks", {"groups": msgspec.to_builtins(groups)}, "as it was built")
+
+
+def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
+    """From the plan of the first point that has one."""
+    errors: list[WeftError] = []
+    for point in _points(definition.space, {}):
+        try:
+            return prepare(definition.arguments(point).config(task_class), session, Silent(), None).plan.metric_goals
+        except (ConfigError, TaskError, DataError) as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def count_gpus(session: Session) -> int:
+    return int(call(session, Silent(), f"{__name__}:tell_gpus", {})["gpus"])
+
+
+# -- in temporary workers, since the launcher imports neither torch nor the task
+
+
+def tell_options(seat: Seat) -> None:
+    seat.send(option_types(load_class(seat.spec.payload["target"])))
+
+
+def build_tasks(seat: Seat) -> None:
+    """Of each group one at least."""
+    for group in msgspec.convert(seat.spec.payload["groups"], list[list[TaskRef]], strict=False):
+        for task in reversed(group):
+            try:
+                load_task(task)
+                break
+            except ConfigError:
+                if task is group[0]:
+                    raise
+
+
+def tell_gpus(seat: Seat) -> None:
+    import torch
+
+    seat.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})

@@ -1,0 +1,69 @@
+"""From the arguments of ``weft.tune`` to the words of the command line, in which a study keeps them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import inspect
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from weft.driver.request import refer
+from weft.driver.task_pickling import pickled
+from weft.errors import ConfigError, WeftError
+from weft.options import construct, parse_assignments
+from weft.tasks import TASKS
+from weft.tuning.space import as_text
+
+
+def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str] | None, type | None]:
+    """Its name as `weft run` takes it, its options (None: left open), and its class unless it was given by name."""
+    if task is None:
+        return "", flat_options(options) or None, None
+    if isinstance(task, str):
+        return task if task in TASKS else refer(task, {}).target, flat_options(options) or None, None
+    if isinstance(task, type):
+        return _target_of(task), flat_options(options) or None, task
+    if options:
+        raise ConfigError("task_options are for a task given by name or as a class: set them on the task itself.")
+    cls, own = type(task), flat_options(arguments_of(task))
+    with contextlib.suppress(WeftError):
+        again = construct(cls, parse_assignments([f"{name}={value}" for name, value in own.items()], "task"), "task")
+        if _is_same(again, task):
+            return _target_of(cls), own, cls
+    raise ConfigError(
+        f"each trial builds its own {cls.__name__}, and the attributes of this one do not tell how it was built: give the class, weft.tune({cls.__name__}, task_options={{...}}, ...)."
+    )
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    with contextlib.suppress(RuntimeError, ValueError):  # tensors and arrays have no single answer
+        if vars(one) == vars(other):
+            return True
+    return pickled(one) == pickled(other)
+
+
+def _target_of(cls: type) -> str:
+    file = getattr(inspect.getmodule(cls), "__file__", None)
+    return f"{os.path.realpath(file) if file and cls.__module__ == '__main__' else cls.__module__}:{cls.__name__}"
+
+
+def arguments_of(built: Any) -> dict[str, Any]:
+    """The arguments of its class that it has as attributes, where they are not the defaults."""
+    defaults = {name: each.default for name, each in inspect.signature(type(built)).parameters.items()}
+    own = {name: getattr(built, name, default) for name, default in defaults.items()}
+    return {name: value for name, value in own.items() if repr(value) != repr(defaults[name])}
+
+
+def flat_options(options: Mapping[str, Any]) -> dict[str, str]:
+    """{"outer": {"kind": "diloco", "lr": 0.5}} -> {"outer": "diloco", "outer.lr": "0.5"}."""
+    flat: dict[str, str] = {}
+    for name, value in options.items():
+        if dataclasses.is_dataclass(value):
+            value = arguments_of(value)
+        if isinstance(value, Mapping):
+            flat |= {f"{name}.{inner}".removesuffix(".kind"): text for inner, text in flat_options(value).items()}
+        else:
+            flat[name] = as_text(value)
+    return flat

@@ -1,0 +1,46 @@
+"""The cores and GPUs of this machine, and which of them trials have taken."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from weft.config import Config
+from weft.patterns import registry
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+class Allocation(NamedTuple):
+    cores: int
+    gpus: tuple[str, ...] = ()
+
+
+def gpu_names(count: int) -> list[str]:
+    """As CUDA_VISIBLE_DEVICES has to name the ``count`` that this process sees."""
+    return os.environ[VISIBLE].split(",")[:count] if VISIBLE in os.environ else [str(k) for k in range(count)]
+
+
+@dataclass(frozen=True)
+class Resources:
+    """``parallel``: so many trials at once, whatever they need; 0: as many as there is room for."""
+
+    cores: int
+    gpus: Sequence[str] = ()
+    parallel: int = 0
+
+    def is_full(self, taken: Sequence[Allocation]) -> bool:
+        return len(taken) >= self.parallel if self.parallel else sum(each.cores for each in taken) >= self.cores
+
+    def allocate(self, config: Config, taken: Sequence[Allocation]) -> Allocation | None:
+        """None while there is no room. A trial that is larger than the machine has it alone."""
+        pattern = registry.build(config.pattern, config.pattern_options)
+        cores = min(self.cores, config.threads * sum(role.count for role in pattern.roles(config.workers)))
+        on_gpus = config.device != "cpu" and pattern.on_gpus and config.workers <= len(self.gpus)
+        users = Counter(gpu for each in taken for gpu in each.gpus)
+        gpus = sorted(self.gpus, key=lambda gpu: users[gpu])[: config.workers] if on_gpus else []
+        fits = cores + sum(each.cores for each in taken) <= self.cores and not any(users[gpu] for gpu in gpus)
+        return Allocation(cores, tuple(gpus)) if (fits or self.parallel) and not self.is_full(taken) else None

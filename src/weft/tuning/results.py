@@ -1,0 +1,133 @@
+"""What a study has found: its trials, the best one, the Pareto front."""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from weft.tuning.definition import Definition
+from weft.tuning.goals import pareto_front, ranked
+from weft.tuning.space import Params
+
+PAGE = "study.html"
+
+State = Literal["waiting", "running", "finished", "pruned", "failed"]
+
+
+class Result(msgspec.Struct, frozen=True):
+    """At a pause or at the end: the held-out metrics, and seconds and bytes until then. ``part``: of the run that is done."""
+
+    step: int
+    metrics: dict[str, float]
+    part: float = 1.0
+
+
+class Trial(msgspec.Struct, kw_only=True):
+    """``repeat_of``: the finalist that it repeats, with the seed that is ``repeat`` greater. ``killed``: how often it lost its launcher or a worker.
+    ``launcher``: host and process that ran it last. ``curve``: its training loss, in a few points."""
+
+    number: int
+    params: Params
+    state: State = "waiting"
+    results: list[Result] = []
+    curve: list[float] = []
+    failure: str = ""
+    repeat_of: int | None = None
+    repeat: int = 0
+    killed: int = 0
+    launcher: str = ""
+
+    @property
+    def ended(self) -> bool:
+        return self.state not in ("waiting", "running")
+
+    @property
+    def metrics(self) -> dict[str, float]:
+        """The newest."""
+        return self.results[-1].metrics if self.results else {}
+
+    @property
+    def steps(self) -> int:
+        return self.results[-1].step if self.results else 0
+
+
+def trial_folder(study: Path, number: int) -> Path:
+    return study / f"trial-{number:04d}"
+
+
+@dataclass(frozen=True)
+class Study:
+    """``trials``: by their numbers. ``importance``: each setting's share in what decides the first goal; empty while there are too few trials to tell."""
+
+    definition: Definition
+    trials: list[Trial]
+    importance: dict[str, float]
+    folder: Path
+
+    @property
+    def searched(self) -> list[Trial]:
+        """Without the repeats of finalists."""
+        return [trial for trial in self.trials if trial.repeat_of is None]
+
+    def repeats(self, trial: Trial) -> list[Trial]:
+        return [each for each in self.trials if each.repeat_of == trial.number and each.ended]
+
+    def over_seeds(self, trial: Trial, metric: str) -> list[float]:
+        """Its own result, and those of its repeats."""
+        return [each.metrics[metric] for each in (trial, *self.repeats(trial)) if each.state == "finished"]
+
+    @cached_property
+    def finalists(self) -> dict[int, dict[str, float]]:
+        """By number, the best first: the trials that have finished with the most seeds, and their mean metrics."""
+        goals = self.definition.goals
+        seeds = {t.number: len(self.over_seeds(t, goals[0].metric)) for t in self.searched if t.state == "finished"}
+        most = [self.trials[number] for number, count in seeds.items() if count == max(seeds.values())]
+        means = {
+            t.number: t.metrics | {g.metric: statistics.fmean(self.over_seeds(t, g.metric)) for g in goals}
+            for t in most
+        }
+        return {number: means[number] for number in ranked(means, goals)}
+
+    @property
+    def front(self) -> list[Trial]:
+        """The finished trials that no other beats in every goal, by the first goal."""
+        return [self.trials[number] for number in pareto_front(self.finalists, self.definition.goals)]
+
+    @property
+    def best(self) -> Trial | None:
+        """By the first goal; None while no trial has finished."""
+        return next(iter(self.front), None)
+
+    @property
+    def ranking(self) -> list[Trial]:
+        """The searched trials: those that came further first, and of these the better ones."""
+        order = ranked({t.number: t.metrics for t in self.searched if t.results}, self.definition.goals)
+        order.sort(key=lambda n: (self.trials[n].state != "finished", -len(self.trials[n].results)))
+        numbers = [*(t.number for t in self.front), *self.finalists, *order, *(t.number for t in self.searched)]
+        return [self.trials[number] for number in dict.fromkeys(numbers)]
+
+    def command(self, trial: Trial) -> str:
+        """The `weft run` command that trains it again."""
+        return self.definition.arguments(trial.params, trial.repeat).command()
+
+    def run_dir(self, trial: Trial) -> Path:
+        return trial_folder(self.folder, trial.number)
+
+    def as_json(self) -> dict[str, Any]:
+        trials = [
+            msgspec.to_builtins(t) | {"metrics": t.metrics, "command": self.command(t), "run_dir": str(self.run_dir(t))}
+            for t in self.trials
+        ]
+        return {
+            "best": trials[self.best.number] if self.best else None,
+            "front": [trial.number for trial in self.front],
+            "goals": msgspec.to_builtins(self.definition.goals),
+            "importance": self.importance,
+            "folder": str(self.folder),
+            "trials": trials,
+        }

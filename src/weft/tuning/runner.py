@@ -1,0 +1,90 @@
+"""Trains trials one after the other, each to its next pause, in a thread with a fork server that has imported torch once for all of them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from weft.clusters import PRELOAD
+from weft.clusters.base import Session
+from weft.clusters.fork_server_client import ProcessSession
+from weft.comparison.measure import read_trial
+from weft.config import PLAN, Config, RunFolder
+from weft.driver.launch import resume_with, start, this_launch
+from weft.driver.supervision.stopping import Interrupts
+from weft.errors import Paused
+from weft.events import losses_of, read_events
+from weft.plan import Plan
+from weft.report.exporters import Observer
+from weft.report.summary import Curve
+from weft.tuning.goals import BYTES, SECONDS
+from weft.tuning.resources import VISIBLE
+from weft.tuning.results import Result
+
+T = TypeVar("T")
+CURVE_POINTS = 24
+
+
+class Runner:
+    """Processes die with the thread that started them, so all of a fork server's life passes in one."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "trials")
+        self._session: ProcessSession | None = None
+        self.gpus: tuple[str, ...] = ()
+
+    def submit(self, work: Callable[[Session], T], gpus: tuple[str, ...] = ()) -> Future[T]:
+        """``gpus``: those that its processes see; none: as this process."""
+        return self._thread.submit(lambda: work(self._open(gpus)))
+
+    def _open(self, gpus: tuple[str, ...]) -> ProcessSession:
+        session = self._session
+        if session is None or gpus != self.gpus or not (session.rest() and session.wake(PRELOAD)):
+            self._close_session()
+            session = ProcessSession(PRELOAD, {VISIBLE: ",".join(gpus)} if gpus else {})
+        self._session, self.gpus = session, gpus
+        return session
+
+    def _close_session(self) -> None:
+        if self._session is not None:
+            self._session.close()
+            self._session = None
+
+    def abort(self) -> None:
+        """End its processes at once; the work under way then raises."""
+        if (session := self._session) is not None:
+            session.abort()
+
+    def close(self) -> None:
+        self._thread.submit(self._close_session)
+        self._thread.shutdown()
+
+
+class Outcome(NamedTuple):
+    result: Result
+    curve: list[float]
+    finished: bool
+
+
+def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts, session: Session) -> Outcome:
+    """Begin the run in ``path``, or go on from its newest checkpoint, up to ``interrupts.pause_at``."""
+    folder = RunFolder(path)
+    with contextlib.suppress(Paused):
+        if not RunFolder.holds_run(path):
+            start(config, session, observer, path, interrupts)
+        elif folder.result() is None:
+            saved = msgspec.structs.replace(folder.config(), task=config.task)
+            resume_with(saved, folder, session, observer, interrupts, this_launch(), (), brings_task=True)
+    events = list(read_events(folder.events))
+    measured, curve = read_trial(events, str(path)), Curve(CURVE_POINTS)
+    for loss in dict(pair for event in events for pair in losses_of(event)).values():  # a repeated step counts once
+        curve.add(loss)
+    last, total = measured.evaluations[-1], msgspec.json.decode((path / PLAN).read_bytes(), type=Plan).steps
+    metrics = {SECONDS: measured.seconds, BYTES: measured.bytes_per_worker} | last.metrics
+    points = [float(f"{loss:.4g}") for loss in curve.points if abs(loss) < float("inf")]
+    return Outcome(Result(last.step, metrics, last.step / total), points, folder.result() is not None)

@@ -1,0 +1,277 @@
+"""One launcher's part in a study: record what has ended, take over what was abandoned, start what there is room for, and wait.
+
+Each turn reads the shared study and decides under its lock. Launchers know nothing else of each other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from dataclasses import dataclass
+from functools import partial
+from typing import IO, Any
+
+from weft.comparison.local import Progress
+from weft.config import EVENTS
+from weft.driver.supervision.stopping import Interrupts
+from weft.errors import (
+    CheckpointError,
+    ConfigError,
+    DeadlineExceeded,
+    Interrupted,
+    MemberFailed,
+    RunFolderError,
+    WeftError,
+    cause_of,
+    kind_of,
+)
+from weft.tuning import halving
+from weft.tuning.definition import Definition
+from weft.tuning.resources import Allocation, Resources
+from weft.tuning.results import Trial, trial_folder
+from weft.tuning.runner import Outcome, Runner, train
+from weft.tuning.sampling import propose
+from weft.tuning.space import grid
+from weft.tuning.storage import Storage
+from weft.tuning.watcher import Watcher
+
+TURN_S = 0.5
+MOST_KILLS = 3  # of a trial's workers, after which it has failed: it may be what runs out of memory
+HOPELESS = 6  # trials that fail, with no result of any
+SILENCE_S = 900.0  # of the trials of other launchers, while this one has nothing to do but to wait for them
+
+
+@dataclass
+class Running:
+    """A trial that this launcher runs."""
+
+    lock: IO[Any]
+    runner: Runner
+    allocation: Allocation
+    interrupts: Interrupts
+    future: Future[Outcome]
+
+
+class Search:
+    """``runners``: those that exist; more are added as they are needed, and the caller closes all."""
+
+    def __init__(
+        self, storage: Storage, task_class: type | None, resources: Resources, runners: list[Runner], watcher: Watcher
+    ) -> None:
+        self.storage, self.task_class, self.resources = storage, task_class, resources
+        self.runners, self.watcher = runners, watcher
+        self.running: dict[int, Running] = {}
+        self.progress: dict[int, float] = {}
+        self.warnings: list[str] = []
+        self.error: WeftError | None = None  # for which the search stops, when its trials have saved
+        self._sign_of_life: tuple[object, float] = (None, 0.0)
+        self._read()
+        self._failed_before = sum(trial.state == "failed" for trial in self.trials)  # the cause may be gone
+
+    def run(self, interrupts: Interrupts) -> None:
+        """Until all trials of the study have ended, whoever runs them."""
+        try:
+            while self._turn(interrupts.count):
+                futures = [each.future for each in self.running.values()]
+                wait(futures, TURN_S, FIRST_COMPLETED) if futures else self._wait_for_others()
+        finally:
+            for each in self.running.values():
+                each.interrupts.count = 2
+                each.runner.abort()
+                each.lock.close()
+        if self.error is not None:
+            raise self.error
+
+    def _turn(self, signals: int) -> bool:
+        """False: nothing is left to wait for."""
+        if signals > 1:
+            raise Interrupted("stopped at once; what trials did after their newest checkpoints is lost.")
+        if signals and self.error is None:
+            self.error = Interrupted("stopped, and all trials are saved.")
+        with self.storage.locked():
+            self._read()
+            for number in [number for number, each in self.running.items() if each.future.done()]:
+                with self.running[number].lock:
+                    self._record(self.trials[number], self.running.pop(number).future)
+            self._take_over()
+            self._prune()
+            self._start_more()
+            self._tell_ended()
+        for each in self.running.values():
+            each.interrupts.once, each.interrupts.count = not signals, int(self.error is not None)
+        self.watcher.on_turn(
+            self.trials, self.total, {n: self.progress.get(n, 0.0) for n in self.running}, self.warnings
+        )
+        return bool(self.running) or (self.error is None and not all(trial.ended for trial in self.trials))
+
+    def _read(self) -> None:
+        if (definition := self.storage.definition()) is None:
+            raise RunFolderError(f"the study {self.storage.shown} has been removed.")
+        self.definition: Definition = definition
+        self.trials = self.storage.trials()
+        points = grid(definition.space, definition.trials)
+        self.total = definition.trials if points is None else len(points)
+
+    @property
+    def _searched(self) -> list[Trial]:
+        return [trial for trial in self.trials if trial.repeat_of is None]
+
+    def _save(self, trial: Trial) -> None:
+        self.storage.update(trial)
+        if trial.ended:
+            self.watcher.on_end(trial)
+
+    # -- what has ended
+
+    def _record(self, trial: Trial, future: Future[Outcome]) -> None:
+        trial.state = "waiting"
+        try:
+            outcome = future.result()
+        except Interrupted:
+            pass
+        except WeftError as error:
+            self._record_error(trial, error)
+        else:
+            if missing := [g.metric for g in self.definition.goals if g.metric not in outcome.result.metrics]:
+                trial.state, trial.failure = "failed", f"its held-out {missing[0]} is not a finite number"
+            else:
+                trial.results, trial.curve = [*trial.results, outcome.result], outcome.curve
+                trial.state = "finished" if outcome.finished else "waiting"
+        self._save(trial)
+        if trial.failure and trial.results:
+            self._replace(trial)
+
+    def _record_error(self, trial: Trial, error: WeftError) -> None:
+        cause = cause_of(error)
+        if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
+            self.error = self.error or RunFolderError(
+                f"trial {trial.number}: {cause}"
+            )  # the disk's fault, not the trial's
+        elif cause.startswith("killed by") and trial.killed < MOST_KILLS:
+            trial.killed += 1
+            self.watcher.on_killed(trial, f"a process of it was {cause}")
+        else:
+            trial.state, trial.failure = "failed", cause
+
+    def _take_over(self) -> None:
+        for trial in self.trials:
+            is_elsewhere = trial.state == "running" and trial.number not in self.running
+            if is_elsewhere and (lock := self.storage.claim(trial.number)) is not None:
+                lock.close()
+                trial.state, trial.killed = "waiting", trial.killed + 1
+                self._save(trial)
+                self.watcher.on_killed(trial, f"its launcher ({trial.launcher}) is gone")
+
+    def _waiting(self, decision: str) -> list[Trial]:
+        known = (self._searched, self.total, self.definition.goals)
+        return [t for t in self.trials if t.state == "waiting" and halving.decide(t, *known) == decision]
+
+    def _prune(self) -> None:
+        while pruned := self._waiting("prune"):
+            for trial in pruned:
+                trial.state = "pruned"
+                self._save(trial)
+
+    def _replace(self, failed: Trial) -> None:
+        """Pruned trials of its bracket go on after all, if it had taken their place."""
+        searched, untold = self._searched, self.storage.untold()
+        for trial in halving.bracket_of(failed, searched):
+            may_go_on = trial.state == "pruned" and trial.number in untold
+            if may_go_on and halving.decide(trial, searched, self.total, self.definition.goals) == "run":
+                trial.state = "waiting"
+                self._save(trial)
+
+    def _tell_ended(self) -> None:
+        """What Optuna is told is final: so it hears of a pruned trial when no other of its bracket can fail any more."""
+        for trial in (self.trials[number] for number in self.storage.untold()):
+            deciding = halving.bracket_of(trial, self._searched) if trial.state == "pruned" else [trial]
+            if all(each.ended for each in deciding):
+                self.storage.tell(trial, self.definition)
+
+    # -- what begins
+
+    def _start_more(self) -> None:
+        """In order: a large trial that has to wait is not overtaken by small ones for ever."""
+        candidates = self._candidates()
+        while self.error is None and not self.resources.is_full(taken := [r.allocation for r in self.running.values()]):
+            if self._is_hopeless():
+                self.error = common_failure(self.trials)
+            elif (trial := next(candidates, None)) is None or not self._start(trial, taken):
+                break
+
+    def _is_hopeless(self) -> bool:
+        failed = sum(trial.state == "failed" for trial in self.trials) - self._failed_before
+        return failed >= HOPELESS and not any(trial.results for trial in self.trials) and not self._one_trains()
+
+    def _one_trains(self) -> bool:
+        """Trials that diverge end sooner than those that learn: is one still at work that began before the failed ones?"""
+        return any(trial.state == "running" for trial in self.trials[: self._failed_before + HOPELESS])
+
+    def _candidates(self) -> Iterator[Trial]:
+        """Trials that may go on; then new ones, each added to the study as it is asked for."""
+        yield from self._waiting("run")
+        while len(searched := self._searched) < self.total:
+            yield self._add(Trial(number=len(self.trials), params=propose(self.definition, searched)))
+        for of, repeat in halving.missing_repeats(self.trials, self.definition.goals, self.definition.seeds):
+            yield self._add(Trial(number=len(self.trials), params=self.trials[of].params, repeat_of=of, repeat=repeat))
+
+    def _add(self, trial: Trial) -> Trial:
+        self.storage.add(trial, self.definition)
+        self.trials.append(trial)
+        return trial
+
+    def _start(self, trial: Trial, taken: Sequence[Allocation]) -> bool:
+        """False: there is no room for it yet."""
+        try:
+            config = self.definition.arguments(trial.params, trial.repeat).config(self.task_class)
+        except ConfigError as error:  # values that do not go together
+            self._record_error(trial, error)
+            self._save(trial)
+            return True
+        allocation = self.resources.allocate(config, taken)
+        if allocation is None or (lock := self.storage.claim(trial.number)) is None:
+            return False
+        trial.state, trial.launcher = "running", f"process {os.getpid()} on {platform.node()}"
+        self._save(trial)
+        interrupts = Interrupts(pause_at=halving.next_pause(trial) if self.definition.request.halving else None)
+        observer = Progress(partial(self.progress.__setitem__, trial.number), self.warnings)
+        work = partial(train, config, trial_folder(self.storage.folder, trial.number), observer, interrupts)
+        runner = self._free_runner(allocation)
+        self.running[trial.number] = Running(lock, runner, allocation, interrupts, runner.submit(work, allocation.gpus))
+        return True
+
+    def _free_runner(self, allocation: Allocation) -> Runner:
+        if len(self.runners) == len(self.running):
+            self.runners.append(Runner())
+        busy = [each.runner for each in self.running.values()]
+        return max((each for each in self.runners if each not in busy), key=lambda each: each.gpus == allocation.gpus)
+
+    def _wait_for_others(self) -> None:
+        """As long as their trials write events."""
+        running = [trial for trial in self.trials if trial.state == "running"]
+        sizes = dict.fromkeys((trial.number for trial in running), 0)
+        for number in sizes:
+            with contextlib.suppress(OSError):
+                sizes[number] = (trial_folder(self.storage.folder, number) / EVENTS).stat().st_size
+        if sizes != self._sign_of_life[0]:
+            self._sign_of_life = sizes, time.monotonic()
+        elif running and time.monotonic() - self._sign_of_life[1] > SILENCE_S:
+            raise DeadlineExceeded(
+                f"trial {running[0].number} has been silent for {SILENCE_S:g} s, and its launcher ({running[0].launcher}) still holds it: end that one if it hangs."
+            )
+        time.sleep(TURN_S)
+
+
+def common_failure(trials: Sequence[Trial]) -> MemberFailed:
+    """For a study of which no trial has come to a result."""
+    failures = [trial.failure for trial in trials if trial.failure]
+    ((kind, count),) = Counter(map(kind_of, failures)).most_common(1)
+    cause = next(failure for failure in failures if kind_of(failure) == kind)
+    return MemberFailed(
+        f"no trial has finished, and {count} of the {len(failures)} that failed have one cause: {cause}", cause=cause
+    )

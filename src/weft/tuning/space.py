@@ -1,0 +1,191 @@
+"""The search space: which settings vary, over which values, and whose options they are."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import math
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import msgspec
+
+from weft.errors import ConfigError, UnknownName
+from weft.options import describe
+from weft.patterns.registry import PATTERNS
+
+Value = Any  # text, a number, a bool or None
+Params = dict[str, Value]
+Owner = Literal["task", "pattern", "run"]
+
+#: The settings of a run that can be searched, with their types.
+OF_RUN = {"pattern": "str", "batch": "int", "workers": "int", "partition": "str"}
+FORMS = "write LOW..HIGH, LOW..HIGH:log or A,B,C"
+
+
+class Dimension(msgspec.Struct, frozen=True, kw_only=True):
+    """One setting that is searched: ``choices``, or else a range. ``patterns``: of a pattern's option, those under which it is drawn."""
+
+    name: str
+    owner: Owner = "run"
+    patterns: tuple[str, ...] = ()
+    choices: tuple[Value, ...] = ()
+    low: float = 0.0
+    high: float = 0.0
+    log: bool = False
+    integer: bool = False
+
+    def __str__(self) -> str:
+        return ",".join(map(as_text, self.choices)) or f"{self.low:.15g}..{self.high:.15g}{':log' * self.log}"
+
+    @property
+    def option(self) -> str:
+        """Its name as its owner knows it."""
+        return self.name.removeprefix(f"{self.owner}.")
+
+    @property
+    def extremes(self) -> Sequence[Value]:
+        """Each choice, or both ends."""
+        return self.choices or [int(end) if self.integer else end for end in (self.low, self.high)]
+
+    def applies_to(self, params: Mapping[str, Value]) -> bool:
+        return self.owner != "pattern" or "pattern" not in params or params["pattern"] in self.patterns
+
+
+def as_text(value: Any) -> str:
+    """A value as the command line has it."""
+    if isinstance(value, list | tuple):
+        return f"[{','.join(map(as_text, value))}]"
+    return str(value).lower() if value is None or isinstance(value, bool) else str(value)
+
+
+def split_assignments(texts: Iterable[str]) -> dict[str, str]:
+    """["lr=0.1..1"] -> {"lr": "0.1..1"}."""
+    space: dict[str, str] = {}
+    for name, _, values in (text.partition("=") for text in texts):
+        if name in space:
+            raise ConfigError(f"--space {name} is given twice, {space[name]!r} and {values!r}: leave one out.")
+        space[name] = values
+    return space
+
+
+def parse_dimension(name: str, values: Any) -> Dimension:
+    """``values``: text as on the command line, a list of choices, or a tuple (low, high) or (low, high, "log")."""
+    if isinstance(values, tuple):
+        if len(values) < 2 or values[2:] not in ((), ("log",)):
+            raise ConfigError(
+                f"space {name}={values!r}: a range is (low, high) or (low, high, 'log'); give choices as a list."
+            )
+        return _parse_range(name, f"{values[0]}..{values[1]}{':log' * len(values[2:])}")
+    if isinstance(values, list | range):
+        choices = [as_text(value) for value in values]
+    elif ".." in (text := str(values)) and "," not in text:
+        return _parse_range(name, text)
+    else:
+        choices = [choice.strip() for choice in re.split(r",(?![^\[]*\])", text)]
+    said = f"--space {name}={','.join(choices)}"
+    if not choices or not all(choices):
+        raise ConfigError(f"{said} lacks a value: {FORMS}.")
+    if any(re.fullmatch(r"[-\d.e]+\.\.[-\d.e]+(:log)?", choice) for choice in choices):
+        raise ConfigError(f"{said} mixes a range with choices: {FORMS}, with a point as the decimal sign.")
+    if len(choices) == 1:
+        raise ConfigError(f"{said} leaves nothing to choose: {FORMS}, or set it as for `weft run`.")
+    return Dimension(name=name, choices=tuple(choices))
+
+
+def _parse_range(name: str, text: str) -> Dimension:
+    said, log = f"--space {name}={text}", text.endswith(":log")
+    ends = text.removesuffix(":log").split("..")
+    try:
+        low, high = map(float, ends)
+    except ValueError:
+        low = high = math.nan
+    if not math.isfinite(low + high) or "..." in text:
+        raise ConfigError(f"{said} is no range of numbers: {FORMS}.")
+    if low >= high:
+        raise ConfigError(
+            f"{said} is {'empty' if low == high else 'reversed'}: the first number must be the smaller one."
+        )
+    if log and low <= 0:
+        raise ConfigError(f"{said}: {low:g} has no logarithm. Begin above 0, or leave :log out.")
+    return Dimension(name=name, low=low, high=high, log=log, integer=all(e.strip(" -").isdecimal() for e in ends))
+
+
+def option_types(cls: type) -> dict[str, str]:
+    """The options of a task or pattern, also nested ones such as ``outer.lr``, with the names of their types."""
+    types = {option.name: option.type for option in describe(cls)}
+    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+        if dataclasses.is_dataclass(field.default):
+            types |= {f"{field.name}.{name}": kind for name, kind in option_types(type(field.default)).items()}
+    return types
+
+
+def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Collection[str]) -> Dimension:
+    """Find whose option it is. ``of_task``: see ``option_types``; ``patterns``: those that trials may have."""
+    name, by_pattern = dimension.name, {each: option_types(cls) for each, cls in PATTERNS.items()}
+    of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
+    known: dict[Owner, Mapping[str, str]] = {"task": of_task, "pattern": of_patterns, "run": OF_RUN}
+    owners = [owner for owner, options in known.items() if name.removeprefix(f"{owner}.") in options]
+    if not owners:
+        others = [each for each, options in by_pattern.items() if name in options]
+        hint = f"It is an option of {', '.join(others)}: give --pattern {others[0]}." if others else ""
+        raise UnknownName.of("setting to search:", name, [*of_task, *of_patterns, *OF_RUN], hint)
+    if len(owners) > 1:
+        ways = " or ".join(f"{owner}.{name}" for owner in owners)
+        raise ConfigError(f"--space {name}: the {' and the '.join(owners)} have a setting of this name. Write {ways}.")
+    dimension = msgspec.structs.replace(dimension, owner=owners[0])
+    kind = known[dimension.owner][dimension.option]
+    having = tuple(each for each in patterns if dimension.option in by_pattern[each])
+    choices = tuple(_typed(choice, kind.split("|")) for choice in dimension.choices)
+    if len(set(choices)) < len(choices):
+        raise ConfigError(f"--space {name}={dimension} has a value twice: leave one out.")
+    return msgspec.structs.replace(dimension, patterns=having, choices=choices, integer=_is_integer(dimension, kind))
+
+
+def _typed(text: str, kinds: Collection[str]) -> Value:
+    """A choice as a number, a bool or None, where its option takes such. Whether it is possible is for its owner to say."""
+    if "bool" in kinds and text.lower() in ("true", "false"):
+        return text.lower() == "true"
+    for kind in (int, float):
+        if kind.__name__ in kinds:
+            with contextlib.suppress(ValueError):
+                if text.lower() == "none" and "none" in kinds:
+                    return None
+                if math.isfinite(number := kind(text)):
+                    return number
+    return text
+
+
+def _is_integer(dimension: Dimension, kind: str) -> bool:
+    """The option's type decides, not how the ends were written: momentum=0..1 is no choice of two."""
+    if dimension.choices or "Any" in kind:
+        return dimension.integer
+    if "float" in kind.split("|"):
+        return False
+    said = f"--space {dimension.name}={dimension}"
+    if "int" not in kind.split("|"):
+        raise ConfigError(f"{said}: it takes {kind}, which has no range. Give choices: A,B,C.")
+    if dimension.low % 1 or dimension.high % 1:
+        raise ConfigError(f"{said}: it takes whole numbers, so give such as the ends, or annotate the option as float.")
+    return True
+
+
+def grid(space: Iterable[Dimension], most: int) -> list[Params] | None:
+    """Every point of the space; None if there are more than ``most``. The pattern is its first dimension, if it is one."""
+
+    def extended(points: list[Params], dimension: Dimension) -> Iterator[Params]:
+        values: Sequence[Value] = dimension.choices or range(int(dimension.low), int(dimension.high) + 1)
+        for point in points:
+            if dimension.applies_to(point):
+                yield from (point | {dimension.name: value} for value in values)
+            else:
+                yield point
+
+    points: list[Params] = [{}]
+    for dimension in space:
+        if not (dimension.choices or dimension.integer):
+            return None
+        points = list(itertools.islice(extended(points, dimension), most + 1))
+    return points if len(points) <= most else None

@@ -1,0 +1,186 @@
+"""The study that launchers share: Optuna's journal file or database has the trials, and file locks say who runs which.
+
+A lock goes with its process. So a trial that is marked as running and is not locked has lost its launcher, and no heartbeat is needed to tell.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any
+
+import msgspec
+import optuna
+from optuna.exceptions import DuplicatedStudyError, OptunaError
+from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, JournalStorage
+from optuna.trial import TrialState
+
+from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, cure_of
+from weft.events import cut_torn_line
+from weft.tuning.definition import FORMAT, Definition
+from weft.tuning.results import Trial, trial_folder
+from weft.tuning.sampling import directions, frozen
+
+JOURNAL, LOCKS = "study.journal", ".locks"
+KEY = "weft"  # of our attributes in Optuna's study and trials, and the study's name unless a URL gives one
+LOCK_S = 120.0
+STATES = {"finished": TrialState.COMPLETE, "pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
+
+
+def is_url(study: str) -> bool:
+    return "://" in study
+
+
+class _JournalGuard(JournalFileOpenLock):
+    """Whoever writes has the study's lock already; Optuna's own would outlive a killed launcher by 30 s. What is left to do is to remove that one's half line."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def acquire(self) -> bool:
+        with self.path.open("r+b", buffering=0) as file:
+            cut_torn_line(file)
+        return True
+
+    def release(self) -> None:
+        pass
+
+
+class Storage:
+    """``url``: of a database, with #NAME after it where that holds several studies; empty: the journal in ``folder``. Write only within ``locked``."""
+
+    def __init__(self, folder: Path, url: str = "") -> None:
+        self.folder, self.url = folder, url
+        self.shown = re.sub(r"(://[^:/@]*):.*@", r"\1:PASSWORD@", url) if url else str(folder)
+        self._name = url.partition("#")[2] or KEY
+        self._backend: optuna.storages.BaseStorage | None = None
+
+    # -- reading
+
+    def definition(self) -> Definition | None:
+        """None: there is no such study yet."""
+        if not self.url and not (self.folder / JOURNAL).exists():
+            return None
+        with self._explained():
+            names = optuna.get_all_study_names(self._connect())
+            if self._name not in names and (self.url or not names):
+                return None
+            study = self._study()
+            if (saved := study.user_attrs.get(KEY)) is None and not study.get_trials(deepcopy=False):
+                return None
+            if saved is None or saved["format"] != FORMAT:
+                by = f"another version of Weft (format {saved['format']}, not {FORMAT})" if saved else "another program"
+                raise RunFolderError(
+                    f"the study {self.shown} was written by {by}: open it with that, or choose another --study."
+                )
+            return msgspec.convert(saved, Definition)
+
+    def trials(self) -> list[Trial]:
+        with self._explained():
+            return [msgspec.convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
+
+    def untold(self) -> set[int]:
+        """The trials that can still change: Optuna has not been told of their end."""
+        with self._explained():
+            return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
+
+    # -- writing
+
+    def define(self, definition: Definition) -> None:
+        with self._explained():
+            with suppress(DuplicatedStudyError):  # it gets more trials or seeds
+                optuna.create_study(
+                    storage=self._connect(), study_name=self._name, directions=directions(definition.goals)
+                )
+            self._study().set_user_attr(KEY, msgspec.to_builtins(definition))
+
+    def add(self, trial: Trial, definition: Definition) -> None:
+        if (folder := trial_folder(self.folder, trial.number)).exists():
+            raise RunFolderError(
+                f"{str(folder)!r} is no trial of the study {self.shown}: move it away, or choose another folder."
+            )
+        new = frozen(trial, definition)
+        new.set_user_attr(KEY, msgspec.to_builtins(trial))
+        with self._explained():
+            self._study().add_trial(new)
+
+    def update(self, trial: Trial) -> None:
+        with self._explained():
+            backend = self._connect()
+            key = backend.get_trial_id_from_study_id_trial_number(
+                backend.get_study_id_from_name(self._name), trial.number
+            )
+            backend.set_trial_user_attr(key, KEY, msgspec.to_builtins(trial))
+
+    def tell(self, trial: Trial, definition: Definition) -> None:
+        values = [trial.metrics[goal.metric] for goal in definition.goals] if trial.state == "finished" else None
+        with self._explained():
+            self._study().tell(trial.number, values, STATES[trial.state])
+
+    # -- locks
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        until = time.monotonic() + LOCK_S
+        while (lock := self.claim("study")) is None:
+            if time.monotonic() > until:
+                raise DeadlineExceeded(
+                    f"another launcher has kept the study {self.shown} locked for {LOCK_S:g} s: is it suspended? Let it go on, or end it."
+                )
+            time.sleep(0.01)
+        with lock:
+            yield
+
+    def claim(self, what: int | str) -> IO[Any] | None:
+        """The lock of a trial, held until the file is closed; None if somebody has it."""
+        with self._explained():
+            (self.folder / LOCKS).mkdir(parents=True, exist_ok=True)
+            file = (self.folder / LOCKS / str(what)).open("a")
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                file.close()
+                return None
+            return file
+
+    # -- Optuna
+
+    def _study(self) -> optuna.Study:
+        return optuna.load_study(
+            study_name=self._name, storage=self._connect(), sampler=optuna.samplers.RandomSampler()
+        )
+
+    def _connect(self) -> optuna.storages.BaseStorage:
+        if self._backend is None and self.url:
+            self._backend = optuna.storages.get_storage(self.url.partition("#")[0])
+        elif self._backend is None:
+            path = self.folder / JOURNAL
+            self._backend = JournalStorage(JournalFileBackend(str(path), _JournalGuard(path)))
+            with path.open("rb") as file:  # Optuna passes over a last line that it cannot read, also the only one
+                if file.read(1) not in (b"", b"{"):
+                    raise ValueError("it is no journal")
+        return self._backend
+
+    @contextmanager
+    def _explained(self) -> Iterator[None]:
+        try:
+            yield
+        except WeftError:
+            raise
+        except OSError as error:
+            cure = cure_of(error) or "It needs a file system with locks (flock)"
+            raise RunFolderError(f"cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
+        except Exception as error:  # each database driver has errors of its own, and a damaged journal may cause any
+            cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
+            why = f"{type(cause).__name__}: {cause}".splitlines()[0]
+            if self.url:
+                raise ConfigError(
+                    f"cannot use the database {self.shown} ({why}): check the URL, and that its driver is installed."
+                ) from error
+            raise RunFolderError(
+                f"{str(self.folder / JOURNAL)!r} is damaged, or no study of Weft's ({why}): restore it, or choose another --study. The runs in its folder stay as they are."
+            ) from error

@@ -1,0 +1,89 @@
+"""A study in words and rows, for the terminal and the page alike."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter
+
+from weft.errors import kind_of
+from weft.report.formatting import format_bytes, format_metric, format_seconds
+from weft.tuning.goals import BYTES, SECONDS
+from weft.tuning.results import Study, Trial
+from weft.tuning.space import as_text
+
+
+def format_goal(metric: str, value: float) -> str:
+    return (
+        format_seconds(value) if metric == SECONDS else format_bytes(value) if metric == BYTES else format_metric(value)
+    )
+
+
+def format_params(trial: Trial) -> str:
+    return " ".join(f"{name}={as_text(value)}" for name, value in trial.params.items())
+
+
+def title(study: Study) -> str:
+    states = Counter(trial.state for trial in study.searched)
+    counts = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "no trials yet"
+    return f"{study.definition.request.task.rpartition(':')[2]}: {counts}"
+
+
+def columns(study: Study) -> list[str]:
+    definition = study.definition
+    return ["trial", *(each.name for each in definition.space), *(g.metric for g in definition.goals), "steps", "state"]
+
+
+def rows(study: Study) -> list[list[str]]:
+    """In the order of ``study.ranking``."""
+    front, goals = {trial.number for trial in study.front}, study.definition.goals
+    return [
+        [
+            str(trial.number),
+            *(as_text(trial.params.get(each.name, "-")) for each in study.definition.space),
+            *(_with_spread(study, trial, goal.metric) for goal in goals),
+            str(trial.steps),
+            (("front" if len(goals) > 1 else "best") if trial.number in front else trial.state)
+            + ", resumed" * bool(trial.killed),
+        ]
+        for trial in study.ranking
+    ]
+
+
+def _with_spread(study: Study, trial: Trial, metric: str) -> str:
+    if trial.number in study.finalists and len(values := study.over_seeds(trial, metric)) > 1:
+        spread = statistics.stdev(values)
+        return f"{format_goal(metric, statistics.fmean(values))} ± {format_goal(metric, spread) if metric in (SECONDS, BYTES) else f'{spread:.2g}'}"
+    return format_goal(metric, trial.metrics[metric]) if trial.results else "-"
+
+
+def remarks(study: Study) -> list[str]:
+    """Why trials failed, each cause once; and whether the best one is better than the next by more than noise."""
+    failed: dict[str, list[Trial]] = {}
+    for trial in study.trials:
+        if trial.failure:
+            failed.setdefault(kind_of(trial.failure), []).append(trial)
+    lines = [f"{len(same)} failed as trial {same[0].number} did: {same[0].failure}" for same in failed.values()]
+    if len(study.finalists) < 2:
+        return lines
+    metric, (first, second, *_) = study.definition.goals[0].metric, study.finalists
+    a, b = (study.over_seeds(study.trials[number], metric) for number in (first, second))
+    if len(a) == 1:
+        return [*lines, "Each figure is of one seed: --seeds 3 repeats the finalists, and tells the noise."]
+    error = ((statistics.variance(a) + statistics.variance(b)) / len(a)) ** 0.5
+    by = "more" if abs(statistics.fmean(a) - statistics.fmean(b)) > 2 * error else "no more"
+    return [
+        *lines,
+        f"Finalists show mean ± standard deviation of {len(a)} seeds. In {metric} trial {first} leads trial {second} by {by} than noise (two standard errors).",
+    ]
+
+
+def winners(study: Study) -> list[tuple[str, str]]:
+    """For the best trial, or each of the Pareto front: what it came to, and the command that does so again."""
+    goals = study.definition.goals
+    label = "best" if len(goals) == 1 else "on the Pareto front"
+    seed = f" with seed {study.definition.seed}" if study.definition.seeds > 1 else ""
+
+    def figures(trial: Trial) -> str:
+        return ", ".join(f"{goal.metric} {format_goal(goal.metric, trial.metrics[goal.metric])}" for goal in goals)
+
+    return [(f"{label}: trial {trial.number}, {figures(trial)}{seed}", study.command(trial)) for trial in study.front]

@@ -1,0 +1,76 @@
+"""A study in the terminal: a line for each trial as it ends, and at last the table and the command to take."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from rich import box
+from rich.console import Console
+from rich.status import Status
+from rich.table import Column, Table
+from rich.text import Text
+
+from weft.report.formatting import format_share
+from weft.report.widgets import braille_curve
+from weft.tuning import table
+from weft.tuning.definition import Definition
+from weft.tuning.results import PAGE, Study, Trial
+from weft.tuning.watcher import Watcher
+
+MOST_ROWS = 12  # after a search; --show has all
+CURVE_WIDTH = 10
+
+
+class Live(Watcher):
+    def __init__(self, console: Console) -> None:
+        self.console = console
+        self.status = Status("checking the task and the space", console=console)
+        self.metrics: list[str] = []
+
+    def on_begin(self, definition: Definition, join_command: str) -> None:
+        self.metrics = [goal.metric for goal in definition.goals]
+        goals = ", ".join(f"{goal.metric} ({goal.direction})" for goal in definition.goals)
+        self._say(f"searching {', '.join(each.name for each in definition.space)} for {goals}")
+        self._say(f"others join, and it goes on after Ctrl-C, with: {join_command}")
+
+    def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
+        super().on_turn(trials, total, running, warned)
+        own = ", ".join(f"trial {number} at {format_share(part)}" for number, part in running.items())
+        ended = sum(trial.ended for trial in trials)
+        self.status.update(f"{ended} of {max(total, len(trials))} ended · {own or 'waiting for other launchers'}")
+
+    def on_warning(self, text: str) -> None:
+        self._say(f"warning: {text}")
+
+    def on_end(self, trial: Trial) -> None:
+        what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
+        how: str = trial.state
+        if not trial.failure:
+            figures = ", ".join(f"{name} {table.format_goal(name, trial.metrics[name])}" for name in self.metrics)
+            how += f" at step {trial.steps}, {figures}"
+        self._say(f"trial {trial.number} ({what}): {how}")
+
+    def on_killed(self, trial: Trial, why: str) -> None:
+        self._say(f"trial {trial.number}: {why}; it goes on from its newest checkpoint")
+
+    def show(self, study: Study, whole: bool) -> None:
+        """The last line is a command."""
+        heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), "train loss")]
+        shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
+        rows, front = list(zip(study.ranking, table.rows(study))), study.front
+        for trial, row in rows if whole else rows[: max(MOST_ROWS, len(front))]:
+            curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
+            shown.add_row(*map(Text, [*row, curve]), style="bold green" if trial in front else "")
+        shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
+        self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # no number is cut in two
+        if len(rows) > shown.row_count:
+            self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
+        if study.importance:
+            self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
+        for line in (*table.remarks(study), f"page  {study.folder / PAGE}"):
+            self._say(line)
+        for words, command in table.winners(study):
+            self._say(f"\n{words}\n{command}")
+
+    def _say(self, text: str) -> None:
+        self.console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)

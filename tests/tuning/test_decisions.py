@@ -1,0 +1,196 @@
+"""What a search decides without training anything: the space, fronts, halving, room, proposals."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import weft
+from weft.comparison.folder import code_of
+from weft.config import Config, TaskRef
+from weft.errors import ConfigError
+from weft.tasks.digits import Digits
+from weft.tuning import halving
+from weft.tuning.definition import Definition, Request
+from weft.tuning.goals import Goal, pareto_front, parse_goals
+from weft.tuning.importance import importance
+from weft.tuning.request import name_task
+from weft.tuning.resources import Allocation, Resources, gpu_names
+from weft.tuning.results import Result, Trial
+from weft.tuning.sampling import propose
+from weft.tuning.space import Dimension, grid, parse_dimension, with_owner
+
+LOSS = [Goal("loss", "min")]
+OF_TASK = {"lr": "float", "noise": "float", "width": "int", "widths": "int,...", "start": "int", "bias": "bool"}
+
+
+def space_of(**given: Any) -> list[Dimension]:
+    return [with_owner(parse_dimension(*each), OF_TASK, ["allreduce", "localsgd"]) for each in given.items()]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "cause"),
+    [
+        ("lr", "1..1", "is empty"),
+        ("lr", (2, 1), "is reversed"),
+        ("lr", "0..1:log", "0 has no logarithm"),
+        ("lr", "0..inf", "no range of numbers"),
+        ("lr", "0...5", "no range of numbers"),
+        ("lr", "0,1..0,5", "a point as the decimal sign"),
+        ("lr", "0.1", "leaves nothing to choose"),
+        ("lr", [], "lacks a value"),
+        ("lr", "1,1.0", "a value twice"),
+        ("lr", (1, 2, 3), "give choices as a list"),
+        ("width", "0.5..4", "takes whole numbers"),
+        ("compress", "1..4", "has no range"),
+        ("widht", "1..4", "width"),
+        ("staleness", "1..4", "give --pattern ps"),
+        ("start", "1..4", "task.start or pattern.start"),
+    ],
+)
+def test_spaces_that_are_none(name: str, values: Any, cause: str) -> None:
+    with pytest.raises(ConfigError, match=cause):
+        space_of(**{name: values})
+
+
+def test_values_are_of_the_type_of_their_option() -> None:
+    lr, width, widths, outer = space_of(lr="0..1", width="1e1..1e2:log", widths="[64,32],[8]", **{"outer.lr": (0, 1)})
+    assert [each.integer for each in (lr, width, outer)] == [False, True, False]
+    typed = space_of(bias=[True, False], clip_norm="none,0.5", every="5,epoch", compress="none,int8")
+    assert [each.choices for each in typed] == [(True, False), (None, 0.5), (5, "epoch"), ("none", "int8")]
+    assert widths.choices == parse_dimension("widths", [[64, 32], [8]]).choices == ("[64,32]", "[8]")
+
+
+def test_an_option_is_searched_and_set_only_under_a_pattern_that_has_it() -> None:
+    space = space_of(pattern="allreduce,localsgd", every="5,20")
+    definition = Definition(request=Request(task="a b.py:T", pattern_options={"outer": "diloco"}), space=space)
+    assert [definition.arguments(point).command() for point in grid(space, 3) or ()] == [
+        "weft run 'a b.py:T' --pattern allreduce",
+        "weft run 'a b.py:T' --pattern localsgd -o outer=diloco -o every=5",
+        "weft run 'a b.py:T' --pattern localsgd -o outer=diloco -o every=20",
+    ]
+    assert grid(space, 2) is grid(space_of(width="1..1e12"), 20) is None
+
+
+def test_goals_go_the_way_that_the_task_declares() -> None:
+    known = {"rmse": "", "accuracy": "max", "loss": "min"}
+    assert parse_goals([], known) == [Goal("accuracy", "max")]
+    assert parse_goals(["rmse:min", "bytes"], known) == [Goal("rmse", "min"), Goal("bytes", "min")]
+    with pytest.raises(ConfigError, match="rmse:max or rmse:min"):
+        parse_goals(["rmse"], known)
+
+
+def test_a_task_object_is_built_again_or_refused() -> None:
+    class Doubles(weft.Task):
+        model = data = loss = optimizer = None
+
+        def __init__(self, lr: float = 0.1) -> None:
+            self.lr = 2 * lr
+
+    assert name_task(Digits(width=4), {}) == ("weft.tasks.digits:Digits", {"width": "4"}, Digits)
+    with pytest.raises(ConfigError, match="give the class"):
+        name_task(Doubles(), {})
+
+
+@given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), unique=True))
+def test_the_front_is_what_nothing_dominates(points: list[tuple[int, int]]) -> None:
+    results = {k: {"a": a, "b": b} for k, (a, b) in enumerate(points)}
+    truth = {k for k, p in enumerate(points) if not any(q != p and q[0] <= p[0] and q[1] >= p[1] for q in points)}
+    assert set(pareto_front(results, [Goal("a", "min"), Goal("b", "max")])) == truth
+
+
+@given(losses=st.lists(st.floats(0, 1), min_size=1, max_size=20, unique=True), order=st.randoms())
+def test_the_best_quarter_of_each_bracket_finishes_in_whatever_order_trials_run(
+    losses: list[float], order: Any
+) -> None:
+    trials = [Trial(number=k, params={}) for k in range(len(losses))]
+    while waiting := [trial for trial in trials if not trial.ended]:
+        decisions = [(trial, halving.decide(trial, trials, len(trials), LOSS)) for trial in waiting]
+        trial, decision = order.choice([each for each in decisions if each[1] != "wait"])
+        if decision == "prune":
+            trial.state = "pruned"
+        else:
+            trial.state = "waiting" if halving.next_pause(trial) else "finished"
+            trial.results.append(Result(1, {"loss": losses[trial.number]}))
+    brackets = [sorted(losses[k : k + 8]) for k in range(0, len(losses), 8)]
+    best = {loss for bracket in brackets for loss in bracket[: math.ceil(len(bracket) / 4)]}
+    assert {losses[trial.number] for trial in trials if trial.state == "finished"} == best
+
+
+def test_halving_keeps_the_whole_front() -> None:
+    points = [(1, 9), (2, 5), (9, 1), (3, 6)]
+    trials = [
+        Trial(number=k, params={}, results=[Result(1, {"loss": a, "bytes": b})]) for k, (a, b) in enumerate(points)
+    ]
+    goals = [*LOSS, Goal("bytes", "min")]
+    assert [halving.decide(trial, trials, 4, goals) for trial in trials] == ["run", "run", "run", "prune"]
+
+
+def test_trials_share_neither_cores_nor_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(workers: int, pattern: str = "allreduce", **more: Any) -> Config:
+        return Config(task=TaskRef(name="any"), pattern=pattern, workers=workers, **more)
+
+    assert Resources(4).allocate(run(2), [Allocation(2)]) == Allocation(2)
+    assert Resources(4).allocate(run(2, "ps"), [Allocation(2)]) is None  # its server needs one, too
+    assert Resources(4).allocate(run(2, threads=2), [Allocation(1)]) is None
+    assert Resources(4).allocate(run(16), []) == Allocation(4)
+    assert Resources(1, parallel=2).allocate(run(1), [Allocation(1)]) == Allocation(1)
+    assert Resources(8, parallel=1).allocate(run(1), [Allocation(1)]) is None
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,7")
+    machine, taken = Resources(16, gpu_names(3)), [Allocation(1, ("5",))]
+    assert machine.allocate(run(2), taken) == Allocation(2, ("4", "7"))
+    assert machine.allocate(run(3), taken) is None
+    assert machine.allocate(run(3, device="cpu"), taken) == Allocation(3)
+
+
+def searched(definition: Definition, loss: Any) -> list[Trial]:
+    trials: list[Trial] = []
+    for number in range(definition.trials):
+        params = propose(definition, trials)
+        trials.append(
+            Trial(number=number, params=params, state="finished", results=[Result(1, {"loss": loss(params)})])
+        )
+    return trials
+
+
+def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
+    space = space_of(pattern="allreduce,localsgd", every="1..50", lr="1e-6..1:log", noise="0..1")
+    definition = Definition(request=Request(), space=space, goals=LOSS, trials=48)
+    trials = searched(definition, lambda params: abs(math.log10(params["lr"]) + 2))
+    assert sum(trial.metrics["loss"] for trial in trials[-16:]) / 16 < 1.0  # at random: 1.67
+    assert all(("every" in trial.params) == (trial.params["pattern"] == "localsgd") for trial in trials)
+    shares = importance(space, sorted(trials, key=lambda trial: trial.metrics["loss"]))
+    assert shares["lr"] > 0.5
+
+
+def test_no_point_is_tried_twice() -> None:
+    definition = Definition(request=Request(), space=space_of(width="1..16"), goals=LOSS, trials=15)
+    assert len({trial.params["width"] for trial in searched(definition, lambda params: params["width"])}) == 15
+
+
+def test_no_trial_is_pruned_for_one_that_has_trained_longer() -> None:
+    for part, decision in ((0.2, "prune"), (0.4, "run")):
+        results = [Result(20, {"loss": 2.0}, 0.2), Result(20, {"loss": 1.0}, part)]
+        trials = [Trial(number=k, params={}, results=[result]) for k, result in enumerate(results)]
+        assert halving.decide(trials[0], trials, 2, LOSS) == decision
+
+
+def test_a_setting_at_its_default_is_not_left_open() -> None:
+    saved = Request(settings={"seed": 3}, task_options={"width": "8"})
+    Request(settings={"dtype": "auto"}).check_same(saved, "s")
+    for asked in (Request(settings={"seed": 0}), Request(task_options={})):
+        with pytest.raises(ConfigError, match="the study s has"):
+            asked.check_same(saved, "s")
+
+
+def test_a_script_may_change_its_call_and_not_its_task(tmp_path: Path) -> None:
+    def digest(rate: int, trials: int) -> str:
+        (tmp_path / "s.py").write_text(f'if __name__ == "__main__":\n\n    tune({trials})\nRATE = {rate}\n')
+        return code_of(f"{tmp_path}/s.py:T")
+
+    assert digest(1, 2) == digest(1, 4) != digest(2, 4)
