@@ -39,6 +39,9 @@ bench: $(READY)
 	$(BIN)/python bench/codecs.py --save
 	$(BIN)/python bench/split.py --save
 	$(BIN)/python bench/federated.py --save
+	$(BIN)/python bench/gossip.py --save
+	$(BIN)/python bench/liars.py --save
+	$(BIN)/python bench/tune.py --save
 
 # Runs (runs/) are the user's: they stay.
 clean:

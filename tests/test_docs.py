@@ -122,7 +122,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
         return
     if verb == "suggest":
         args[0] = weft.run("keyboard", steps=1).run_dir
-    args = [re.sub(r"^size=\w+$", "size=tiny" if verb == "compare" else "size=small", arg) for arg in args]
+    args = [re.sub(r"^size=\w+$", "size=tiny" if verb in ("compare", "tune") else "size=small", arg) for arg in args]
     args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # where pages say that this machine is
     if verb == "key":
         (workplace / args[0]).unlink()
@@ -133,6 +133,14 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "compare":
         quick = ["-t", "test_windows=4"] if "codelm" in args else []
         args = [*shortened(args), *quick, "--rounds", "1", "--no-checks"]
+    if verb == "tune":
+        study = workplace / "study"
+        shutil.rmtree(study, ignore_errors=True)
+        args = [arg.replace("/shared/study", str(study)) for arg in args]
+        if args[0] == "--study":
+            weft.tune("digits-mlp", {"lr": [0.1, 0.2]}, trials=1, steps=1, study=study)
+        else:
+            args = [*shortened(args), "--trials", "2", "--parallel", "1"]
     if verb == "export":
         args = [*[{"300": "2"}.get(arg, arg) for arg in args], "--force"]
     if verb == "resume":
