@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import stat
 from pathlib import Path
@@ -66,10 +67,13 @@ def test_what_travels_cannot_be_read(key: str) -> None:
                     data = source.recv(1 << 16)
                 except TimeoutError:
                     continue
+                except ConnectionResetError:  # it closed with the other's goodbye unread
+                    return
                 if not data:
                     return
                 seen.extend(data)
-                target.sendall(data)
+                with contextlib.suppress(ConnectionError):
+                    target.sendall(data)
 
     passing = in_thread(pass_on)
     reach = [in_thread(lambda: TcpEndpoint(0, listeners[0], own | {1: between.getsockname()}, 10.0, key=key))]

@@ -194,8 +194,9 @@ class Endpoint(ABC):
         """Where those that are there listen, this member too, as far as it is known."""
         return {}
 
-    def learn(self, addresses: Mapping[int, tuple[str, int]]) -> None:
-        """Of others, who may come to us now, and whom we can reach."""
+    def learn(self, addresses: Mapping[int, tuple[str, int]]) -> set[int]:
+        """Of others, who may come to us now, and whom we can reach. Returns those of them that did not begin the run."""
+        return set()
 
     def pace(self, bytes_per_s: float) -> None:
         """Send no more than this to each peer present, from now on."""

@@ -229,9 +229,11 @@ class _Gathering:
             self._call(number + 1)
 
     def _reach(self, there: Mapping[int, tuple[str, int]]) -> None:
-        """Others that the sender has, and this member has not met. Of two the one with the lower number goes to the other."""
-        self.endpoint.learn(there)
-        if unknown := {peer for peer in there if peer > self.endpoint.member} - {*self.endpoint.peers}:
+        """Others that the sender has, and this member has not met. Of two the one with the lower number goes to the other.
+
+        One that was started again comes by itself: two that dial each other at once may each keep the connection that the other drops."""
+        joined = self.endpoint.learn(there)
+        if unknown := {peer for peer in joined if peer > self.endpoint.member} - {*self.endpoint.peers}:
             for peer in unknown - self.endpoint.reach(unknown):
                 self.dialled.setdefault(peer, time.monotonic() + MEET_S)
 

@@ -155,9 +155,10 @@ class TcpEndpoint(Endpoint):
     def addresses(self) -> Mapping[int, Address]:
         return {m: self._addresses[m] for m in (*self._connected, self.member) if m in self._addresses}
 
-    def learn(self, addresses: Mapping[int, Address]) -> None:
+    def learn(self, addresses: Mapping[int, Address]) -> set[int]:
         self._addresses = {**addresses, **self._addresses}
         self._members |= addresses.keys() - {self.member}
+        return {member for member in addresses if member >= self._open_from}
 
     @property
     def _dialled(self) -> set[int | None]:
@@ -338,7 +339,7 @@ class TcpEndpoint(Endpoint):
     def _meet(self, connection: Connection, hello: Head) -> None:
         """A stranger says who it is. An incarnation that is not newer than the last one seen is a ghost: refused."""
         peer = hello.sender
-        known = peer in self._members or peer >= self._open_from
+        known = peer in self._members or (self._open_from < math.inf and peer != self.member)
         if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):
             raise ConnectionResetError(f"a stranger said {hello.kind.name} as member {peer}")
         if hello.incarnation <= self._newest.get(peer, -1):
