@@ -296,7 +296,7 @@ def tune(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Search for the best settings of a task, its pattern and its codec."""
+    """Search for the best settings. Of a task, its pattern and its codec; on one machine or many."""
     from weft.driver import Interrupts
     from weft.options import parse_assignments
     from weft.tuning.api import tune as search

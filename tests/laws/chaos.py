@@ -23,6 +23,7 @@ from weft.comm.endpoint import Arrival, Event, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head, Kind
 from weft.comm.link import SoloLink
 from weft.config import Config, TaskRef
+from weft.driver.supervision.job import Job
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns import registry
 from weft.patterns.base import Context
@@ -418,7 +419,7 @@ def run(
             )
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
-            job = types.SimpleNamespace(save_every=save_every, config=config, run_dir="nowhere")
+            job = Job(save_every=save_every, config=config, run_dir="nowhere")
             main.drive(named, told, job, SoloLink())  # type: ignore[arg-type]
 
         return live

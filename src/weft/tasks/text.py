@@ -48,8 +48,9 @@ class Text(ByteLM):
             str,
             "of your text, to be learned as UTF-8; raw: the file's bytes, whatever they mean; auto: by its byte-order mark",
         ] = AUTO,
+        weight_decay: float = 0.01,
     ) -> None:
-        super().__init__(size, layers, positions, seq_len, lr, test_windows)
+        super().__init__(size, layers, positions, seq_len, lr, test_windows, weight_decay=weight_decay)
         if encoding != RAW:
             check_encoding(encoding)
         self.paths, self.encoding = data, encoding
