@@ -275,7 +275,8 @@ def tune(
         ),
     ] = None,
     halving: Annotated[
-        bool | None, typer.Option(help="stop the worse half of trials early, twice [default: on]")
+        bool | None,
+        typer.Option(help="stop the worse half of trials early, twice [default: if the space has 8 points or more]"),
     ] = None,
     seeds: Annotated[int | None, typer.Option(help="train the finalists with so many seeds [default: 1]")] = None,
     parallel: Annotated[int, typer.Option(help="trials at once; 0: as many as cores and GPUs allow")] = 0,

@@ -271,6 +271,7 @@ def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
     found = weft.tune("digits-mlp", space, goal="loss,bytes", study=tmp_path / "study", **settings)
     entries = "allreduce,localsgd:every=5,localsgd:every=20"
     compared = weft.compare("digits-mlp", entries, rounds=1, checks=False, run_dir=tmp_path / "all", **settings)
+    assert [trial.state for trial in found.trials] == ["finished"] * 3
     assert found.trials[2] in found.front
     for trial, row in zip(found.trials, compared, strict=True):
         (there,) = (each for each in row.trials[0].evaluations if each.step == trial.steps)
@@ -285,6 +286,6 @@ def test_a_pruned_trial_goes_on_when_the_better_one_fails(tmp_path: Path) -> Non
         def schedule(self, optimizer: Any, total_steps: int) -> Any:
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (step < 15 or self.lr < 0.01))
 
-    found = weft.tune(BreaksLate, {"lr": [1e-6, 0.1]}, goal="loss", study=tmp_path, **SHORT)
+    found = weft.tune(BreaksLate, {"lr": [1e-6, 0.1]}, goal="loss", halving=True, study=tmp_path, **SHORT)
     assert [(trial.state, trial.steps) for trial in found.trials] == [("finished", 20), ("failed", 8)]
     assert not Storage(tmp_path).untold()

@@ -72,7 +72,7 @@ def tune(
 
     ``space``: by the name of an option of the task or the pattern, or "pattern", "batch", "workers" or "partition": a list of choices, a range
     ``(low, high)`` or ``(low, high, "log")``, or the text of the command line. ``trials``: of the whole study. ``goal``: metrics, "seconds" or "bytes".
-    ``halving`` (on by default): stop poor trials early. ``seeds``: train the finalists with so many. ``parallel``: trials at once; 0: as many as cores and GPUs
+    ``halving`` (by default in a space of 8 points or more): stop poor trials early. ``seeds``: train the finalists with so many. ``parallel``: trials at once; 0: as many as cores and GPUs
     allow. ``study``: a folder or a database URL; one that exists is joined, and what is not given is as it was there. ``run_dir``: the folder for the trials of a
     study in a database. ``show``: only read the study. The other arguments are those of ``weft.run``.
 

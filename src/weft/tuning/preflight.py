@@ -18,7 +18,8 @@ from weft.report.exporters import Silent
 from weft.task_loading import load_class, load_task
 from weft.tuning.definition import DEFAULT_PATTERN, Definition, Request
 from weft.tuning.goals import BYTES, parse_goals
-from weft.tuning.space import Dimension, Params, Value, option_types, with_owner
+from weft.tuning.halving import BRACKET
+from weft.tuning.space import Dimension, Params, Value, grid, option_types, with_owner
 
 TRIES = 8  # combinations with other settings, before a value counts as impossible
 
@@ -36,9 +37,11 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     _check_not_fixed(request, space)
     exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
     exchanges = exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space)
+    # Among a few candidates halving saves little, and may cost the one that ends best.
+    halving = grid(space, BRACKET - 1) is None if request.halving is None else request.halving
     settings = {"workers": 2 if exchanges else 1} | request.settings
     request = msgspec.structs.replace(
-        request, settings=settings, task_options=request.task_options or {}, halving=request.halving is not False
+        request, settings=settings, task_options=request.task_options or {}, halving=halving
     )
     definition = Definition(request=request, space=space, cwd=os.getcwd())
     _check_values(definition, task_class, session)
