@@ -24,7 +24,7 @@ from tests.test_origin import TASK as WORDS
 from tests.test_origin import two_folders
 
 import weft
-from weft.cli import FIRST_WORD_S
+from weft.cli.exit_status import FIRST_WORD_S
 from weft.clusters import pick_cluster
 from weft.clusters.torchrun import Place, differences
 from weft.errors import ConfigError, Incompatible
@@ -383,7 +383,7 @@ def test_a_worker_killed_on_one_host_is_named_on_the_other(tmp_path: Path) -> No
 PROGRAM = """
 import json, sys
 import weft
-from weft.cli import FIRST_WORD_S
+from weft.cli.exit_status import FIRST_WORD_S
 from weft.testing import delay, kill
 
 settings = json.loads(sys.argv[1])

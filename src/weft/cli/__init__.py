@@ -1,0 +1,47 @@
+"""The command line. Every command is a thin call of what Python users call; nothing here imports torch unless it must."""
+
+from __future__ import annotations
+
+import sys
+
+import typer
+
+from weft.cli import listings, many_runs, run_folders, training
+from weft.cli.exit_status import exit_status_of
+
+app = typer.Typer(
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    help="Train one task under any distributed pattern. Start with: weft run digits --workers 2",
+)
+app.callback()(listings.common)
+app.command("run", cls=training.TrainingCommand)(training.run)
+app.command("explain", cls=training.TrainingCommand)(training.explain)
+for command in (
+    many_runs.compare,
+    many_runs.tune,
+    training.resume,
+    training.join,
+    training.key,
+    training.probe,
+    run_folders.diff,
+    run_folders.export,
+    run_folders.suggest,
+    run_folders.report,
+    run_folders.trace,
+    listings.tasks,
+    listings.patterns,
+    listings.version,
+):
+    app.command()(command)
+
+ckpt = typer.Typer(no_args_is_help=True, help="Look at the checkpoints of a run.")
+ckpt.command("list")(run_folders.ckpt_list)
+ckpt.command("verify")(run_folders.ckpt_verify)
+app.add_typer(ckpt, name="ckpt")
+
+
+def main() -> None:
+    sys.exit(exit_status_of(app))

@@ -1,0 +1,119 @@
+"""How a command ends: what a user can mend is told in words, on stderr, and the exit status says what kind it is (errors.py)."""
+
+from __future__ import annotations
+
+import io
+import os
+import signal
+import sys
+import time
+
+import typer
+
+from weft.cli.console import READER_GONE, PipedConsole, discard_output, print_json
+from weft.errors import ConfigError, RunFolderError, WeftError, cure_of
+from weft.shell_commands import weft_command
+
+FIRST_WORD_S = 5.0  # rank 0's, before another rank tells of an error
+
+
+def exit_status_of(app: typer.Typer) -> int:
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors="replace")  # a terminal without Unicode gets a "?"
+    try:
+        _find_own_packages()
+        status = app(standalone_mode=False) or 0
+        sys.stdout.flush()
+        return int(status)
+    except typer.TyperException as error:  # of the command line itself
+        return _refuse(error)
+    except WeftError as error:
+        if not error.told:
+            _tell(error)
+        else:
+            _let_speak()
+        _print_error(error.message, type(error).__name__)
+        return error.code
+    except (KeyboardInterrupt, typer.Abort):
+        return 130
+    except BrokenPipeError:
+        discard_output()
+        return READER_GONE
+    except OSError as error:
+        cure = "Get access to it, or choose another path" if isinstance(error, PermissionError) else cure_of(error)
+        if not cure:
+            raise
+        what = f"{error.strerror}: {error.filename}" if error.filename else error.strerror
+        told = RunFolderError(f"{what}. {cure}.")
+        _tell(told)
+        _print_error(told.message, type(told).__name__)
+        return told.code
+
+
+def _refuse(error: typer.TyperException) -> int:
+    """What is wrong with the command line, with the value at fault."""
+    from weft.options import wanted
+
+    if len(sys.argv) == 1 or sys.argv[1:] == ["ckpt"]:  # it is the help
+        print(error.format_message(), file=sys.stderr)
+        return error.exit_code
+    text = error.format_message().rstrip(".")
+    names = [*getattr(getattr(error, "param", None), "opts", ())]
+    given = _value_of(names)
+    if given is not None:
+        text = f"{names[0]} {given!r} is not possible: {wanted(error.message)}"
+    command, context = list[str](), getattr(error, "ctx", None)
+    while context is not None and context.parent is not None:
+        command, context = [context.info_name, *command], context.parent
+    text += "" if text.endswith("?") else "."
+    _tell(ConfigError(f"{text} All that is possible: {weft_command(*command, '--help')}"))
+    _print_error(text, "UsageError")
+    return error.exit_code
+
+
+def _value_of(names: list[str]) -> str | None:
+    """What stands on the command line behind one of these options."""
+    for arg, following in zip(sys.argv, [*sys.argv[1:], ""], strict=True):
+        name, equals, value = arg.partition("=")
+        if name in names:
+            return value if equals else following
+    return None
+
+
+def _find_own_packages() -> None:
+    """Those in the working directory, as `python -m weft` does."""
+    if (here := os.getcwd()) not in sys.path:
+        sys.path.append(here)
+
+
+def _print_error(message: str, kind: str) -> None:
+    if "--json" in sys.argv and not _follows():
+        print_json({"error": message, "kind": kind})
+
+
+def _follows() -> bool:
+    """Whether the user hears of this run from another process of torchrun's."""
+    from weft.clusters import follows
+
+    return follows("torchrun")
+
+
+def _tell(error: WeftError) -> None:
+    """Once for a run: the processes of torchrun often meet the same error, and when the first ends, torchrun ends all. Who
+    is still here after a while has something of its own to say."""
+    from weft.clusters import rank_here
+    from weft.report.terminal import render_error
+
+    console = PipedConsole(stderr=True)
+    if rank := rank_here():
+        _let_speak()
+        console.print(f"rank {rank}: ", end="")
+    console.print(render_error(error), soft_wrap=True)
+
+
+def _let_speak() -> None:
+    """Rank 0: torchrun ends it when another process ends."""
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    time.sleep(FIRST_WORD_S)

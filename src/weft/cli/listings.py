@@ -1,0 +1,70 @@
+"""Commands that tell what Weft has: tasks, patterns, version."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, TypeVar
+
+import typer
+
+from weft.cli.console import PipedConsole
+from weft.errors import UnknownName
+
+T = TypeVar("T")
+
+
+def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
+    """List the tasks that come with Weft, and their options."""
+    from weft.options import describe
+    from weft.report.terminal import render_tasks
+    from weft.task_loading import load_class
+    from weft.tasks import TASKS
+
+    rows = [
+        {"name": name, "summary": entry.summary, "options": describe(load_class(entry.target))}
+        for name, entry in _chosen(name, "task", TASKS).items()
+    ]
+    PipedConsole().print(render_tasks(rows))
+
+
+def patterns(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
+    """List the patterns: what each is for, and its options."""
+    from weft.options import describe
+    from weft.patterns.registry import PATTERNS
+    from weft.report.terminal import render_patterns
+
+    rows = [
+        {"name": n, "tier": p.tier, "summary": p.summary, "options": describe(p)}
+        for n, p in _chosen(name, "pattern", PATTERNS).items()
+    ]
+    PipedConsole().print(render_patterns(rows))
+
+
+def version() -> None:
+    """Print the version of Weft."""
+    from weft.version import __version__
+
+    print(__version__)
+
+
+def _print_version(asked: bool) -> None:
+    if asked:
+        version()
+        raise typer.Exit
+
+
+def common(
+    version_: Annotated[
+        bool, typer.Option("--version", help="Print the version of Weft.", callback=_print_version, is_eager=True)
+    ] = False,
+) -> None:
+    pass
+
+
+def _chosen(name: str | None, what: str, entries: Mapping[str, T]) -> Mapping[str, T]:
+    """One of them, or all."""
+    if name is None:
+        return entries
+    if name not in entries:
+        raise UnknownName.of(what, name, entries)
+    return {name: entries[name]}

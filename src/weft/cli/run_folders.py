@@ -1,0 +1,137 @@
+"""Commands that read the folder of a run: diff, export, suggest, report, trace, ckpt."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from weft.cli.arguments import (
+    Json,
+    RunArgument,
+)
+from weft.cli.console import print_json
+from weft.config import RunFolder
+from weft.errors import CheckpointError
+
+
+def diff(
+    run_a: RunArgument,
+    run_b: RunArgument,
+    json_: Json = False,
+) -> None:
+    """Compare the final parameters of two runs. Prints the largest difference, also relative to their global norm."""
+    from weft.finished_run.difference import diff_runs
+
+    found = diff_runs(run_a, run_b)
+    if json_:
+        print_json({"max_abs": found.max_abs, "name": found.name, "relative_to_norm": found.relative_to_norm})
+    elif not found.name:
+        print("largest difference 0: all parameters are equal")
+    else:
+        print(
+            f"largest difference {found.max_abs:.3g} (in {found.name}), {found.relative_to_norm:.3g} of the global norm of {run_a}"
+        )
+
+
+def export(
+    run_dir: RunArgument,
+    to: Annotated[str, typer.Option(help="safetensors, or torch: a state_dict saved by torch.save")] = "safetensors",
+    output: Annotated[
+        Path | None, typer.Option(help="the file to write [default: model.safetensors or model.pt in the run's folder]")
+    ] = None,
+    step: Annotated[int | None, typer.Option(help="of this checkpoint [default: the newest good one]")] = None,
+    force: Annotated[bool, typer.Option("--force", help="overwrite the file if it exists")] = False,
+    json_: Json = False,
+) -> None:
+    """Write the model of a run to one file that plain torch reads."""
+    RunFolder.open(run_dir)  # before torch is imported, which takes seconds
+    from weft.finished_run.model_export import export as write
+
+    done = write(run_dir, to, output, step=step, force=force)
+    for why in done.skipped:
+        print(f"warning: skipped a damaged checkpoint: {why}", file=sys.stderr)
+    if json_:
+        print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
+    else:
+        print(f"{done.path}  step {done.step}  {done.num_tensors} tensors  {done.bytes / 1e6:.2f} MB")
+
+
+def suggest(
+    run_dir: RunArgument,
+    text: Annotated[str | None, typer.Argument(help="what was typed [default: line by line, as you type]")] = None,
+) -> None:
+    """Type, and see which word a `keyboard` model suggests next."""
+    from weft.finished_run.text_suggestions import suggester
+
+    ask = suggester(run_dir)
+    if text is not None:
+        print("  ".join(ask(text)))
+        return
+    typed = sys.stdin.isatty()
+    print("> " * typed, end="", flush=True)
+    for line in sys.stdin:
+        print("  ".join(ask(line)))
+        print("> " * typed, end="", flush=True)
+
+
+def report(
+    run_dir: RunArgument,
+    out: Annotated[
+        Path | None, typer.Option(help="the page to write [default: report.html in the run's folder]")
+    ] = None,
+) -> None:
+    """Write a page that explains a run. Curves, where time went, what travelled, what happened; it opens offline."""
+    from weft.report.html import write_report
+
+    print(write_report(run_dir, out))
+
+
+def trace(
+    run_dir: RunArgument,
+    out: Annotated[
+        Path | None, typer.Option(help="the file to write [default: trace.json in the run's folder]")
+    ] = None,
+) -> None:
+    """Write the trace of a run whose launcher was killed. Other runs with --trace do it by themselves when they end."""
+    from weft.config import SPANS, TRACE
+    from weft.events import read_events
+    from weft.report.trace import merge
+
+    folder = RunFolder.open(run_dir)
+    print(merge(folder.path / SPANS, out or folder.path / TRACE, read_events(folder.events)))
+
+
+def ckpt_list(run_dir: RunArgument) -> None:
+    """The checkpoints of a run, oldest first."""
+    from weft.resilience import checkpoint
+
+    paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).checkpoints)
+    for path in paths:
+        try:
+            manifest = checkpoint.read_manifest(path)
+        except CheckpointError as error:
+            print(f"{path}  DAMAGED: {error}")
+            continue
+        size = sum(f.stat().st_size for f in path.iterdir())
+        print(f"{path}  step {manifest.step}  {manifest.world} workers  {size / 1e6:.2f} MB")
+    if not paths:
+        print("no checkpoints yet")
+
+
+def ckpt_verify(run_dir: RunArgument) -> None:
+    """Read every byte of every checkpoint. The exit status is 1 if one is damaged."""
+    from weft.resilience import checkpoint
+
+    paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).checkpoints)
+    bad = 0
+    for path in paths:
+        problems = checkpoint.verify(path)
+        bad += bool(problems)
+        print(f"{path}  {'good' if not problems else 'DAMAGED: ' + '; '.join(problems)}")
+    if not paths:
+        print("no checkpoints yet")
+    if bad:
+        raise typer.Exit(1)

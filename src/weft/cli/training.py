@@ -1,0 +1,228 @@
+"""Commands that train a task, or prepare for that: run, explain, resume, join, key, probe."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+from typer.core import TyperCommand
+
+from weft.cli.arguments import (
+    Cluster,
+    Compress,
+    Data,
+    Json,
+    PatternOption,
+    PatternSettings,
+    RunArgument,
+    RunDir,
+    TaskArgument,
+    TaskSettings,
+    data_option,
+)
+from weft.cli.console import PipedConsole, Terminal, open_terminal, print_json
+from weft.config import CHECKED_STEPS
+from weft.errors import ConfigError
+from weft.run_settings import takes_settings
+
+if TYPE_CHECKING:
+    from weft.clusters.base import Session
+    from weft.config import Config
+
+
+class TrainingCommand(TyperCommand):
+    """Typer has no options whose value may be left out."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for here, arg in enumerate(args):
+            if arg == "--check-equivalence" and not re.match(r"[-+]?\d", "".join(args[here + 1 : here + 2])):
+                args = [*args[:here], f"{arg}={CHECKED_STEPS}", *args[here + 1 :]]
+        return super().parse_args(ctx, args)
+
+
+def _training_command(act: Callable[[Config, Session, Terminal, Path | None], None]) -> Callable[..., None]:
+    """A command that takes everything that describes a run."""
+
+    @takes_settings()
+    def command(
+        task: TaskArgument,
+        t: TaskSettings,
+        o: PatternSettings,
+        pattern: PatternOption = "allreduce",
+        data: Data = None,
+        compress: Compress = None,
+        *,
+        run_dir: RunDir = None,
+        cluster: Cluster = "auto",
+        json_: Json = False,
+        **settings: Any,
+    ) -> None:
+        from weft.clusters import follows
+
+        if data is not None:
+            t = [*t, data_option(data)]
+        if compress is not None:
+            o = [*o, f"compress={compress}"]
+        session, config = _open(task, t, pattern, o, cluster, settings)
+        with session, open_terminal(json_, follows(config.cluster)) as terminal:
+            act(config, session, terminal, run_dir)
+
+    command.__doc__ = act.__doc__
+    return command
+
+
+def _run(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
+    """Train a task, and print what came out."""
+    from weft import driver
+
+    terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))
+
+
+def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
+    """Print the plan of a run, and stop. It tells who does what, bytes per step and link, memory per worker."""
+    from weft import driver
+
+    if run_dir is not None:
+        raise ConfigError(f"run_dir={str(run_dir)!r}: explain writes nothing, leave --run-dir out.")
+    terminal.brief = False
+    plan = driver.explain(config, session, terminal)
+    if terminal.as_json:
+        import msgspec
+
+        terminal.print_json(msgspec.to_builtins(plan))
+
+
+run, explain = _training_command(_run), _training_command(_explain)
+
+
+@takes_settings(resuming=True)
+def resume(
+    run_dir: RunArgument,
+    o: PatternSettings,
+    pattern: Annotated[
+        str | None, typer.Option("--pattern", "-p", help="another pattern (see `weft patterns`)")
+    ] = None,
+    compress: Compress = None,
+    cluster: Annotated[str | None, typer.Option(help="another place: local, inprocess, torchrun")] = None,
+    *,
+    json_: Json = False,
+    **settings: Any,
+) -> None:
+    """Go on with a run from its newest good checkpoint. Also under another pattern, or with other settings; what is not given stays as it was."""
+    from weft import driver
+    from weft.clusters import follows
+    from weft.options import parse_assignments
+
+    if compress is not None:
+        o = [*o, f"compress={compress}"]
+    options = parse_assignments(o, "pattern")
+    with open_terminal(json_, cluster in (None, "auto", "torchrun") and follows("torchrun")) as terminal:
+        result = driver.resume(
+            run_dir,
+            pattern=pattern,
+            pattern_options=options,
+            cluster=cluster,
+            observer=terminal,
+            interrupts=driver.Interrupts(lasting=True),
+            **settings,
+        )
+        terminal.close_with(result)
+
+
+def join(
+    address: Annotated[
+        str,
+        typer.Argument(
+            help="HOST:PORT, as the run prints it (`weft run ... --max-workers N`), or under gossip any `weft join`"
+        ),
+    ],
+    threads: Annotated[int | None, typer.Option(help="compute threads [default: as the run's own]")] = None,
+    key: Annotated[str, typer.Option(metavar="FILE", help="the run's key file, if it has one")] = "",
+    join_at: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help="under gossip: where others may join through this machine [default: the address by which it reaches the run, any free port]",
+        ),
+    ] = "",
+    json_: Json = False,
+) -> None:
+    """Work for a run that others began. Until it ends, or Ctrl-C: then the worker leaves after the share under way."""
+    import dataclasses
+
+    from weft.driver import Interrupts
+    from weft.driver.join_client import join
+
+    console = PipedConsole(stderr=json_)
+
+    def say(line: str) -> None:
+        console.print(line, markup=False, highlight=False, soft_wrap=True)
+
+    stay = join(address, threads=threads, key=key, join_at=join_at, say=say, interrupts=Interrupts(lasting=True))
+    say(f"{stay.run}: {'the run has ended' if stay.ended else 'left; the others go on'}")
+    if json_:
+        print_json(dataclasses.asdict(stay))
+
+
+def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="FILE")]) -> None:
+    """Make a key file, for runs that workers on other hosts join. Copy it to them: with --key only who holds it gets in, and all that travels is encrypted."""
+    from weft.comm.tls import make_key
+
+    make_key(file)
+    PipedConsole(stderr=True).print(
+        f"{file} is written. Copy it to each host, and give --key {file} to `weft run` and `weft join`.",
+        markup=False,
+        soft_wrap=True,
+    )
+
+
+@takes_settings(("link", "device", "threads", "deadline_s", "insecure"))
+def probe(
+    t: TaskSettings,
+    task: Annotated[
+        str | None, typer.Argument(help="whose gradients are to be exchanged [default: 25 MB of matrices]")
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option("--workers", "-w", help="how many workers [default: 2, or as many as torchrun started]"),
+    ] = None,
+    *,
+    cluster: Cluster = "auto",
+    json_: Json = False,
+    **settings: Any,
+) -> None:
+    """Measure links and codecs. It tells what an exchange takes, and which --compress pays here."""
+    from weft.clusters import PRELOAD, follows, pick_cluster
+
+    place = pick_cluster(cluster)
+    with place.open(PRELOAD) as session, open_terminal(json_, follows(place.name)) as terminal:
+        from weft import driver
+        from weft.driver.request import make_probe_config
+        from weft.options import parse_assignments
+
+        config = make_probe_config(task, place, parse_assignments(t, "task"), workers, **settings)
+        terminal.show_probe(lambda say: driver.probe(config, session, terminal, say))
+
+
+def _open(
+    task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
+) -> tuple[Any, Any]:
+    """Start the cluster first: it imports torch while we import what we need and read the rest of the request."""
+    from weft.clusters import PRELOAD, pick_cluster
+    from weft.options import parse_assignments
+    from weft.tasks import check_file
+
+    task_options, pattern_options = parse_assignments(t, "task"), parse_assignments(o, "pattern")
+    check_file(task, task_options)
+    place = pick_cluster(cluster)
+    session = place.open(PRELOAD)
+    try:
+        from weft import driver
+
+        return session, driver.make_config(task, pattern, place, task_options, pattern_options, **settings)
+    except BaseException:
+        session.close()
+        raise
