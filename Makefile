@@ -11,7 +11,7 @@ install: $(READY)
 $(READY): pyproject.toml constraints.txt
 	@echo "making .venv: this downloads PyTorch and others once, some hundred MB"
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet -c constraints.txt -e ".[tasks,tensorboard,prometheus,dev]"
+	$(BIN)/python -m pip install --quiet -c constraints.txt -e ".[tasks,tensorboard,mlflow,wandb,pretrained,prometheus,dev]"
 	touch $@
 
 # Each pattern teaches a small convolutional network scanned digits, on two workers; the table says which one was first.

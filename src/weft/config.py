@@ -79,6 +79,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     save_every: int | None = None  # None: a tenth of the run, 25 at least; 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
+    keep_best: str = ""  # a held-out metric
+    stop_early: str = ""  # the same, with options: "accuracy:patience=5"
     restarts: int | None = (
         None  # None: as often as a member is killed whose role returns (resilience/failure_policy.RestartBudget)
     )
@@ -86,6 +88,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     attackers: int = 0  # how many lie: the last ones
     trace: bool = False  # record spans; trace.json at the end
     tensorboard: bool = False
+    track: str = ""  # experiment trackers, with commas between them
     metrics_port: int = -1  # serve Prometheus metrics on it; 0: any free port, -1: no
     insecure: bool = False
     key: str = ""  # the file that all members hold, by which they encrypt

@@ -56,6 +56,13 @@ SETTINGS: dict[str, Setting] = {
     "save_every": Setting("steps between checkpoints (0: only at the end)", "a tenth of the run"),
     "eval_every": Setting("steps between evaluations on held-out data (0: only at the end)"),
     "keep": Setting("how many checkpoints are kept"),
+    "keep_best": Setting(
+        "also keep the checkpoint that is best on held-out data: accuracy, loss, rmse:min", metavar="METRIC"
+    ),
+    "stop_early": Setting(
+        "end when so many evaluations in a row bring no better one: accuracy:patience=5, loss:patience=3:min_delta=0.01",
+        metavar="METRIC",
+    ),
     "restarts": Setting(
         "how often the run may come back by itself after a failure",
         "0; under ps whenever a server is killed, a few times",
@@ -75,7 +82,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     "attackers": Setting("with --attack: how many lie, the last ones", resumes=False),
     "trace": Setting("record what each worker does when: trace.json, for Perfetto"),
-    "tensorboard": Setting("write TensorBoard events into the run folder"),
+    "tensorboard": Setting("short for --track tensorboard"),
+    "track": Setting("show the run in wandb, mlflow or tensorboard; several with commas between them", metavar="NAMES"),
     "metrics_port": Setting("serve Prometheus metrics on this port of the loopback address (0: any free; -1: none)"),
     "insecure": Setting("under torchrun, or with --join-at: let several hosts talk unencrypted and unauthenticated"),
     "check_equivalence": Setting(

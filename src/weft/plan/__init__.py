@@ -55,6 +55,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     links: list[LinkPlan]
     step: StepPlan | None = None  # of a pattern that predicts it
     checkpoints: str  # "every 100 steps, the last 3 are kept"
+    advice: str = ""  # said first: where fewer workers would be quicker, with the command
     period: int = 1  # steps from one moment at which all copies of the model are equal to the next
     fitting: dict[str, Any] = {}  # options that suit a run of this length better than the defaults
     metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known

@@ -57,6 +57,8 @@ TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
 def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     """What runs where, what travels, what it takes. ``brief``: without the reasons and the parts of each sum, which ``weft explain`` has."""
     head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
+    if plan.advice:
+        head = [Text(plan.advice, style="yellow"), Text(), *head]
     takes: list[tuple[str, RenderableType]] = [
         *_member_facts(plan),
         *_link_facts(plan, brief),
