@@ -38,6 +38,14 @@ UNMEASURED = LinkSpeed(latency_s=100e-6, bytes_per_s=2e9)
 GIGABIT = LinkSpeed(latency_s=200e-6, bytes_per_s=125e6)  # the same between hosts
 
 
+class StepCost(NamedTuple):
+    """The seconds of a training step in one process."""
+
+    fixed_s: float  # the part of forward and backward that does not shrink with the batch
+    example_s: float  # what each example adds, from loading it to its gradient
+    optimizer_s: float
+
+
 class Choice(NamedTuple):
     algorithm: str
     reason: str

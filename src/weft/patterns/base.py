@@ -14,7 +14,7 @@ import msgspec
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Settled
-from weft.cost import LinkSpeed
+from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.errors import ConfigError, Incompatible
 from weft.plan import LinkPlan, StepPlan
@@ -248,6 +248,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     memory_left: int = 0  # bytes of this machine or container, before any worker starts; 0: nobody looked
     step_s: float = 0.0  # of one worker's share, computing alone; 0: nobody asked
     optimizer_s: float = 0.0  # of that, in the optimizer
+    step_cost: StepCost | None = None  # how a step's seconds grow with its examples; None: it was not timed
     speed: LinkSpeed | None = None  # of the slowest way between two workers, if it was measured
     momentum: tuple[float, bool] | None = (
         None  # its first moment, if it could as well be taken beforehand (preflight.momentum_before)
