@@ -19,7 +19,7 @@ from weft.comm.link import Link
 from weft.cost import cut_buckets
 from weft.errors import TaskError
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import FlatBuffers, Replica
+from weft.patterns.training.loop import FlatBuffers, WorkerModel
 from weft.update import Update
 
 
@@ -93,7 +93,7 @@ class OverlappedMean(JoinedMean):
 
     flat: BucketBuffers
 
-    def __init__(self, replica: Replica, link: Link, bucket_bytes: int) -> None:
+    def __init__(self, replica: WorkerModel, link: Link, bucket_bytes: int) -> None:
         self.bucket_bytes = bucket_bytes
         super().__init__(replica, link)
         replica.before_last_backward = self.flat.watch

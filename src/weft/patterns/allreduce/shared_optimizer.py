@@ -145,6 +145,8 @@ class SharedMean(JoinedMean):
 
     flat: SharedBuffers
 
+    replica: Replica
+
     def __init__(self, replica: Replica, link: Link) -> None:
         super().__init__(replica, link)
         names = {id(p): n for n, p in replica.params.items()}

@@ -26,7 +26,7 @@ from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
-from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, all_finite
+from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, WorkerModel, all_finite
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
@@ -41,10 +41,9 @@ if TYPE_CHECKING:
 DISTANCE, SKIPPED, SIMULATED = "distance", "skipped", "simulated_s"
 
 
-class Peer(Replica):
+class PeerModel(WorkerModel):
     """``own``: its own numbers while the model holds the mean of all peers, which is what is evaluated and saved; else None."""
 
-    buffers_settled = "by then peers have settled what they mix"
     own: Mapping[str, Tensor] | None = None
     #: What all peers found when they last took that mean.
     of_all: Mapping[str, float] = {}
@@ -64,6 +63,18 @@ class Peer(Replica):
         """All that peers mix: parameters that are trained, and running means."""
         params = {name: p.detach() for name, p in self.params.items()}
         return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
+
+    @torch.no_grad()
+    def go_on_from_own(self) -> None:
+        if self.own is not None:
+            torch._foreach_copy_(list(self.mixed().values()), list(self.own.values()))
+            self.own = None
+
+
+class Peer(PeerModel, Replica):
+    """One that trains a task."""
+
+    buffers_settled = "by then peers have settled what they mix"
 
     def gradients(self) -> Update:
         self.go_on_from_own()
@@ -85,12 +96,6 @@ class Peer(Replica):
     def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:
         super().load(state, meta)
         self.skipped_steps, self.clock_s = meta.get("peers", (0.0, 0.0))
-
-    @torch.no_grad()
-    def go_on_from_own(self) -> None:
-        if self.own is not None:
-            torch._foreach_copy_(list(self.mixed().values()), list(self.own.values()))
-            self.own = None
 
     def draw(self) -> None:
         """Each peer's own model, not their mean."""
@@ -117,7 +122,7 @@ class Confirmation(NamedTuple):
 
 
 class Mixing(Exchange):
-    def __init__(self, replica: Peer, pattern: Gossip) -> None:
+    def __init__(self, replica: PeerModel, pattern: Gossip) -> None:
         ctx = replica.ctx
         self.replica, self.link, self.every, self.rule = replica, replica.link, pattern.every, pattern.rule
         self.alone = JoinedMean(replica, SoloLink(), [ctx.rank])

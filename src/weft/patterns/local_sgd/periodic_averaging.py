@@ -14,7 +14,7 @@ from weft.patterns.base import OUTER_MOMENTUM, own_rows_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
-from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, flat_buffer
+from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.update import Update
 
@@ -34,7 +34,7 @@ class PeriodicMean(Exchange):
 
     def __init__(
         self,
-        replica: Replica,
+        replica: WorkerModel,
         every: int | Literal["epoch"],
         outer: Outer,
         start: int,

@@ -17,7 +17,7 @@ from weft.comm.link import Link
 from weft.config import FIRST_PART, part_of
 from weft.data.seeding import key_int
 from weft.errors import TaskError
-from weft.patterns.training.loop import FlatBuffers, Replica
+from weft.patterns.training.loop import FlatBuffers, WorkerModel
 
 if TYPE_CHECKING:
     from weft.patterns.base import Facts, Resume
@@ -42,7 +42,7 @@ def make_buffers(
     return CompressedBuffers(params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole)
 
 
-def take_momentum(replica: Replica) -> Momentum | None:
+def take_momentum(replica: WorkerModel) -> Momentum | None:
     """From the task's optimizer, which then keeps none; None if it has none that can be taken."""
     found = replica.ctx.facts.momentum
     if found is None:
@@ -73,7 +73,7 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
             )
 
 
-def taken_velocity(replica: Replica, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
+def taken_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
     """What an optimizer had of it when it was taken, by parameter name, and after how many steps."""
     result: dict[str, Tensor] = {}
     steps = 0

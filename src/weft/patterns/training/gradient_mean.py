@@ -26,7 +26,7 @@ from weft.patterns.training.compressed_buffers import (
     take_momentum,
     taken_velocity,
 )
-from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, flat_buffer
+from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
 from weft.task import Task
 from weft.update import Dense, Entry, Rows, Update, multiply
 
@@ -39,7 +39,7 @@ class Running:
     """Buffers that a training step changes (BatchNorm's statistics): their mean over ranks, weighted; of integers the largest."""
 
     def __init__(
-        self, replica: Replica, link: Link, elsewhere: Collection[str] = (), only: Collection[str] | None = None
+        self, replica: WorkerModel, link: Link, elsewhere: Collection[str] = (), only: Collection[str] | None = None
     ) -> None:
         """``elsewhere``: names of those that another worker computes for this share. ``only``: these, not all."""
         self.link = link
@@ -69,14 +69,14 @@ class Running:
             torch._foreach_copy_(self.floats, self.staged)
 
 
-def learn_late(replica: Replica, link: Link) -> list[str]:
+def learn_late(replica: WorkerModel, link: Link) -> list[str]:
     """Buffers that some worker was the first to write to since they last told each other: now all join them. All call together."""
     names = sorted({name for told in tell_all(link, list(replica.late_buffers)) for name in told})
     join_buffers(replica, names)
     return names
 
 
-def join_buffers(replica: Replica, names: Collection[str]) -> None:
+def join_buffers(replica: WorkerModel, names: Collection[str]) -> None:
     """From now on these too; all workers call with the same."""
     replica.buffers.follow(names)
     replica.late_buffers = ()
@@ -94,7 +94,9 @@ def nothing_counts(weight: float, when: str) -> TaskError:
 class JoinedMean(Exchange):
     """Of all ranks of ``link``, who are the workers ``ranks``: of the whole world, or of one island in it."""
 
-    def __init__(self, replica: Replica, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE) -> None:
+    def __init__(
+        self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE
+    ) -> None:
         self.replica, self.link = replica, link
         self.ranks = ranks or range(link.world)
         self.position = {name: k for k, name in enumerate(replica.names)}
@@ -246,7 +248,7 @@ class JoinedMean(Exchange):
             )
         for rank, loss in zip(self.ranks, losses, strict=True):
             if not math.isfinite(loss):
-                uncounted = math.isnan(loss) and type(self.replica.task).num_examples is Task.num_examples
+                uncounted = math.isnan(loss) and type(self.replica.ctx.task).num_examples is Task.num_examples
                 raise TaskError(
                     f"the loss is {loss} on rank {rank} at step {step + 1}: no update was made. Lower the learning rate, "
                     "set -o clip_norm=1.0, or look at the examples of that step."

@@ -137,8 +137,54 @@ def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
     return {n: p for n, p in params.items() if fills_its_memory(p) and places[p.untyped_storage().data_ptr()] <= 1}
 
 
-class Replica:
-    """A whole model on one worker: its optimizer, schedule, place in the data."""
+class WorkerModel:
+    """What an Exchange knows of a worker's model, whoever runs the loop: Weft (``Replica``), or a user's script."""
+
+    optimizer: torch.optim.Optimizer
+    optimizer_state: Callable[[], dict[str, Any]]
+
+    def __init__(self, ctx: Context) -> None:
+        self.ctx, self.link, self.seed = ctx, ctx.link, ctx.config.seed
+        self.attributes: SavedAttributes | None = None
+        self.step = 0
+        self.averaged_over = ctx.pattern.shares(ctx.world)  # shares whose gradients will be joined
+        self.joined = 0.0  # examples that these draw in this step, as far as can be known
+        self.drawn = 0.0  # the weight of this worker's share of them
+        self.epoch_ended = False
+        self.report = StepReport()
+        self.applied_s = 0.0  # what the optimizer's last step took
+        self.before_last_backward: Callable[[], None] | None = None  # of a step: from then on its gradients are whole
+        #: Written to for the first time since all workers have last told each other.
+        self.late_buffers: Sequence[str] = ()
+
+    def hold(self, model: nn.Module, who: str) -> None:
+        """``who``: made it, for messages."""
+        self.model, self.params = model, trainable(model)
+        self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
+        running = {b.name for b in self.ctx.facts.running}
+        self.running = {n: b for n, b in model.named_buffers() if n in running}
+        self.buffers = ModelBuffers(model, running, who)
+
+    @property
+    def names(self) -> Sequence[str]:
+        """Of all parameters that are trained, wherever they live."""
+        return list(self.params)
+
+    def broken(self) -> list[str]:
+        """Parameters that hold what is no number. All ranks call together, and get the same."""
+        return [n for n, p in self.params.items() if not torch.isfinite(p).all()]
+
+    @property
+    def seconds(self) -> float:
+        """This worker's own, from the last exchange to this one: for these the others wait."""
+        return self.applied_s + self.report.data_s + self.report.compute_s
+
+    def rebalance(self, seconds: Sequence[float]) -> None:
+        """``seconds`` of each rank for its share of this step's global batch; all ranks call with the same."""
+
+
+class Replica(WorkerModel):
+    """A task's whole model on one worker: its optimizer, schedule, place in the data."""
 
     #: All workers take part in each forward and backward, those too that have no example left.
     computes_jointly = False
@@ -150,52 +196,34 @@ class Replica:
     def __init__(
         self, ctx: Context, *, accumulate: int = 1, autocast: str = "none", chain: Sequence[Transform] = ()
     ) -> None:
+        super().__init__(ctx)
         config, task = ctx.config, ctx.task
-        self.ctx, self.task, self.link, self.chain = ctx, task, ctx.link, list(chain)
+        self.task, self.chain = task, list(chain)
         self.accumulate = self.pieces = accumulate  # of a share, which are computed one after the other
         self.share, self.shares = ctx.pattern.share_of(ctx.rank, ctx.world), ctx.pattern.shares(ctx.world)
         seed_everything(key_int(config.seed, "data"))
         train, test = ctx.data or task.data()
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
-        self.model = self._make_model()
-        self.params = trainable(self.model)
-        self.sparse = frozenset(p.name for p in ctx.facts.params if p.sparse)
-        running = {b.name for b in ctx.facts.running}
-        self.running = {n: b for n, b in self.model.named_buffers() if n in running}
-        self.buffers = ModelBuffers(self.model, running, type(task).__name__)
+        self.hold(self._make_model(), type(task).__name__)
         self.parameters = ModelParameters(self.model, self.params, type(task).__name__)
-        #: Written to for the first time since all workers have last told each other.
-        self.late_buffers: Sequence[str] = ()
         self.optimizer = self._make_optimizer()
         self.schedule = self._make_schedule()
-        self.attributes: SavedAttributes | None = None
         if ctx.pattern.keeps_attributes:
             self.attributes = SavedAttributes(ctx, AttributeState(task, self.model, self.optimizer, self.schedule))
         #: By the optimizer: an exchange may leave it a part of them.
         self.stepped: Mapping[str, nn.Parameter] = self.params
-        self.optimizer_state: Callable[[], dict[str, Any]] = partial(
-            optimizer_state_by_name, self.optimizer, self.params
-        )
+        self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self.train = train
         self.feed = make_feed(train, ctx, self._taught(train))
         test = readable(test, ctx.facts.indexes.get("held-out"))
         self.test_batches = Batches(test, task, ctx.device, ctx.facts.casting)
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
-        self.seed = config.seed
         self.step_seed = key_int(config.seed, "step", self.share) >> 1  # room to add the step
         self.autocast = autocast == "bf16"
-        self.step = 0
-        self.averaged_over = self.shares  # shares whose gradients will be joined
-        self.joined = 0.0  # examples that these draw in this step, as far as can be known
-        self.drawn = 0.0  # the weight of this worker's share of them
-        self.epoch_ended = False
-        self.report = StepReport()
         self.attached = Update()  # the newest own one: its entries are the parameters' gradients
-        self.applied_s = 0.0  # what the last ``apply`` took
         self.spans = ctx.spans
-        self.before_last_backward: Callable[[], None] | None = None  # of a step: from then on its gradients are whole
         seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
             state = ctx.resume.parts[FIRST_PART]
@@ -216,11 +244,6 @@ class Replica:
 
     def _make_schedule(self) -> Any:
         return self.task.schedule(self.optimizer, self.ctx.total_steps)
-
-    @property
-    def names(self) -> Sequence[str]:
-        """Of all parameters that are trained, wherever they live."""
-        return list(self.params)
 
     def _make_model(self) -> nn.Module:
         model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
@@ -325,10 +348,6 @@ class Replica:
     def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
         return evaluate_batch(self.task, self.model, batch)
 
-    def broken(self) -> list[str]:
-        """Parameters that hold what is no number. All ranks call together, and get the same."""
-        return [n for n, p in self.params.items() if not torch.isfinite(p).all()]
-
     def apply(self, update: Update) -> None:
         """Clip and the other transforms, then one step of the task's optimizer and schedule."""
         begun = time.perf_counter()
@@ -350,13 +369,7 @@ class Replica:
         with drawing_for_step(self.seed, self.step) if self.ctx.facts.step_draws else AS_IS:
             self.optimizer.step()
 
-    @property
-    def seconds(self) -> float:
-        """This worker's own, from the last exchange to this one: for these the others wait."""
-        return self.applied_s + self.report.data_s + self.report.compute_s
-
     def rebalance(self, seconds: Sequence[float]) -> None:
-        """``seconds`` of each rank for its share of this step's global batch; all ranks call with the same."""
         if self.balancer is None or self.joined < self.ctx.config.batch:
             return
         self.report.balance = decision = self.balancer.observe(seconds)
