@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from weft.patterns.model_parallel.tensor.pattern import Tensor as Tensor
     from weft.patterns.parameter_server.pattern import ParameterServer as ParameterServer
     from weft.patterns.training.outer_optimizer import Outer as Outer
+    from weft.report.exporters import Observer as Observer
     from weft.task import Defaults as Defaults
     from weft.task import Task as Task
     from weft.tuning.api import tune as tune
@@ -57,6 +58,7 @@ _HOMES = {
     "LocalSGD": "weft.patterns.local_sgd.pattern",
     "MemberFailed": "weft.errors",
     "Mesh": "weft.patterns.model_parallel.mesh",
+    "Observer": "weft.report.exporters",
     "Outer": "weft.patterns.training.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "Personal": "weft.patterns.federated.options",

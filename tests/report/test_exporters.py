@@ -17,12 +17,12 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.report.runs import event, make_plan, tick
 
 import weft
-from weft.config import RunFolder
+from weft.config import Config, RunFolder, TaskRef
 from weft.errors import AddressInUse, ConfigError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observers, Silent
-from weft.report.tensorboard import TensorBoardWriter
+from weft.report.trackers.tensorboard import TensorBoardWriter
 from weft.testing import raise_error
 
 
@@ -54,7 +54,7 @@ def test_tensorboard_reads_what_the_run_told(tmp_path: Path) -> None:
 
 
 def test_tensorboard_forgets_what_a_restart_took_back(tmp_path: Path) -> None:
-    writer = TensorBoardWriter(tmp_path)
+    writer = TensorBoardWriter(tmp_path, Config(task=TaskRef(name="made"), pattern="allreduce"))
     writer.on_plan(make_plan(1, 40))
     told = [
         tick(1.0, 0, 1, [1.0, 2.0, 3.0, 4.0, None, 6.0]),
@@ -153,7 +153,7 @@ def test_a_missing_extra_says_what_to_install(tmp_path: Path, missing: str, sett
 
 def test_exporters_keep_torch_out_of_the_launcher() -> None:
     code = (
-        "import sys, weft.report.html, weft.report.trace, weft.report.tensorboard, weft.report.prometheus\n"
+        "import sys, weft.report.html, weft.report.trace, weft.report.trackers.tensorboard, weft.report.prometheus\n"
         "assert not {'torch', 'tensorflow'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], timeout=60, check=True)

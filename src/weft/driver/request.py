@@ -18,6 +18,7 @@ from weft.driver.task_pickling import pickled
 from weft.errors import ConfigError, TaskError, UnknownName
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.report.trackers import check_trackers, parse_trackers
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -41,6 +42,7 @@ def make_config(
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
         raise ConfigError(f"batch={batch} is not possible: give a whole number of 1 or more.")
+    settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster)
     config = Config(
         task=refer(task, task_options),
@@ -53,6 +55,7 @@ def make_config(
     )
     config = with_room(config)
     validation.check(config)
+    check_trackers(config)
     return config
 
 

@@ -12,8 +12,10 @@ from weft.clusters import pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver.request import name_pattern, refer, with_room
+from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.report.trackers import check_trackers, parse_trackers
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -36,7 +38,7 @@ def resumed_config(
 ) -> tuple[Config, list[str]]:
     """``config`` as the run goes on at ``place``, and notes for the plan. ``settings``: fields of Config that the user names."""
     config, notes = with_pattern(config, pattern, pattern_options)
-    changed = dict(settings)
+    changed = {**settings, **tracking(config, settings)}
     if config.balance == "auto" and not registry.PATTERNS[config.pattern].balances and "balance" not in changed:
         changed["balance"] = "none"
         notes.append(f"balance: equal shares from now on, for {config.pattern} does not go by each worker's time")
@@ -54,7 +56,19 @@ def resumed_config(
         changed["task"] = refer(task, {})
     config = with_room(msgspec.structs.replace(config, **changed | {"cluster": place.name}))
     validation.check(config)
+    check_trackers(config)
     return config, notes
+
+
+def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """``track`` names all trackers from now on; ``tensorboard`` adds or removes that one, however the run had asked for it."""
+    names = parse_trackers(settings.get("track", config.track))
+    if settings.get("tensorboard") is False and "tensorboard" in names:
+        if "track" in settings:
+            raise Incompatible("--track tensorboard and --no-tensorboard contradict each other: leave one out.")
+        names.remove("tensorboard")
+    kept = config.tensorboard and "track" not in settings
+    return {"track": ",".join(names), "tensorboard": settings.get("tensorboard", kept)}
 
 
 #: Options of patterns that belong to the training itself, and what they are where nobody sets them.

@@ -5,42 +5,45 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from weft.config import SPANS, TENSORBOARD, TRACE, Config, RunFolder
+from weft.errors import Interrupted
 from weft.events import Event
 from weft.plan import Plan
+from weft.report.trackers import UPLOADED, check_trackers, trackers_of
+from weft.report.trackers.upload_process import Uploads
 from weft.tracebacks import PACKAGE
 
 
+@runtime_checkable
 class Observer(Protocol):
-    """What a run tells while it goes; the terminal view is one."""
+    """Hears what a run does. Derive from it, override what you need, and pass an instance: ``weft.run(..., observer=Mine())``.
 
-    def on_plan(self, plan: Plan) -> None: ...
-
-    def on_event(self, event: Event) -> None: ...
-
-    def on_output(self, member: int, text: str) -> None: ...
-
-    def on_idle(self) -> None: ...
-
-
-class Silent:
-    """An Observer that shows nothing."""
+    Its methods are called in the launcher, one at a time, and should return quickly. An exception in one ends the run.
+    """
 
     def on_plan(self, plan: Plan) -> None:
-        pass
+        """Called once, before the workers start."""
+        return None
 
     def on_event(self, event: Event) -> None:
-        pass
+        """Called for each event, in the order of events.jsonl. ``weft.events`` lists the kinds."""
+        return None
 
     def on_output(self, member: int, text: str) -> None:
-        pass
+        """Called with what a process has printed, which need not be whole lines."""
+        return None
 
     def on_idle(self) -> None:
-        pass
+        """Called while no event comes."""
+        return None
+
+
+class Silent(Observer):
+    """An Observer that shows nothing."""
 
 
 class OnlyWarnings(Silent):
@@ -112,26 +115,33 @@ class Observers:
 @contextmanager
 def exported(config: Config, folder: RunFolder, main: Observer) -> Iterator[Observers]:
     """``main`` and what the run's config asks for besides. Raises ConfigError for what cannot be had, before any work."""
+    check_trackers(config)
+    trackers = trackers_of(config)
+    uploads = Uploads([name for name in trackers if name in UPLOADED], folder, main.on_event)
     exporters: list[Exporter] = []
     try:
         if config.metrics_port >= 0:
             from weft.report.prometheus import MetricsServer
 
             exporters.append(MetricsServer(config.metrics_port))
-        if config.tensorboard:
-            from weft.report.tensorboard import TensorBoardWriter
+        if "tensorboard" in trackers:
+            from weft.report.trackers.tensorboard import TensorBoardWriter
 
-            exporters.append(TensorBoardWriter(folder.path / TENSORBOARD))
+            exporters.append(TensorBoardWriter(folder.path / TENSORBOARD, config))
         if config.trace:
             from weft.report.trace import TraceWriter
 
             exporters.append(TraceWriter(folder.path / SPANS, folder.path / TRACE, folder.events))
-        observers = Observers(main, exporters)
+        observers = Observers(main, [*exporters, uploads])
     except BaseException:
         for exporter in exporters:
             exporter.close()
         raise
     try:
         yield observers
+    except (Interrupted, KeyboardInterrupt):  # after a second Ctrl-C no worker says that it has stopped
+        uploads.status = "stopped"
+        raise
     finally:
-        observers.close()
+        with closing(uploads):  # its processes end also if it was left out
+            observers.close()

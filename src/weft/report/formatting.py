@@ -98,6 +98,8 @@ def plan_size(plan: Plan) -> str:
 
 
 def plan_length(plan: Plan) -> str:
+    if not plan.steps:
+        return "as many steps as the script takes" + (f", of {plan.batch:,} examples each" if plan.batch else "")
     text = f"{format_count(plan.steps)} steps of {plan.batch:,} examples"
     return text if plan.epochs is None else f"{text} = {format_count(plan.epochs)} epoch{'s' * (plan.epochs != 1)}"
 

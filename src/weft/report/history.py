@@ -5,6 +5,7 @@ Time is that of the run at work: between the end of one launch and its resume th
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -71,6 +72,11 @@ class Stretch:
     steps: list[int] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
 
+    def put(self, step: int, value: float) -> None:
+        """Add a value in the order of steps; it replaces an earlier one of the same step."""
+        place = slice(bisect.bisect_left(self.steps, step), bisect.bisect_right(self.steps, step))
+        self.steps[place], self.values[place] = [step], [value]
+
     def cut(self, step: int) -> Stretch:
         """Keep what lies up to ``step``; returns the rest."""
         kept = sum(1 for s in self.steps if s <= step)
@@ -86,6 +92,7 @@ class History:
         self.loss = Stretch()  # training loss by step
         self.undone: list[Stretch] = []  # of steps that a restart or resume took back
         self.evals: dict[str, Stretch] = {}  # by metric
+        self.logged: dict[str, Stretch] = {}  # what a script gave to run.log, by name
         self.members: dict[Who, Member] = {}
         self.marks: list[Mark] = []
         self.started_at: float | None = None  # by the wall clock
@@ -95,13 +102,13 @@ class History:
         self.failure: Event | None = None  # that ended it
         self.last: Literal["", "finished", "stopped", "failed"] = ""
         self._paused = 0.0
-        self._loss_step = 0
+        self._loss_step = self._tick_step = 0
         for event in events:
             self.add(event)
 
     @property
     def step(self) -> int:
-        return self._loss_step
+        return self._loss_step if self.loss.steps else self._tick_step  # a script's own loop reports no losses
 
     def add(self, event: Event) -> None:
         if self.started_at is None:
@@ -135,6 +142,9 @@ class History:
                     stretch.cut(event.step - 1)
                     stretch.steps.append(event.step)
                     stretch.values.append(number(value))
+            case "log":
+                for name, value in values.items():
+                    self.logged.setdefault(name, Stretch()).put(event.step, number(value))
             case "resumed":
                 self._go_to(values["step"])
             case "restarted":
@@ -168,13 +178,14 @@ class History:
         for group, num_bytes in values.get("sent", {}).items():
             member.sent[group] = member.sent.get(group, 0) + num_bytes
         member.marked = now
+        self._tick_step = max(self._tick_step, values["last"])
 
     def _go_to(self, step: int) -> None:
         if (undone := self.loss.cut(step)).steps:
             self.undone.append(undone)
-        for stretch in self.evals.values():
+        for stretch in (*self.evals.values(), *self.logged.values()):
             stretch.cut(step)
-        self._loss_step = step
+        self._loss_step = self._tick_step = step
 
 
 def describe(event: Event) -> str | None:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import jinja2
 import msgspec
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from weft.config import PLAN, REPORT, Config, RunFolder, write_whole
 from weft.errors import RunFolderError
@@ -26,9 +26,11 @@ from weft.report.page.resource_usage import resource_usage
 from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
+from weft.report.redaction import HIDDEN, Redaction
 from weft.shell_commands import weft_command
 from weft.version import __version__
 
+MAX_LOGGED_FACTS = 6
 OUTCOMES: dict[Outcome, str] = {
     "finished": "finished",
     "failed": "failed",
@@ -52,8 +54,17 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
     return target
 
 
-def render(folder: RunFolder) -> str:
-    config, plan, writer = folder.config(), read_plan(folder), folder.writer()
+def render_for_upload(folder: RunFolder) -> str:
+    """The page of a run that has ended, without the secrets among its settings even where an error quotes one."""
+    page = render(folder, ended=True)
+    for secret in sorted(Redaction(folder.config().task.options).secrets, key=len, reverse=True):
+        page = page.replace(escape(secret), HIDDEN)
+    return page
+
+
+def render(folder: RunFolder, ended: bool = False) -> str:
+    """``ended``: training is over, though a process may still hold the folder."""
+    config, plan, writer = folder.config(), read_plan(folder), None if ended else folder.writer()
     page = Page(folder, config, plan, History(events_of(folder)), writer)
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("weft.report"), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
@@ -109,23 +120,29 @@ class Page:
         return str(self.result.get("bottleneck") or "")
 
     @property
+    def _of_steps(self) -> str:
+        return f" of {self.plan.steps:,}" if self.plan and self.plan.steps else ""
+
+    @property
     def told(self) -> str:
         """The outcome in a sentence."""
-        h, of = self.history, f" of {self.plan.steps:,}" if self.plan else ""
+        h, of = self.history, self._of_steps
+        own_loop = self.plan is not None and not self.plan.steps  # a script saves and resumes by itself
+        go_on = "" if own_loop else f" Go on with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
                 return f"It did all {h.step:,} steps in {format_seconds(h.seconds)}."
             case "going":
                 return f"Process {self.writer} is at step {h.step:,}{of}; this page shows the run as it was at {self.made}."
             case "stopped":
-                return f"It was stopped at step {h.step:,}{of}, and saved. Go on with: {weft_command('resume', self.folder.path)}"
+                return f"It was stopped at step {h.step:,}{of}{'' if own_loop else ', and saved'}.{go_on}"
             case "failed":
                 event = self.history.failure
                 assert event is not None
                 who = format_members(event.role, [event.member])
                 return f"{who} failed after step {h.step:,}{of}: {event.values['cause']}"
             case "lost":
-                return f"The last that is known is step {h.step:,}{of}: its launcher was killed, or the machine went down. Go on with: {weft_command('resume', self.folder.path)}"
+                return f"The last that is known is step {h.step:,}{of}: its launcher was killed, or the machine went down.{go_on}"
 
     @property
     def made(self) -> str:
@@ -141,12 +158,14 @@ class Page:
         h = self.history
         rows = [
             ("workers", str(self.config.workers)),
-            ("steps", f"{h.step:,}" + (f" of {self.plan.steps:,}" if self.plan else "")),
+            ("steps", f"{h.step:,}{self._of_steps}"),
             ("time", format_seconds(h.seconds)),
         ]
         for name, stretch in h.evals.items():
             if stretch.values:
                 rows.append((f"held-out {name}", format_metric(stretch.values[-1])))
+        latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
+        rows += latest[:MAX_LOGGED_FACTS]
         late = h.loss.values[-50:]
         if late:
             rows.append(("training loss", format_metric(sum(late) / len(late))))
@@ -181,5 +200,6 @@ class Page:
 
 
 def format_settings(config: Config) -> Markup:
-    text = msgspec.json.format(msgspec.json.encode(config, enc_hook=str), indent=2).decode()
+    settings = Redaction(msgspec.to_builtins(config, enc_hook=str)).settings
+    text = msgspec.json.format(msgspec.json.encode(settings), indent=2).decode()
     return Markup("<details><summary>config.json</summary><pre>{}</pre></details>").format(text)

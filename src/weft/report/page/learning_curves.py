@@ -1,4 +1,4 @@
-"""The section "Learning": training loss and held-out metrics by step."""
+"""The section "Learning": training loss, held-out metrics and what a script has logged, by step."""
 
 from __future__ import annotations
 
@@ -10,11 +10,26 @@ from weft.report.history import History
 from weft.report.html_elements import html_table, note
 from weft.report_data import Chart, Line
 
+MAX_DOTS = 50
+
 
 def learning_curves(history: History) -> Markup:
-    if not history.loss.steps and not history.evals:
-        return note("No step has ended yet.")
-    return _loss_chart(history) + _metric_charts(history) + _metrics_measured_once(history)
+    if not history.loss.steps and not history.evals and not history.logged:
+        return note("Nothing was logged: run.log(...) draws curves here." if history.step else "No step has ended yet.")
+    return _loss_chart(history) + _metric_charts(history) + _metrics_measured_once(history) + _logged(history)
+
+
+def _logged(history: History) -> Markup:
+    """A chart for each name, and a table of those that were logged once."""
+    charts, once = Markup(""), []
+    for number, (name, logged) in enumerate(history.logged.items()):
+        if len(logged.steps) > 1:
+            few = len(logged.steps) <= MAX_DOTS
+            chart = Chart(name, "step", [Line(name, logged.steps, logged.values, dots=few)])
+            charts += line_chart(f"logged{number}", chart, format_metric, noisy=not few)
+        elif logged.steps:
+            once.append((name, format_metric(logged.values[0]), f"{logged.steps[0]:,}"))
+    return charts + html_table(("logged", "value", "step"), once) if once else charts
 
 
 def _loss_chart(history: History) -> Markup:

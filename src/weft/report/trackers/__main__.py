@@ -1,0 +1,71 @@
+"""Send a run to a tracker, or the part of it that the tracker has missed."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import select
+import signal
+import sys
+import traceback
+
+import msgspec
+
+from weft.config import RunFolder
+from weft.machine.child_processes import die_with_parent
+from weft.report.history import History
+from weft.report.html import events_of
+from weft.report.trackers import UPLOADED
+from weft.report.trackers.upload import Upload
+from weft.report.trackers.upload_process import MODULE, in_one_line
+
+
+def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
+    """The other end of ``UploadProcess``: notices go to stdout, and the run's status comes from stdin."""
+    die_with_parent(launcher)
+    signal.signal(signal.SIGTERM, lambda *_: None)  # Slurm signals every process; the launcher says when to end
+    notices = os.dup(1)
+    os.dup2(2, 1)  # what the tracker's library prints goes to the log
+
+    def tell(kind: str, text: str) -> None:
+        os.write(notices, msgspec.json.encode([kind, text]) + b"\n")
+
+    def wait_for_end(seconds: float) -> str:
+        if not select.select([sys.stdin], [], [], seconds)[0]:
+            return ""
+        return sys.stdin.readline().strip() or "failed"
+
+    try:
+        Upload(tracker, RunFolder.open(run_dir), tell).follow(wait_for_end)
+    except Exception as error:
+        traceback.print_exc()
+        tell("error", in_one_line(error))
+        return 1
+    return 0
+
+
+def after_a_run(tracker: str, run_dir: str) -> int:
+    try:
+        folder = RunFolder.open(run_dir)
+        with folder.locked():
+            status = History(events_of(folder)).last or "failed"
+            Upload(tracker, folder, lambda _, text: print(text)).follow(lambda _: status)
+    except Exception as error:
+        print(f"error: {in_one_line(error)}.", file=sys.stderr)
+        return 1
+    return 0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog=f"python -m {MODULE}", description=__doc__)
+    parser.add_argument("tracker", choices=UPLOADED)
+    parser.add_argument("run", help="the run's folder")
+    parser.add_argument("--launcher", type=int, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    code = beside_a_run(args.tracker, args.run, args.launcher) if args.launcher else after_a_run(args.tracker, args.run)
+    sys.stdout.flush()
+    os._exit(code)  # the libraries' exit hooks would mark a run that is still open as finished
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,104 @@
+"""A run in MLflow. Only the uploading process imports this."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import mlflow
+from mlflow.entities import Metric
+from mlflow.exceptions import MlflowException
+
+from weft.report.redaction import Redaction
+from weft.report.trackers.scalars import Row
+
+STATUSES = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED"}
+SQLITE = "sqlite:///"
+MAX_NAME = 240  # MLflow takes 250 characters, and a prefix may be added
+
+
+class MlflowRun:
+    """A ``TrackedRun``. The store and the experiment are those that MLflow takes from its environment variables."""
+
+    def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
+        os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")  # whoever names a folder as the store means it
+        uri = _absolute(os.environ.get("MLFLOW_TRACKING_URI") or before.get("uri") or mlflow.get_tracking_uri())
+        shown = Redaction(uri).settings
+        mlflow.set_tracking_uri(uri)
+        self._client = mlflow.MlflowClient()
+        known = before["id"] if before and self._exists(before["id"]) else os.environ.get("MLFLOW_RUN_ID")
+        if known:
+            run = mlflow.start_run(run_id=known)
+        else:
+            run = mlflow.start_run(run_name=name, tags={"mlflow.source.name": settings["task"]})
+        self._id = run.info.run_id
+        self._in_files = uri.startswith(("/", "file:"))
+        self._names = {key: key for key in run.data.metrics}
+        self.identity = {"id": self._id, "uri": uri if shown == uri else ""}
+        if uri.startswith("http"):
+            self.address = f"{shown.rstrip('/')}/#/experiments/{run.info.experiment_id}/runs/{self._id}"
+        else:
+            self.address = f"run {self._id} in {shlex.quote(shown)}"
+        self._log_settings(settings, run.data.params, run.data.tags)
+
+    def _exists(self, run_id: str) -> bool:
+        try:
+            return bool(self._client.get_run(run_id).info.lifecycle_stage == "active")
+        except MlflowException as error:
+            if error.error_code == "RESOURCE_DOES_NOT_EXIST":
+                return False
+            raise
+
+    def _log_settings(self, settings: Mapping[str, Any], params: Mapping[str, str], tags: Mapping[str, str]) -> None:
+        """A parameter cannot be changed, so what a resume changes becomes a tag."""
+        now = {valid_name(name): str(value) for name, value in settings.items()}
+        mlflow.log_params({name: value for name, value in now.items() if name not in params})
+        for name, value in now.items():
+            if tags.get(f"resumed.{name}", params.get(name, value)) != value:
+                mlflow.set_tag(f"resumed.{name}", value)
+
+    def log(self, rows: Sequence[Row]) -> None:
+        metrics = [
+            Metric(self._name(name), value, int(row.time * 1000), row.step)
+            for row in rows
+            for name, value in row.values.items()
+        ]
+        self._client.log_batch(self._id, metrics, synchronous=True)
+
+    def _name(self, name: str) -> str:
+        """A file store makes paths of names, so it cannot hold both "loss" and "loss/test": the later one gets an underscore."""
+        if name not in self._names:
+            key = valid_name(name)
+            for other in self._names.values() if self._in_files else ():
+                if key.startswith(f"{other}/"):
+                    key = f"{other}_{key[len(other) + 1 :]}"
+                elif other.startswith(f"{key}/"):
+                    key += "_"
+            self._names[name] = key
+        return self._names[name]
+
+    def attach(self, report: Path) -> None:
+        self._client.log_artifact(self._id, str(report))
+
+    def end(self, status: str) -> None:
+        mlflow.end_run(STATUSES[status])
+
+
+def valid_name(name: str) -> str:
+    """The name with "_" for what MLflow refuses: "recall@10" becomes "recall_10"."""
+    parts = re.sub(r"[^/\w.\- :]", "_", name[:MAX_NAME]).split("/")
+    return "/".join(re.sub(r"^\.+", "_", part) or "_" for part in parts)
+
+
+def _absolute(uri: str) -> str:
+    """The address of a local store as a resume finds it from any working directory."""
+    if uri.startswith(SQLITE):
+        return SQLITE + os.path.abspath(uri.removeprefix(SQLITE))
+    path = uri.removeprefix("file:")
+    return (
+        uri if ":" in path or path.startswith("/") or uri in ("databricks", "databricks-uc") else os.path.abspath(path)
+    )

@@ -1,0 +1,66 @@
+"""A run as TensorBoard events. The writer is TensorBoard's own (no torch, no TensorFlow): who can write can also look."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+
+from weft.config import Config
+from weft.errors import ConfigError
+from weft.events import Event
+from weft.plan import Plan
+from weft.report.trackers.scalars import Scalars, goes_back_to
+from weft.report.trackers.settings import settings_of
+
+try:
+    from tensorboard.compat.proto.event_pb2 import Event as Record
+    from tensorboard.compat.proto.event_pb2 import SessionLog
+    from tensorboard.compat.proto.summary_pb2 import Summary, SummaryMetadata
+    from tensorboard.compat.proto.tensor_pb2 import TensorProto
+    from tensorboard.summary.writer.event_file_writer import EventFileWriter
+except ImportError as error:
+    raise ConfigError(
+        f"--track tensorboard needs TensorBoard, which cannot be imported here ({error}): pip install 'weft[tensorboard]'."
+    ) from error
+
+
+class TensorBoardWriter:
+    """Scalars by step, and the settings as text.
+
+    Steps that a restart takes back are taken back here too (a SessionLog START purges what was written after it).
+    """
+
+    name = "--track tensorboard"
+
+    def __init__(self, folder: Path, config: Config) -> None:
+        self.choices = {"tensorboard": f"tensorboard --logdir {folder}"}
+        self._folder, self._config = folder, config
+        self._writer: EventFileWriter | None = None
+        self._scalars = Scalars()
+
+    def on_plan(self, plan: Plan) -> None:
+        self._writer = EventFileWriter(str(self._folder))
+        text = "\n".join(f"    {name} = {value}" for name, value in settings_of(self._config, plan).items())
+        value = Summary.Value(
+            tag="weft/settings",
+            metadata=SummaryMetadata(plugin_data=SummaryMetadata.PluginData(plugin_name="text")),
+            tensor=TensorProto(dtype="DT_STRING", string_val=[text.encode()]),
+        )
+        self._add(Record(wall_time=time.time(), summary=Summary(value=[value])))
+
+    def on_event(self, event: Event) -> None:
+        if event.kind != "plan" and (step := goes_back_to(event)) is not None:
+            self._add(Record(wall_time=event.time, step=step + 1, session_log=SessionLog(status=SessionLog.START)))
+        for row in self._scalars.rows(event):
+            shown = [Summary.Value(tag=tag, simple_value=v) for tag, v in row.values.items() if not math.isnan(v)]
+            self._add(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))
+
+    def _add(self, record: Record) -> None:
+        if self._writer is not None:
+            self._writer.add_event(record)
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None

@@ -1,0 +1,112 @@
+"""Sends a run's events.jsonl to a tracker, from where the last upload ended. The file is the queue: training never waits for it."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+
+from weft.config import REPORT, RunFolder, write_whole
+from weft.events import Event
+from weft.report.html import read_plan, render_for_upload
+from weft.report.trackers.scalars import Row, Scalars
+from weft.report.trackers.settings import settings_of
+from weft.report.trackers.upload_process import in_one_line, tracker_folder
+
+BATCH_EVENTS = 200
+POLL_S = 2.0
+RETRY_S = 30.0
+
+
+class TrackedRun(Protocol):
+    """A tracker's record of a run. ``identity``: by what it is found again, with "id" among it. ``address``: where a person finds it."""
+
+    identity: dict[str, str]
+    address: str
+
+    def log(self, rows: Sequence[Row]) -> None: ...
+
+    def attach(self, report: Path) -> None: ...
+
+    def end(self, status: str) -> None: ...
+
+
+class Bookmark(msgspec.Struct):
+    """Which run of the tracker this is, and how many bytes of events.jsonl it has been sent."""
+
+    identity: dict[str, str] = {}
+    sent: int = 0
+
+
+def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> TrackedRun:
+    """``before``: the identity of the run to continue; empty for a new one."""
+    name, settings = folder.path.resolve().name, settings_of(folder.config(), read_plan(folder))
+    if tracker == "mlflow":
+        from weft.report.trackers.mlflow import MlflowRun
+
+        return MlflowRun(name, settings, before)
+    from weft.report.trackers.wandb import WandbRun
+
+    return WandbRun(name, settings, before)
+
+
+class Upload:
+    """``tell(kind, text)`` reaches the user."""
+
+    def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[str, str], None]) -> None:
+        self._tracker, self._folder, self._tell = tracker, folder, tell
+        self._path = tracker_folder(folder, tracker) / "bookmark.json"
+        before = msgspec.json.decode(self._path.read_bytes(), type=Bookmark) if self._path.exists() else Bookmark()
+        self._run = open_run(tracker, folder, before.identity)
+        self._sent = before.sent if self._run.identity.get("id") == before.identity.get("id") else 0
+        self._read = 0
+        self._rows: list[Row] = []  # read, and not yet sent
+        self._scalars = Scalars()
+        self._save_bookmark()
+        tell("tracker", f"{tracker}: {self._run.address}")
+
+    def follow(self, wait_for_end: Callable[[float], str]) -> None:
+        """Send events as they come. ``wait_for_end(seconds)`` returns the run's status, or "" if it still goes on by then."""
+        failing = False
+        while not (status := wait_for_end(RETRY_S if failing else POLL_S)):
+            try:
+                self._catch_up()
+                failing = False
+            except Exception as error:
+                if not failing:
+                    text = f"--track {self._tracker} cannot send: {in_one_line(error)}. It keeps trying, and the run goes on."
+                    self._tell("warning", text)
+                failing = True
+        try:
+            self._catch_up()
+            report = self._path.with_name(REPORT)
+            write_whole(report, render_for_upload(self._folder).encode())
+            self._run.attach(report)
+        finally:
+            self._run.end(status)
+
+    def _catch_up(self) -> None:
+        while self._rows or self._read_batch():
+            if self._rows:
+                self._run.log(self._rows)
+                self._rows, self._sent = [], self._read
+                self._save_bookmark()
+
+    def _read_batch(self) -> bool:
+        """Whether there were whole lines to read."""
+        with self._folder.events.open("rb") as file:
+            file.seek(self._read)
+            lines = list(itertools.takewhile(lambda line: line.endswith(b"\n"), itertools.islice(file, BATCH_EVENTS)))
+        for line in lines:
+            rows = self._scalars.rows(msgspec.json.decode(line, type=Event))
+            self._read += len(line)
+            if self._read > self._sent:
+                self._rows += rows
+        return bool(lines)
+
+    def _save_bookmark(self) -> None:
+        if self._run.identity:
+            write_whole(self._path, msgspec.json.encode(Bookmark(self._run.identity, self._sent)))

@@ -1,0 +1,161 @@
+"""The launcher's side of MLflow and W&B: it starts a process that uploads, and never waits for it until training has ended."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from weft.config import RunFolder
+from weft.events import Event
+from weft.plan import Plan
+from weft.report.redaction import Redaction
+
+MODULE = "weft.report.trackers"
+FINISH_S = 60.0  # for all trackers together, after the run has ended
+SILENT_S = 5.0  # of these, before the user is told what is waited for
+
+
+def tracker_folder(folder: RunFolder, tracker: str) -> Path:
+    path = folder.path / "trackers" / tracker
+    path.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+def in_one_line(error: Exception) -> str:
+    """The error in one line, without the password of a server's address."""
+    return f"{type(error).__name__}: {Redaction(' '.join(str(error).split())).settings[:500].rstrip('.')}"
+
+
+class UploadProcess:
+    """The process of one tracker. ``tell`` hears where the run is found, and what went wrong."""
+
+    def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[Event], None]) -> None:
+        self.tracker, self._tell = tracker, tell
+        self._arguments = ["-m", MODULE, tracker, str(folder.path)]
+        self._log = tracker_folder(folder, tracker) / "upload.log"
+        self._heard, self._cause, self._ended = b"", "", False
+        with self._log.open("ab") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", *self._arguments, "--launcher", str(os.getpid())],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(str(path) for path in sys.path if path)},
+                start_new_session=True,  # Ctrl-C is for the launcher
+            )
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._status, self._notices = self._process.stdin, self._process.stdout
+        os.set_blocking(self._notices.fileno(), False)
+
+    def poll(self) -> bool:
+        """Pass on its notices. Returns whether it is still at work."""
+        if self._ended:
+            return False
+        code = self._process.poll()
+        *lines, self._heard = (self._heard + (self._notices.read() or b"")).split(b"\n")
+        for line in lines:
+            with contextlib.suppress(msgspec.MsgspecError):  # something may print while Python starts
+                kind, text = msgspec.json.decode(line, type=tuple[str, str])
+                if kind == "error":
+                    self._cause = text
+                else:
+                    self.say(kind, text)
+        if code is not None:
+            self.kill()
+        if code:
+            self.warn(self._cause or f"its process ended with status {code}")
+        return code is None
+
+    def finish(self, status: str) -> None:
+        if not self._ended:
+            with contextlib.suppress(BrokenPipeError):
+                self._status.write(f"{status}\n".encode())
+
+    def kill(self) -> None:
+        self._ended = True
+        self._process.kill()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(SILENT_S)
+        self._status.close()
+        self._notices.close()
+
+    def say(self, kind: str, text: str) -> None:
+        self._tell(Event(kind=kind, role="driver", values={"text": text}))
+
+    def warn(self, cause: str) -> None:
+        self.say(
+            "warning",
+            f"--track {self.tracker} gave up: {cause} (see {self._log}). Training is not affected. "
+            f"After the run, send what is missing with: python {shlex.join(self._arguments)}",
+        )
+
+
+class Uploads:
+    """The Exporter for all trackers that have a process. ``status``: what they are told when it is closed."""
+
+    name = "--track"
+
+    def __init__(self, trackers: Sequence[str], folder: RunFolder, tell: Callable[[Event], None]) -> None:
+        self.choices: dict[str, str] = {}
+        self.status = "failed"
+        self._unstarted, self._folder, self._tell = list(trackers), folder, tell
+        self._processes: list[UploadProcess] = []
+
+    def on_plan(self, plan: Plan) -> None:
+        pass
+
+    def on_event(self, event: Event) -> None:
+        if event.kind in ("finished", "failed", "stopped"):
+            self.status = event.kind
+        while self._unstarted and event.kind == "started":  # a run that is refused before leaves nothing in a tracker
+            self._processes.append(UploadProcess(self._unstarted.pop(0), self._folder, self._tell))
+        for process in self._processes:
+            process.poll()
+
+    def close(self) -> None:
+        try:
+            for process in self._processes:
+                process.finish(self.status)
+            self._wait()
+        finally:
+            while self._processes:
+                self._processes.pop().kill()
+
+    def _wait(self) -> None:
+        began, say_at = time.monotonic(), SILENT_S
+        with _counting_signals() as signals:
+            while busy := [process for process in self._processes if process.poll()]:
+                waited = time.monotonic() - began
+                if signals or waited > FINISH_S:
+                    for process in busy:
+                        process.warn(f"it had not finished {waited:.0f} s after the run")
+                    return
+                if waited > say_at:
+                    say_at = math.inf
+                    names = " and ".join(process.tracker for process in busy)
+                    busy[0].say("tracker", f"waiting for {names}, {FINISH_S:.0f} s at most; Ctrl-C skips that")
+                time.sleep(0.05)
+
+
+@contextlib.contextmanager
+def _counting_signals() -> Iterator[list[int]]:
+    """Ctrl-C is noted in the list and raises nothing, so that the run's result is not lost."""
+    signals: list[int] = []
+    with contextlib.ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            before = signal.signal(signal.SIGINT, lambda number, _: signals.append(number))
+            stack.callback(signal.signal, signal.SIGINT, before)
+        yield signals

@@ -1,0 +1,62 @@
+"""A run in Weights & Biases. Only the uploading process imports this."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import wandb
+
+from weft.report.trackers.scalars import Row
+
+#: The x axis of all charts. W&B's own step only goes forward, and would drop what a slower worker reports or a restart repeats.
+STEP = "weft/step"
+EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 255}  # 255 is W&B's own code for Ctrl-C
+
+
+class WandbRun:
+    """A ``TrackedRun``. What W&B takes from its environment variables and settings files goes before our defaults."""
+
+    def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
+        os.environ.pop("WANDB_SERVICE", None)  # it belongs to a run that the user's program has opened itself
+        if before.get("mode") == "offline":
+            os.environ.setdefault("WANDB_MODE", "offline")
+        own = wandb.setup().settings
+        self._run = run = wandb.init(
+            id=before.get("id"),
+            resume="allow" if before else None,
+            entity=before.get("entity") or None,
+            project=before.get("project") or own.project or "weft",
+            name=own.run_name or before.get("name") or name,
+            settings=wandb.Settings(console="off"),
+        )
+        run.config.update(dict(settings), allow_val_change=True)
+        run.define_metric(STEP, hidden=True)
+        run.define_metric("*", step_metric=STEP)
+        run.summary["weft/status"] = "running"
+        self.identity: dict[str, str] = {}
+        if run.disabled:
+            self.address = "nothing is recorded, as its mode is 'disabled'"
+            return
+        self.identity = {"id": run.id, "entity": run.entity, "project": run.project, "name": run.name or name}
+        if run.offline:
+            self.identity["mode"] = "offline"
+            self.address = f"offline; to upload it: wandb sync {shlex.quote(str(Path(run.dir).parent))}"
+        else:
+            self.address = str(run.url)
+
+    def log(self, rows: Sequence[Row]) -> None:
+        for row in rows:
+            self._run.log({**row.values, STEP: row.step, "_timestamp": row.time})
+
+    def attach(self, report: Path) -> None:
+        self._run.log({"weft/report": wandb.Html(report.read_text(encoding="utf-8"), inject=False)})
+        self._run.log_artifact(str(report), name=f"report-{self._run.id}", type="report")
+
+    def end(self, status: str) -> None:
+        self._run.summary["weft/status"] = status
+        self._run.finish(EXIT_CODES[status])
+        wandb.teardown()

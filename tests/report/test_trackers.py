@@ -1,0 +1,255 @@
+"""What the trackers' own files hold is what events.jsonl holds; and no tracker can harm a run."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import psutil
+import pytest
+from tests.report.runs import event, make_folder, make_plan, usage, whole_run
+from tests.report.tracker_stores import Curves, local_only, read_mlflow, read_tensorboard, read_wandb
+from typer.testing import CliRunner
+
+import weft
+from weft.cli import app
+from weft.config import PLAN, Config, TaskRef
+from weft.driver.resume_request import tracking
+from weft.events import Event
+from weft.report.exporters import Silent, exported
+from weft.report.history import History
+from weft.report.redaction import Redaction
+from weft.report.trackers import trackers_of, upload, upload_process
+from weft.report.trackers.scalars import Row
+from weft.testing import raise_error
+
+ALL = "wandb,mlflow,tensorboard"
+SECRET = "hf_not-to-be-seen"
+
+
+@pytest.fixture(autouse=True)
+def local_stores(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
+        monkeypatch.delenv(name)
+    for name, value in local_only(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(upload_process, "FINISH_S", 250.0)  # the machine may be busy
+
+
+def curves_in_events(run_dir: Path) -> Curves:
+    found: Curves = defaultdict(list)
+    for line in (run_dir / "events.jsonl").read_text().splitlines():
+        kind, member, step, values = (json.loads(line)[key] for key in ("kind", "member", "step", "values"))
+        if kind == "ticks":
+            found["train/loss"] += enumerate(values["loss"], values["first"])
+            found[f"bytes_sent/worker-{member}"].append((step, values["bytes_sent"]))
+            found[f"time/compute/worker-{member}"].append((step, values["compute_s"]))
+        elif kind == "usage":
+            found[f"usage/rss_bytes/worker-{member}"].append((step, values["rss_bytes"]))
+        elif kind == "eval":
+            for name, value in values.items():
+                found[f"eval/{name}"].append((step, value))
+    return found
+
+
+@pytest.mark.multiprocess
+def test_a_run_that_fails_and_is_resumed_is_one_run_with_the_same_numbers_in_all_three(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_dir = tmp_path / "run"
+    job: dict[str, Any] = {"workers": 2, "steps": 30, "eval_every": 5, "save_every": 10, "task_options": {"lr": "0.02"}}
+    with monkeypatch.context() as first_shell:
+        first_shell.setenv("MLFLOW_EXPERIMENT_NAME", "mine")
+        first_shell.setenv("WANDB_PROJECT", "mine")
+        faults = [raise_error(rank=1, step=17)]
+        with pytest.raises(weft.MemberFailed):
+            weft.run("digits-mlp", cluster="inprocess", track=ALL, run_dir=run_dir, faults=faults, **job)
+    mlflow, wandb = read_mlflow(tmp_path / "mlruns"), read_wandb(tmp_path)
+    assert (mlflow.status, wandb.status) == ("FAILED", 1)
+    assert "worker 1 failed after step" in mlflow.report
+
+    result = weft.resume(run_dir, keep=5)
+    mlflow, wandb, board = read_mlflow(tmp_path / "mlruns"), read_wandb(tmp_path), read_tensorboard(run_dir)
+    assert (mlflow.status, wandb.status) == ("FINISHED", 0)
+    assert mlflow.curves == wandb.curves
+    assert set(board.curves) == set(mlflow.curves)
+    truth = curves_in_events(run_dir)
+    losses = dict(truth.pop("train/loss"))
+    assert list(losses) == list(range(1, 31))
+    assert dict(mlflow.curves["train/loss"]) == losses
+    assert dict(board.curves["train/loss"]) == pytest.approx(losses, rel=1e-6)
+    assert truth["eval/accuracy"][-1] == (30, result.metrics["accuracy"])
+    assert dict(board.curves["eval/accuracy"]) == pytest.approx(dict(truth["eval/accuracy"]), rel=1e-6)
+    for name, points in truth.items():
+        assert mlflow.curves[name] == points, name
+        assert board.curves[name][-1] == pytest.approx(points[-1], rel=1e-6), name
+    for store in (mlflow, wandb):
+        assert (len(store.ids), store.project) == (1, "mine")
+        assert "It did all 30 steps" in store.report
+    assert [store.settings["task_options.lr"] for store in (mlflow, wandb, board)] == ["0.02", 0.02, "0.02"]
+    assert (mlflow.settings["keep"], mlflow.tags["resumed.keep"], wandb.settings["keep"]) == ("3", "5", 5)
+
+
+def own_loop() -> list[Event]:
+    """The events of a script that is stopped after three steps."""
+    return [
+        event("plan", 0.0, text=""),
+        event("started", 0.1, 0, pid=1),
+        usage(0.1, 0, 1),
+        *(event("log", k, 0, k, **{"loss": k / 4, "val/top@1": k / 8, "loss/aux": k}) for k in (1, 2, 3)),
+        event("log", 3.0, 0, 3, once=7),
+        event("ticks", 3.0, 0, 3, first=1, last=3, examples=180, compute_s=2.0, bytes_sent=0),
+        event("warning", 3.1, text=f"{SECRET} was not accepted"),
+        event("stopped", 3.2, 0, 3, reason="asked to"),
+    ]
+
+
+@pytest.mark.multiprocess
+def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> None:
+    task = TaskRef(name="train.py", options={"hf_token": SECRET})
+    folder = make_folder(tmp_path / "run", own_loop(), workers=1, task=task, track=ALL)
+    plan = msgspec.structs.replace(make_plan(1, 0), epochs=None)
+    folder.write(PLAN, plan)
+    with folder.locked(), exported(folder.config(), folder, Silent()) as observers:
+        observers.on_plan(plan)
+        for each in own_loop():
+            observers.on_event(each)
+    mlflow, wandb, board = read_mlflow(tmp_path / "mlruns"), read_wandb(tmp_path), read_tensorboard(folder.path)
+    assert (mlflow.status, wandb.status) == ("KILLED", 255)
+    for store in (mlflow, wandb, board):
+        assert store.curves["loss"] == [(1, 0.25), (2, 0.5), (3, 0.75)]
+        assert store.curves["val/top_1" if store is mlflow else "val/top@1"][-1] == (3, 0.375)
+        assert store.curves["loss_aux" if store is mlflow else "loss/aux"][-1] == (3, 3)
+    holders = {file.name for file in tmp_path.rglob("*") if file.is_file() and SECRET.encode() in file.read_bytes()}
+    assert holders == {"config.json", "events.jsonl"}
+    assert "It was stopped at step 3.<" in mlflow.report
+    assert [f"logged{k}" in mlflow.report for k in range(4)] == [True, True, True, False]
+    assert "0 steps" not in mlflow.report
+
+
+def test_the_report_forgets_logged_values_that_a_resume_took_back() -> None:
+    history = History([*own_loop(), event("resumed", 5.0, path="", step=1), event("log", 6.0, 0, 2, loss=9.0)])
+    assert (history.logged["loss"].steps, history.logged["loss"].values) == ([1, 2], [0.25, 9.0])
+
+
+class Harms(weft.Observer):
+    """Signals the uploading process that its own run has started."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.warnings: list[str] = []
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "warning" and "--track" in event.values["text"]:
+            self.warnings.append(event.values["text"])
+        if event.kind == "finished":
+            children = [each for each in psutil.Process().children() if each.status() != psutil.STATUS_ZOMBIE]
+            (child,) = (each for each in children if upload_process.MODULE in each.cmdline())
+            child.send_signal(self.number)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("number", "cause"), [(signal.SIGSTOP, "had not finished"), (signal.SIGKILL, "status -9")])
+def test_a_tracker_that_hangs_or_dies_is_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, cause: str
+) -> None:
+    if number == signal.SIGSTOP:
+        monkeypatch.setattr(upload_process, "FINISH_S", 0.1)
+    harms = Harms(number)
+    result = weft.run(
+        "digits-mlp", cluster="inprocess", steps=5, track="mlflow", run_dir=tmp_path / "run", observer=harms
+    )
+    assert result.steps == 5
+    (warning,) = harms.warnings
+    assert cause in warning
+
+
+@pytest.mark.multiprocess
+def test_the_warning_has_the_command_that_sends_what_was_missed(tmp_path: Path) -> None:
+    (tmp_path / "mlruns").write_text("a file is in the way")
+    with pytest.warns(UserWarning, match="--track mlflow gave up: .*mlruns") as caught:
+        result = weft.run("digits-mlp", cluster="inprocess", steps=5, track=["mlflow"], run_dir=tmp_path / "a run")
+    (tmp_path / "mlruns").unlink()
+    (command,) = (text.partition("with: python ")[2] for each in caught if "--track" in (text := str(each.message)))
+    subprocess.run([sys.executable, *shlex.split(command)], check=True, timeout=200)
+    found = read_mlflow(tmp_path / "mlruns")
+    assert (found.status, found.curves["eval/loss"]) == ("FINISHED", [(5, result.loss)])
+
+
+def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = make_folder(tmp_path / "run", whole_run())
+    with folder.events.open("ab") as file:
+        file.write(b'{"kind": "half a li')
+    steps: list[int] = []
+    down, statuses = iter([False, True, True]), iter(["", "", "", "finished"])
+
+    def log(rows: Sequence[Row]) -> None:
+        if next(down, False):
+            raise ConnectionError("no answer")
+        steps.extend(row.step for row in rows if "train/loss" in row.values)
+
+    monkeypatch.setattr(upload, "BATCH_EVENTS", 7)
+    monkeypatch.setattr(upload, "open_run", lambda *_: Mock(identity={"id": "1"}, log=log))
+    told: list[str] = []
+    upload.Upload("mlflow", folder, lambda kind, _: told.append(kind)).follow(lambda _: next(statuses))
+    assert steps == list(range(1, 41))
+    assert told == ["tracker", "warning"]
+
+
+@pytest.mark.parametrize("verb", ["run", "explain"])
+@pytest.mark.parametrize(("track", "said"), [("wandb,mlfow", "Did you mean 'mlflow'?"), ("wandb", "'weft[wandb]'")])
+def test_refused_before_any_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str, track: str, said: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    result = CliRunner().invoke(app, [verb, "digits-mlp", "--cluster", "inprocess", "--track", track])
+    assert result.exit_code != 0
+    assert said in f"{result.output}{result.exception}"
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("before", "given", "after"),
+    [
+        ({"track": "wandb", "tensorboard": True}, {}, ["wandb", "tensorboard"]),
+        ({"track": "wandb,tensorboard"}, {"tensorboard": False}, ["wandb"]),
+        ({"track": "wandb"}, {"tensorboard": True}, ["wandb", "tensorboard"]),
+        ({"tensorboard": True}, {"track": "mlflow"}, ["mlflow"]),
+        ({"track": "wandb", "tensorboard": True}, {"track": "none"}, []),
+    ],
+)
+def test_a_resume_changes_the_trackers(before: dict[str, Any], given: dict[str, Any], after: list[str]) -> None:
+    config = Config(task=TaskRef(name="made"), pattern="allreduce", **before)
+    assert trackers_of(msgspec.structs.replace(config, **tracking(config, given))) == after
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({name: SECRET} for name in ("token", "HF_TOKEN", "apiKey", "db_password", "aws_secret_access_key")),
+        {"store": {"credentials": {"user": SECRET}}},
+        {"data": f"postgresql://me:{SECRET}@db.example/x"},
+        {"data": f"https://files.example/x?v=1&sig={SECRET}"},
+        {"args": ["--lr", "0.1", "--hub-token", SECRET]},
+        {"args": [f"--api-key={SECRET}"]},
+        {"args": f"--fast --token {SECRET} --lr 0.1"},
+    ],
+)
+def test_secrets_are_hidden(settings: dict[str, Any]) -> None:
+    assert SECRET not in str(Redaction(settings).settings)
+
+
+def test_other_settings_are_not() -> None:
+    settings = {"tokenizer": "gpt2", "max_tokens": 5, "key_dim": 8, "author": "me", "stop_early": "loss:patience=3"}
+    assert Redaction(settings).settings == settings
