@@ -10,7 +10,8 @@ stand outside the clock. One torch thread per worker. The peers run in an enviro
 
 Last line: one JSON object. vs_*: the peer's step time / Weft's (more than 1: Weft is quicker). overhead_one_worker*:
 Weft's step time / the plain loop's - 1. startup_vs_torchrun: seconds from starting the command to the end of the first
-training step, torchrun's / Weft's, in the runs of vs_ddp_digits.
+training step, torchrun's / Weft's, in the runs of vs_ddp_digits. attached_vs_ddp, attached_vs_run: the step time of DDP, and of `weft run`, / that of
+the plain loop under `weft launch`, in the runs of vs_ddp_codelm_small.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Case:
     warmup: tuple[int, int]
     steps: tuple[int, int]
     options: dict[str, Any] = field(default_factory=dict)
-    frameworks: bool = False  # Accelerate and Fabric, too; not with --quick
+    frameworks: bool = False  # an attached loop, too; and, but with --quick, Accelerate and Fabric
     in_quick: bool = True
 
 
@@ -122,7 +123,10 @@ def measure(case: Case, settings: Sequence[str], warmup: int, steps: int, rounds
     for number in range(rounds):
         if number % 2:
             theirs.append(torch_run(case, settings, warmup, steps, number))
+        attached = attached_run(case, warmup, steps) if case.frameworks and number % 2 else {}
         ours.append(weft_run(case, warmup, steps))
+        if case.frameworks:
+            ours[-1].step_s.update(attached or attached_run(case, warmup, steps))
         if number % 2 == 0:
             theirs.append(torch_run(case, settings, warmup, steps, number))
     return ours, theirs
@@ -142,6 +146,13 @@ def report_steps(case: Case, ours: list[Run], theirs: list[Run], say: Callable[[
         speedup = ratio(peers[best], weft)
         say(f"    DDP / Weft {speedup.text(digits=3)}")
         found = {case.name: round(speedup.median, 3)}
+        if case.frameworks:
+            attached = Sample([r.step_s["attached"] for r in ours])
+            for name, other in (("attached_vs_ddp", peers[best]), ("attached_vs_run", weft)):
+                say(
+                    f"{name}: attached loop {attached.text(1e3, ' ms')} a step, {ratio(other, attached).text(digits=3)}"
+                )
+                found[name] = round(ratio(other, attached).median, 3)
         for framework in FRAMEWORKS:
             if framework in timed:
                 speedup = ratio(timed[framework], weft)
@@ -176,6 +187,14 @@ def weft_run(case: Case, warmup: int, steps: int) -> Run:
     timed = [tick for tick in ticks if tick.values["last"] >= warmup]
     steps_s = [(b.time - a.time) / (b.values["last"] - a.values["last"]) for a, b in pairwise(timed)]
     return Run({"weft": statistics.median(steps_s)}, ticks[0].time - begun)
+
+
+def attached_run(case: Case, warmup: int, steps: int) -> dict[str, float]:
+    script = [PEER, case.target, "--options", json.dumps(case.options), "--batch", str(case.batch)]
+    script += ["--warmup", str(warmup), "--steps", str(steps), "--settings", "attached"]
+    with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
+        said = run([*WEFT, "launch", "--workers", str(case.workers), "--run-dir", folder, *script])
+    return json.loads(said.splitlines()[-1])["step_s"]
 
 
 def torch_run(case: Case, settings: Sequence[str], warmup: int, steps: int, number: int) -> Run:

@@ -92,6 +92,9 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     place = tmp_path_factory.mktemp("docs")
     sine = next(block.text for block in blocks() if block.text.startswith("# sine.py"))
     (place / "sine.py").write_text(sine)
+    (place / "resumable.py").write_text(
+        next(block.text for block in blocks() if block.text.startswith("# resumable.py"))
+    )
     (place / "edges.txt").write_text(
         re.findall(r"^```\n(0 1\n.*?)```", (ROOT / "docs/gossip.md").read_text(), re.M | re.S)[0]
     )
@@ -117,7 +120,7 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 @pytest.mark.parametrize(("page", "command"), commands())
 def test_command(workplace: Path, page: str, command: str) -> None:
     program, verb, *args = shlex.split(command)
-    if program != "weft":
+    if program != "weft" or verb == "launch":
         run_in_shell(command.replace("examples/", f"{shlex.quote(str(ROOT))}/examples/"))
         return
     if verb == "suggest":
@@ -200,7 +203,8 @@ class Fragments(weft.Task):
 
 
 def python_blocks() -> list[Any]:
-    found = [block for block in blocks() if block.kind == "python" and block.page != "add_a_pattern.md"]
+    """Two pages have files, which other tests here run."""
+    found = [b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "scripts.md")]
     return [pytest.param(block, marks=[] if block.page in QUICK else pytest.mark.slow) for block in found]
 
 

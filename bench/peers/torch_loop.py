@@ -1,4 +1,4 @@
-"""The peers of step.py: a plain torch loop on a task of Weft's; under torchrun in DDP over Gloo, HF Accelerate, Lightning Fabric.
+"""The peers of step.py: a plain torch loop on a task of Weft's; under torchrun in DDP over Gloo, HF Accelerate, Lightning Fabric; attached to Weft.
 
 Model, data, loss, optimizer and schedule are the task's own, so that both sides do the same work, and batches are cut
 by direct indexing, not by a DataLoader. Each setting is timed on a new model in the same process; of DDP's the harness
@@ -20,8 +20,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import TensorDataset, default_collate
+from torch.utils.data import DataLoader, TensorDataset, default_collate
 
+import weft
 from weft.data.seeding import key_int
 
 Model = torch.nn.Module
@@ -43,7 +44,7 @@ def main() -> None:
     parser.add_argument("--warmup", type=int, required=True, help="steps before the clock starts")
     parser.add_argument("--steps", type=int, required=True, help="steps under the clock")
     parser.add_argument(
-        "--settings", nargs="+", choices=[*DDP, "accelerate", "fabric"], default=["view"], help="in turn"
+        "--settings", nargs="+", choices=[*DDP, "accelerate", "fabric", "attached"], default=["view"], help="in turn"
     )
     args = parser.parse_args()
 
@@ -53,6 +54,9 @@ def main() -> None:
         dist.init_process_group("gloo")
     module, name = args.task.split(":")
     task = getattr(importlib.import_module(module), name)(**args.options)
+    if args.settings == ["attached"]:
+        time_attached(task, args.batch, args.warmup, args.steps)
+        return
     batches = batches_of(task, args.batch, rank, world)
 
     first_step_at: list[float] = []
@@ -71,6 +75,19 @@ def main() -> None:
     if world > 1:
         dist.barrier()
         os._exit(0)  # torch 2.13 at times aborts while it takes Gloo's threads down
+
+
+def time_attached(task: Any, batch: int, warmup: int, steps: int) -> None:
+    """Under `weft launch`, with a DataLoader as a script has one."""
+    run = weft.attach()
+    torch.manual_seed(key_int(0, "init"))
+    model = task.model()
+    optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
+    schedule = task.schedule(optimizer, warmup + steps)
+    loader = DataLoader(task.data()[0], batch * run.workers, shuffle=True, collate_fn=task.collate)
+    model, optimizer, loader = run.prepare(model, optimizer, loader)
+    step_s = time_steps(task, model, optimizer, schedule, torch.Tensor.backward, iter(loader), warmup, steps, [])
+    run.print(json.dumps({"step_s": {"attached": step_s}}))
 
 
 def prepare(setting: str, model: Model, optimizer: Any, world: int) -> tuple[Model, Any, Callable[[Any], None]]:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from weft.patterns.parameter_server.pattern import ParameterServer as ParameterServer
     from weft.patterns.training.outer_optimizer import Outer as Outer
     from weft.report.exporters import Observer as Observer
+    from weft.scripts.api import attach as attach
     from weft.task import Defaults as Defaults
     from weft.task import Task as Task
     from weft.tuning.api import tune as tune
@@ -71,6 +72,7 @@ _HOMES = {
     "Tensor": "weft.patterns.model_parallel.tensor.pattern",
     "Torchrun": "weft.clusters.torchrun",
     "WeftError": "weft.errors",
+    "attach": "weft.scripts.api",
     "compare": "weft.comparison.api",
     "export": "weft.finished_run.model_export",
     "join": "weft.driver",

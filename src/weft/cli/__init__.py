@@ -6,7 +6,7 @@ import sys
 
 import typer
 
-from weft.cli import listings, many_runs, run_folders, training
+from weft.cli import listings, many_runs, run_folders, scripts, training
 from weft.cli.exit_status import exit_status_of
 
 app = typer.Typer(
@@ -19,6 +19,7 @@ app = typer.Typer(
 app.callback()(listings.common)
 app.command("run", cls=training.TrainingCommand)(training.run)
 app.command("explain", cls=training.TrainingCommand)(training.explain)
+app.command(context_settings={"allow_interspersed_args": False})(scripts.launch)
 for command in (
     many_runs.compare,
     many_runs.tune,

@@ -9,6 +9,7 @@ from weft.clusters.launchers import torchrun_variables
 from weft.errors import ConfigError, UnknownName
 
 PRELOAD = ("weft.runtime.main", "pydantic.main")  # what members import, as every session is told
+SCRIPT = "script"  # in the place of a cluster, of a run that a script makes itself (weft.attach)
 CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 
 
@@ -30,6 +31,10 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
         from weft.clusters.inprocess import InProcess
 
         return InProcess()
+    if cluster == SCRIPT:
+        raise ConfigError(
+            "the run of a script goes on in that script, which calls run.load(): start it again by `weft launch --run-dir RUN SCRIPT`."
+        )
     raise UnknownName.of("cluster", cluster, CLUSTERS)
 
 

@@ -193,7 +193,7 @@ def join_hosts(
     """
     names = tuple(members) or tuple(range(sum(map(len, hosts))))
     here = next(ranks for ranks in hosts if rank in ranks)
-    inner = _meet_in_memory(rank, here, store, nbytes, deadline_s, names) if len(here) > 1 else SoloLink()
+    inner = meet_in_memory(rank, here, store, nbytes, deadline_s, names) if len(here) > 1 else SoloLink()
     outer = None
     if rank == here[0] and len(hosts) > 1:
         leaders = [ranks[0] for ranks in hosts]
@@ -202,7 +202,7 @@ def join_hosts(
     return HierarchicalLink(inner, outer, hosts, rank, deadline_s)
 
 
-def _meet_in_memory(
+def meet_in_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
     """The leader makes a memory file, which has no name; the others open it by the leader's process."""

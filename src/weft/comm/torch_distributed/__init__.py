@@ -300,6 +300,21 @@ def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve
     return prefixed
 
 
+def file_store(path: str, deadline_s: float) -> Store:
+    """In a file that the processes of one host open; it needs no port."""
+    from torch._C._distributed_c10d import FileStore
+
+    store = FileStore(path)
+    store.set_timeout(timedelta(seconds=deadline_s))
+    return store
+
+
+def part_of_store(store: Store, name: str) -> Store:
+    from torch._C._distributed_c10d import PrefixStore
+
+    return PrefixStore(name, store)
+
+
 class _Slot(NamedTuple):
     digest: bytes
     num_rows: int  # of this rank's tensor (all_gather)

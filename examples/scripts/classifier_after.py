@@ -1,0 +1,42 @@
+"""A small convolutional network reads scikit-learn's handwritten digits."""
+
+import argparse
+
+import torch
+from sklearn.datasets import load_digits
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset, random_split
+
+import weft
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--lr", type=float, default=0.05)
+parser.add_argument("--epochs", type=int, default=10)
+args = parser.parse_args()
+
+run = weft.attach()
+torch.manual_seed(0)
+images, labels = (torch.tensor(each).long() for each in load_digits(return_X_y=True))
+train, test = random_split(TensorDataset(images.view(-1, 1, 8, 8) / 16, labels), [1437, 360])
+loader, test_loader = DataLoader(train, batch_size=64, shuffle=True), DataLoader(test, batch_size=128)
+
+model = nn.Sequential(nn.Conv2d(1, 16, 3), nn.ReLU(), nn.Conv2d(16, 32, 3), nn.ReLU(), nn.Flatten(), nn.Linear(512, 10))
+optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
+model, optimizer, loader = run.prepare(model, optimizer, loader)
+
+for epoch in range(args.epochs):
+    model.train()
+    for x, y in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+    scheduler.step()
+
+    model.eval()
+    with torch.no_grad():
+        correct = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
+    print(f"epoch {epoch + 1}: accuracy {correct / len(test):.4f}")
+
+if run.is_main:
+    torch.save(model.state_dict(), "classifier.pt")

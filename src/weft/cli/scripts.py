@@ -1,0 +1,51 @@
+"""The command that starts a script with a loop of its own: launch."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from weft.cli.arguments import PatternSettings
+from weft.run_settings import SETTINGS
+
+
+def launch(
+    script: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="SCRIPT [ARGS]...", help="a Python file that calls weft.attach(); all that follows is its own"
+        ),
+    ],
+    o: PatternSettings,
+    workers: Annotated[int, typer.Option("--workers", "-w", help="how many workers")] = 1,
+    pattern: Annotated[
+        str | None, typer.Option("--pattern", "-p", help="allreduce, localsgd, gossip or sharded [default: allreduce]")
+    ] = None,
+    compress: Annotated[str | None, typer.Option(help="short for -o compress=")] = None,
+    run_dir: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PATH",
+            help="folder of the run; run.load() goes on from what it holds [default: a new one in runs/]",
+        ),
+    ] = None,
+    track: Annotated[str | None, typer.Option(metavar="NAMES", help=SETTINGS["track"].help)] = None,
+    keep: Annotated[int | None, typer.Option(help="how many checkpoints are kept [default: 3]")] = None,
+    threads: Annotated[
+        int | None, typer.Option(min=1, help="compute threads of each worker [default: its part of the cores]")
+    ] = None,
+    deadline: Annotated[
+        float | None, typer.Option(help="seconds that a worker waits for another [default: 1800]")
+    ] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m")] = False,
+) -> None:
+    """Start a training script on several workers. It keeps its own loop: docs/scripts.md."""
+    from weft.options import parse_assignments
+    from weft.scripts import launcher
+    from weft.scripts.request import Request
+
+    options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
+    pattern = pattern or ("allreduce" if options else None)
+    request = Request(pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline)
+    launcher.launch(script, request, workers, threads, module)

@@ -1,0 +1,129 @@
+"""A script under `allreduce`: when backward returns, the gradients are those of the global batch."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+from torch.autograd import Variable
+from torch.optim import Optimizer
+
+from weft.codecs.spec import NONE
+from weft.errors import Incompatible, Mismatch
+from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
+from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.base import Resume
+from weft.patterns.gossip.membership import give
+from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.equal_copies import SAMPLES
+from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.loop import all_finite
+from weft.scripts.local_batches import are_alike, checksum
+from weft.scripts.lockstep import Call
+from weft.scripts.script_model import GradientWeight, ScriptModel
+from weft.scripts.synchronous import Synchronous
+
+
+class AllReduceTraining(Synchronous):
+    """What earlier backwards have added up is the same on all workers, and so is its mean: gradients may be averaged after each."""
+
+    def start(self) -> None:
+        super().start()
+        self.weight = GradientWeight()
+        self._in_backward = self._unjoined = False
+        self._hooked: set[str] = set()
+        self._make_exchange()
+
+    def _make_exchange(self) -> None:
+        self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
+        for name in replica.params.keys() - self._hooked:  # before the hooks that send buckets
+            self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
+        self._hooked |= replica.params.keys()
+        pattern = cast(AllReduce, replica.ctx.pattern)
+        self.compresses = pattern.compress != NONE
+        if why := pattern.unoverlapped(self.facts, self.config, self.link.transport):
+            if pattern.overlap == "on":
+                raise Incompatible(f"overlap=on is not possible: {why}. Leave it out (auto).")
+            self.exchange = JoinedMean(replica, self.link, compress=pattern.compress)
+        else:
+            self.exchange = OverlappedMean(replica, self.link, pattern.bucket_bytes(self.config))
+
+    def set_factor(self, factor: float) -> None:
+        super().set_factor(factor)
+        if not self.compresses and self.replica.thawed():
+            self._make_exchange()
+        self.weight.set(factor, self.replica.params.values())
+
+    def _on_gradient(self, parameter: Tensor) -> None:
+        """Called by autograd for each parameter."""
+        if self._in_backward:
+            return
+        self._unjoined = True
+        if not self.syncs or self.lockstep.skipping:
+            return
+        self.check_ready()
+        self.lockstep.agree(Call.BACKWARD)
+        self._in_backward = not self.lockstep.skipping
+        if self._in_backward:
+            if self.replica.before_last_backward is not None:
+                self.replica.before_last_backward()
+            Variable._execution_engine.queue_callback(self._join)
+
+    @torch.no_grad()
+    def _join(self) -> None:
+        """At the end of backward."""
+        self._in_backward = self._unjoined = False
+        replica = self.replica
+        replica.check_none_thawed()
+        replica.step = self.lockstep.steps
+        update = replica.gradients()
+        if self.compresses and not all(self.lockstep.agree(Call.BACKWARD, all_finite(update.tensors()))):
+            for tensor in update.tensors():  # a codec would keep an overflow for ever; GradScaler has to see it
+                tensor.fill_(math.nan)
+            return
+        put_back(self.exchange.gradients(update), replica.params)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        super().before_step(optimizer)
+        if self._unjoined and not self.lockstep.skipping:
+            raise Incompatible(
+                "the last backward before optimizer.step() stands within run.no_sync(), so each worker has only its own gradients: put it outside."
+            )
+
+    def after_step(self) -> None:
+        if (steps := self.lockstep.steps) & (steps - 1) == 0:
+            self._check_equal()
+
+    def end_pass(self, steps_before: int) -> None:
+        if self.lockstep.steps > steps_before:
+            self._check_equal()
+
+    def _check_equal(self) -> None:
+        stepped = (p.detach() for each in self.stepping for group in each.param_groups for p in group["params"])
+        some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)] for p in stepped]
+        if not are_alike(self.lockstep.agree(Call.SYNC, checksum(some))):
+            raise Mismatch(
+                f"after step {self.lockstep.steps} the workers' models differ. Weft averages what loss.backward() gives to the parameters that run.prepare has seen; "
+                "the script also changes them by something that each worker has for itself: torch.autograd.grad, random numbers, a new layer, or a file that only one loads."
+            )
+
+    def take_gradients_of(self, skipper: int) -> None:
+        params = self.replica.params
+        given = give(self.link, skipper, {n: p.grad for n, p in params.items()} if self.link.rank == skipper else None)
+        for name, p in params.items():
+            p.grad = None if given[name] is None else given[name].to(p.device)
+        self._unjoined = False
+
+    def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        return self.exchange.state(), self.exchange.own_state()
+
+    def load_exchange(self, resume: Resume) -> None:
+        self.exchange.load(resume)
+        self.replica.buffers.begin()
+
+    def close(self) -> None:
+        super().close()
+        self.weight.set(1.0, ())
+        self.exchange.close()

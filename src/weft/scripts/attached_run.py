@@ -1,0 +1,291 @@
+"""What `weft.attach` returns: all that a script calls."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from weft.config import RunFolder
+from weft.errors import CheckpointError, ConfigError, DataError, DeadlineExceeded, Incompatible, UnknownName, WeftError
+from weft.scripts import checkpoints
+from weft.scripts.loader import PreparedLoader
+from weft.scripts.local_batches import cut, of_first_worker
+from weft.scripts.lockstep import Call, Lockstep
+from weft.scripts.preparation import start_training
+from weft.scripts.recorder import Recorder
+from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.training import Training
+
+#: What Accelerate and Lightning Fabric call it.
+ELSEWHERE = {
+    "backward": "loss.backward()",
+    "accumulate": "(loss / k).backward() for each batch, and optimizer.step() after every k-th",
+    "autocast": "torch.autocast",
+    "clip_grad_norm_ clip_gradients": "torch.nn.utils.clip_grad_norm_",
+    "gather_for_metrics all_gather": "run.gather",
+    "reduce all_reduce": "run.mean or run.sum",
+    "is_main_process is_local_main_process is_global_zero": "run.is_main",
+    "num_processes world_size": "run.workers",
+    "process_index global_rank": "run.rank",
+    "wait_for_everyone": "run.barrier",
+    "main_process_first rank_zero_first": "run.main_first",
+    "no_backward_sync": "run.no_sync",
+    "unwrap_model get_state_dict": "the model itself, and its state_dict()",
+    "save_state": "run.save",
+    "load_state": "run.load",
+    "log_dict": "run.log",
+    "setup setup_dataloaders register_for_checkpointing": "run.prepare",
+    "launch init_trackers end_training": "nothing in its place",
+}
+
+
+class AttachedRun:
+    """One worker's part in the run of a script. All workers call each method together, but for ``log``, ``print`` and ``no_sync``.
+
+    ``rank``: 0 to ``workers`` - 1. ``is_main``: this is worker 0, which should write files. ``device``: a GPU of its own if there is one, else the CPU.
+    """
+
+    def __init__(
+        self, rendezvous: Rendezvous, lockstep: Lockstep, recorder: Recorder, on_prepared: Callable[[], None]
+    ) -> None:
+        self.rank, self.workers, self.is_main = rendezvous.rank, rendezvous.world, rendezvous.rank == 0
+        self.device = rendezvous.own_device()
+        self.run_dir = recorder.folder.path
+        self.finished = False
+        self._rendezvous, self._lockstep, self._recorder, self._on_prepared = (
+            rendezvous,
+            lockstep,
+            recorder,
+            on_prepared,
+        )
+        self._current: Training | None = None
+        self._stateful: list[Any] = []
+
+    def __getattr__(self, name: str) -> NoReturn:
+        instead = "".join(f": write {here}" for names, here in ELSEWHERE.items() if name in names.split())
+        raise AttributeError(f"what weft.attach() returns has no {name!r}{instead}.", name=name, obj=self)
+
+    @property
+    def step(self) -> int:
+        """Steps of the optimizer so far, those before ``load`` included."""
+        return self._lockstep.steps
+
+    def _training(self) -> Training:
+        if self._current is None:
+            raise Incompatible(
+                "Weft has not seen the script's model: call run.prepare(model, optimizer, loader) first."
+            )
+        return self._current
+
+    def prepare(self, *objects: Any, reduction: str = "mean") -> Any:
+        """Distribute models, optimizers and DataLoaders; returns them in their order, a single one by itself.
+
+        Models and optimizers stay the objects that they are. A loader gives this worker's part of each batch: its ``batch_size`` is that of all workers
+        together. Anything else with a ``state_dict`` goes into checkpoints. Models that train together come in one call; a later one replaces them.
+        ``reduction``: whether the loss is the "mean" or the "sum" over the examples of a batch.
+        """
+        if reduction not in ("mean", "sum"):
+            raise UnknownName.of("reduction", str(reduction), ("mean", "sum"))
+        if strange := [
+            o for o in objects if not (o is None or isinstance(o, DataLoader) or hasattr(o, "load_state_dict"))
+        ]:
+            raise Incompatible(
+                f"run.prepare takes models, optimizers, DataLoaders and what has a state_dict, and was given a {type(strange[0]).__name__}. Batches that come from no "
+                "DataLoader are cut by run.split(batch)."
+            )
+        self._lockstep.agree(Call.PREPARE)
+        if modules := [each for each in objects if isinstance(each, nn.Module)]:
+            if self._current is not None:
+                self._current.replace()
+            self._current = training = start_training(
+                modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum"
+            )
+            batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
+            self._recorder.prepared(training.facts, batch, training.link.transport, training.sums)
+            self._on_prepared()
+        elif reduction == "sum":
+            raise Incompatible("reduction='sum' belongs to the call of run.prepare that is given the model.")
+        prepared = [self._prepare(each) for each in objects]
+        return prepared[0] if len(prepared) == 1 else tuple(prepared)
+
+    def _prepare(self, thing: Any) -> Any:
+        if isinstance(thing, DataLoader):
+            thing = PreparedLoader(thing, self._lockstep.link, self._training)
+        if isinstance(thing, Optimizer):
+            if thing not in self._training().optimizers:
+                self._training().add_optimizer(thing)
+        elif not (thing is None or isinstance(thing, nn.Module) or any(thing is each for each in self._stateful)):
+            self._stateful.append(thing)
+        return thing
+
+    # -- batches
+
+    def split(self, *batch: Any) -> Any:
+        """This worker's rows of worker 0's batch, for a script without a DataLoader: ``x, y = run.split(*get_batch())``. Tensors, or dicts and lists of them."""
+        training = self._training()
+        training.end_batch()
+        self._lockstep.agree(Call.SPLIT)
+        whole, total = of_first_worker(batch[0] if len(batch) == 1 else batch, training.link)
+        share = training.share_rule(total)(total)
+        return training.begin_batch(cut(whole, share), share)
+
+    def weigh(self, count: float | Tensor) -> None:
+        """Before backward: over how many this worker's loss is the mean, where that is not its examples: ``run.weigh((labels != -100).sum())``."""
+        if not 0 <= float(count) < float("inf"):
+            raise DataError(f"run.weigh({float(count)}) is not possible: give a count of 0 or more.")
+        self._training().weigh(float(count))
+
+    @contextlib.contextmanager
+    def no_sync(self, enabled: bool = True) -> Iterator[None]:
+        """Under allreduce a backward within it sends nothing: for all micro-batches of a step but the last. It saves time, and changes no result."""
+        training = self._training()
+        before, training.syncs = training.syncs, not enabled
+        try:
+            yield
+        finally:
+            training.syncs = before
+
+    # -- numbers
+
+    def mean(self, value: Any, weight: float | None = None) -> Any:
+        """Over workers, of a number, a tensor, or a dict of them. Each counts by ``weight``: by default its examples in this batch, or, after a loop, in that loop."""
+        if weight is None:
+            weight = self._current.examples if self._current is not None else 1.0
+        weights = self._lockstep.agree(Call.MEAN, float(weight))
+        return self._add_up(value, float(weight) / sum(weights) if sum(weights) else 1 / len(weights))
+
+    def sum(self, value: Any) -> Any:
+        """Over workers, of a number, a tensor, or a dict of them: of counts that come from a prepared loader."""
+        self._lockstep.agree(Call.SUM)
+        self._warn_of_copies()
+        return self._add_up(value, 1)
+
+    def _add_up(self, value: Any, factor: float) -> Any:
+        if isinstance(value, Mapping):
+            return dict(value) | {key: self._add_up(value[key], factor) for key in sorted(value, key=str)}
+        given = value.detach() if isinstance(value, Tensor) else torch.as_tensor(np.asarray(value))
+        total = given.to("cpu", torch.float64) * factor if factor else torch.zeros(given.shape, dtype=torch.float64)
+        if not self._lockstep.skipping:
+            self._lockstep.link.all_reduce([total])
+        if isinstance(factor, int) and not given.is_floating_point() and torch.equal(total, total.round()):
+            total = total.long()
+        if isinstance(value, Tensor):
+            return total.to(value.device, value.dtype if value.is_floating_point() else total.dtype)
+        return total.numpy() if isinstance(value, np.ndarray) else total.tolist()
+
+    def gather(self, tensor: Tensor) -> Tensor:
+        """The rows of all workers, by rank: of predictions for a batch, those for the global batch. No gradient flows through it."""
+        if tensor.requires_grad and torch.is_grad_enabled():
+            raise Incompatible(
+                "run.gather is for metrics, and no gradient flows through it: write run.gather(tensor.detach())."
+            )
+        self._lockstep.agree(Call.GATHER)
+        rows: Tensor = torch.atleast_1d(tensor)
+        share = self._current and self._current.share
+        if self._lockstep.skipping or (share and share.copies > 1):
+            return rows
+        self._warn_of_copies()
+        return torch.cat(self._lockstep.link.all_gather(rows))
+
+    def _warn_of_copies(self) -> None:
+        if self._current is not None and self._current.seen_twice:
+            self._recorder.warn(
+                f"a batch of {self._current.seen_twice} example(s) was too small to share, so each worker has counted it. Evaluate under torch.no_grad(), where "
+                "each example comes once; train with drop_last=True.",
+                about="copies",
+            )
+
+    def any(self, condition: object) -> bool:
+        """Whether it holds on some worker, so that all take the same branch: ``if run.any(not loss.isfinite()): continue``."""
+        return any(self._lockstep.agree(Call.ANY, bool(condition)))
+
+    def log(self, values: Mapping[str, Any] | None = None, /, **more: Any) -> None:
+        """Record worker 0's numbers at the present step, for the report and the trackers: ``run.log(loss=run.mean(loss))``."""
+        if "step" in more:
+            raise ConfigError(
+                "run.log records at run.step, the optimizer's: leave step= out, or give that number another name."
+            )
+        numbers = {}
+        for name, value in {**(values or {}), **more}.items():
+            try:
+                numbers[str(name)] = float(value.detach() if isinstance(value, Tensor) else value)
+            except (TypeError, ValueError, RuntimeError) as error:
+                raise ConfigError(f"run.log takes single numbers, and {name} is {value!r}.") from error
+        self._recorder.log(numbers)
+
+    def print(self, *values: object, **options: Any) -> None:
+        """On worker 0 alone."""
+        if self.is_main:
+            print(*values, **options)
+
+    # -- waiting
+
+    def barrier(self) -> None:
+        """Wait until all workers are here."""
+        self._lockstep.agree(Call.BARRIER)
+
+    @contextlib.contextmanager
+    def main_first(self) -> Iterator[None]:
+        """The others go in when worker 0 has come out: around a download."""
+        if not self.is_main:
+            self.barrier()
+        yield
+        if self.is_main:
+            self.barrier()
+
+    def sync(self) -> None:
+        """Under localsgd and gossip, average the workers' models now; that happens by itself at the end of each epoch. Under other patterns they are equal."""
+        self._training().sync()
+
+    # -- checkpoints
+
+    def save(self, **values: Any) -> None:
+        """Write a checkpoint, after a step: models, optimizers, schedulers, GradScaler, the place in each loader, random numbers, and ``values``."""
+        if self._lockstep.skipping:
+            self._recorder.warn(
+                f"no checkpoint was written after step {self.step}, in a batch that another worker has skipped."
+            )
+            return
+        self._lockstep.agree(Call.SAVE)
+        checkpoints.save(self._training(), self._stateful, values)
+
+    def load(self, run_dir: str | Path | None = None) -> dict[str, Any]:
+        """Go on from the newest good checkpoint of this run, or of that in ``run_dir``; just before the loop. Returns the ``values`` of ``save``; {} in a new run."""
+        self._lockstep.agree(Call.LOAD)
+        folder = self._recorder.folder if run_dir is None else RunFolder.open(run_dir)
+        if folder.path.resolve() != self.run_dir.resolve():
+            self._recorder.check_may_train()
+        if (path := checkpoints.newest(self._training(), folder.checkpoints)) is not None:
+            return checkpoints.load(self._training(), self._stateful, path)
+        if run_dir is not None:
+            raise CheckpointError(
+                f"the run in {str(run_dir)!r} has no checkpoint: its script has not called run.save()."
+            )
+        return {}
+
+    def finish(self, error: BaseException | None = None) -> None:
+        """End the run, and take Weft's hooks from model and optimizer. It happens by itself when the script ends."""
+        if self.finished:
+            return
+        self.finished = True
+        try:
+            if error is None:
+                self._lockstep.skipping = False
+                with contextlib.suppress(DeadlineExceeded):  # worker 0 may have much to do alone
+                    self._lockstep.agree(Call.EXIT)
+        except WeftError as met:
+            error = met
+            raise
+        finally:
+            if self._current is not None:
+                self._current.close()
+            self._lockstep.link.close()
+            self._recorder.close(error)

@@ -1,0 +1,150 @@
+"""All that a script needs to go on, in a checkpoint like a task's: `weft export`, `weft diff` and `weft ckpt` read it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_map
+
+from weft import events
+from weft.comm.link import tell_all
+from weft.config import FIRST_PART, part_of
+from weft.errors import CheckpointError
+from weft.patterns import registry
+from weft.patterns.base import INNER, Resume, left_behind
+from weft.patterns.checkpoint_conversion import without
+from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, mean_state, optimizer_state_by_name
+from weft.resilience import checkpoint
+from weft.runtime.main import save_jointly, saved_under
+from weft.scripts.lockstep import Call
+from weft.scripts.random_numbers import get_state, set_state
+from weft.scripts.recorder import say
+from weft.scripts.training import Training
+
+
+def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
+    """All beside model and optimizers, by name."""
+    named: dict[str, Any] = {}
+    for each in prepared:
+        kind = type(each).__name__.replace("PreparedLoader", "loader")
+        named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = each
+    for name, found in training.schedulers_and_scalers().items():
+        others = [each for each in found if not any(each is known for known in prepared)]
+        if len(others) > 1:
+            raise CheckpointError(
+                f"the script has {len(others)} times a {name}, which a checkpoint cannot tell apart: give them to run.prepare."
+            )
+        if others:
+            named[name] = others[0]
+    return named
+
+
+def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any]) -> None:
+    """By all workers together, who must share a file system."""
+    link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
+    recorder.check_may_train()
+    of_all, own = training.exchange_state()
+    try:
+        part = {key: value for key, value in own.items() if key != "optimizer"}
+        part["values"] = tree_map(plain, dict(values))
+        part["others"] = {name: each.state_dict() for name, each in stateful(training, prepared).items()}
+        part["random"] = {"state": get_state(gpu_generators(training)), "apart": training.draws_apart}
+        if link.rank == 0:
+            part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
+        if link.rank == 0 or training.optimizers_differ:
+            part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
+        training.lockstep.agree(Call.SAVE)  # where the model is in parts, the others help to gather it here
+        step = training.lockstep.steps
+        meta = {
+            "step": step,
+            "pattern": config.pattern,
+            "pattern_options": config.pattern_options,
+            "events": events.VERSION,
+        }
+        known = {"step": step, "world": link.world, "meta": meta, "keep": config.keep}
+        saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known)
+    finally:
+        training.go_on()
+    if saved is not None:
+        recorder.flush()
+        recorder.tell("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+    link.barrier()
+
+
+def plain(value: Any) -> Any:
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def gpu_generators(training: Training) -> list[torch.Generator]:
+    return [torch.cuda.default_generators[training.device.index]] if training.device.type == "cuda" else []
+
+
+def newest(training: Training, root: Path) -> Path | None:
+    """As worker 0 finds it. CheckpointError if there are some, and none is good."""
+    found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
+    path, skipped = tell_all(training.link, [found and str(found.path), skipped])[0]
+    if skipped and path is None:
+        raise CheckpointError(f"no checkpoint in {root} is good: {'; '.join(skipped)}")
+    for why in skipped:
+        training.recorder.warn(f"skipped a damaged checkpoint: {why}")
+    return Path(path) if path else None
+
+
+def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, Any]:
+    """Of any pattern and number of workers. Returns the values that were saved with it."""
+    link, config, recorder = training.link, training.config, training.recorder
+    manifest = checkpoint.read_manifest(path)
+    before, now = saved_under(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
+    lost = {kept.kind: kept.otherwise for kept in left_behind(before, manifest.world, now, link.world)}
+    alike = manifest.world == link.world
+    parts = checkpoint.load(path, only=(FIRST_PART, part_of(link.rank)) if alike and not lost else None).parts
+    first, own = parts[FIRST_PART], parts[part_of(link.rank if alike else 0)]
+    others = stateful(training, prepared)
+    check_fits(path, first, training, others)
+    training.model.load_state_dict(first["model"])
+    for k, optimizer in enumerate(training.optimizers):
+        if INNER in lost:
+            state = mean_state([part["optimizers"][k] for part in parts.values()])
+        else:
+            state = own.get("optimizers", first["optimizers"])[k]
+        load_optimizer_state_by_name(optimizer, training.params, state)
+    for name, each in others.items():
+        each.load_state_dict((first if lost else own)["others"][name])
+    training.lockstep.steps = recorder.step = manifest.step
+    kept = {
+        n: dict(part)
+        for n, part in without({**parts, FIRST_PART: first | {"optimizer": {}}}, lost.keys() - {INNER}).items()
+    }
+    del kept[FIRST_PART]["optimizer"]
+    training.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
+    training.go_on()
+    set_state(own["random"]["state"], gpu_generators(training))
+    training.draws_apart = own["random"]["apart"] if alike else link.rank == 0
+    recorder.begin()
+    recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
+    if link.rank == 0:
+        say("; ".join([f"going on from step {manifest.step}", *filter(None, lost.values())]))
+    return dict(own["values"])
+
+
+def check_fits(path: Path, first: Mapping[str, Any], training: Training, others: Mapping[str, Any]) -> None:
+    if "optimizers" not in first:
+        raise CheckpointError(
+            f"{path} is the checkpoint of a task: go on by `weft resume`, or take its model by `weft export`."
+        )
+    shapes = {name: each for name, each in first["model"].items() if name in training.params}
+    if differs := checkpoint.unlike(shapes, training.params, "the checkpoint", "the script's model"):
+        raise CheckpointError(
+            f"{path} is of another model: {differs}. Start the script as it was, or choose another --run-dir."
+        )
+    saved = [f"{len(first['optimizers'])} optimizer(s)", *sorted(first["others"])]
+    here = [f"{len(training.optimizers)} optimizer(s)", *sorted(others)]
+    if saved != here:
+        raise CheckpointError(
+            f"{path} holds {', '.join(saved)}, and the script has {', '.join(here)}: call run.load() when all is made and prepared, just before the loop."
+        )

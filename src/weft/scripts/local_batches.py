@@ -1,0 +1,122 @@
+"""Which examples of a global batch a worker of a script takes, and how much they count."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
+
+from weft.comm.link import Link, tell_all
+from weft.errors import DataError
+from weft.patterns.training.batch_placement import tensors_in
+from weft.task import parts_of
+
+MARK = "_weft_share"  # an attribute of a batch's tensors
+
+
+class Share(NamedTuple):
+    """Examples ``start`` to ``stop`` of a global batch of ``total``; ``copies``: so many workers take these."""
+
+    start: int
+    stop: int
+    total: int
+    copies: int = 1
+
+    @classmethod
+    def of(cls, total: int, rank: int, world: int, least: int) -> Share:
+        """A batch that has not ``least`` examples for each is taken whole by all: a script's loop cannot sit a step out."""
+        if total < least * world:
+            return cls(0, total, total, world)
+        return cls(total * rank // world, total * (rank + 1) // world, total)
+
+    @property
+    def examples(self) -> float:
+        """For how many this worker counts."""
+        return (self.stop - self.start) / self.copies
+
+
+def with_full_end(batches: Iterable[list[Any]], least: int) -> Iterator[list[Any]]:
+    """A batch of fewer than ``least`` examples takes some of the one before: an evaluation then counts each example once."""
+    before: list[Any] | None = None
+    for batch in batches:
+        if before is not None:
+            if 0 < (lacking := least - len(batch)) <= len(before) - least:
+                before, batch = before[:-lacking], [*before[-lacking:], *batch]
+            yield before
+        before = batch
+    if before is not None:
+        yield before
+
+
+def mark(batch: Any, share: Share) -> None:
+    """So that it is known when it comes to the model, also if the script has fetched others meanwhile."""
+    for _, tensor in tensors_in(batch):
+        setattr(tensor, MARK, tuple(share))
+
+
+def marked_in(inputs: Any) -> Share | None:
+    for _, tensor in tensors_in(inputs):
+        if found := getattr(tensor, MARK, None) or getattr(tensor._base, MARK, None):
+            return Share(*found)
+    return None
+
+
+def moved(batch: Any, device: torch.device) -> Any:
+    if device.type == "cpu":
+        return batch
+    return tree_map(lambda part: part.to(device) if callable(getattr(part, "to", None)) else part, batch)
+
+
+def cut(batch: Any, share: Share) -> Any:
+    """Of each tensor that has a row for each example, those of ``share``."""
+    return tree_map(lambda part: part[share.start : share.stop] if rows_of(part) == share.total else part, batch)
+
+
+def rows_of(part: Any) -> int:
+    return len(part) if isinstance(part, Tensor) and part.dim() else 0
+
+
+def of_first_worker(batch: Any, link: Link) -> tuple[Any, int]:
+    """Rank 0's batch, and how many examples it has. Each rank gives one of the same form."""
+    parts, form = tree_flatten(batch)
+    if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
+        raise DataError(
+            f"run.split takes tensors, in tuples, lists and dicts, and was given a {type(strange[0]).__name__}."
+        )
+    if len(rows := {rows_of(part) for part in parts if part is not None}) != 1 or 0 in rows:
+        raise DataError(f"run.split takes tensors with a row for each example, and these have {sorted(rows)} rows.")
+    if link.world > 1:
+        shapes = tell_all(link, [None if part is None else [*part.shape] for part in parts])[0]
+        parts = [
+            part if part is None or link.rank == 0 else part.new_empty(shape) for part, shape in zip(parts, shapes)
+        ]
+        link.broadcast([part.detach().contiguous() for part in parts if part is not None])
+    return tree_unflatten(parts, form), max(map(rows_of, parts))
+
+
+def checksum(value: Any) -> float:
+    """Of examples or their indices, in their order. Nearly the same on machines that round in other ways."""
+    if isinstance(value, str | bytes):
+        return zlib.crc32(value.encode(errors="replace") if isinstance(value, str) else value) / 2**32
+    if isinstance(value, Tensor):
+        is_plain = value.layout is torch.strided and not value.is_complex() and not value.is_nested
+        return checksum(value.detach().cpu().double().numpy()) if is_plain else 0.0
+    if isinstance(value, int | float | np.ndarray | np.generic) and np.asarray(value).dtype.kind in "biuf":
+        numbers = np.nan_to_num(np.asarray(value, dtype=np.float64), posinf=0, neginf=0).ravel()
+        return float(np.abs(numbers) @ np.linspace(1, 2, len(numbers)))
+    if isinstance(value, Mapping):
+        return math.fsum(map(checksum, value.values()))
+    return math.fsum(math.sqrt(k) * checksum(part) for k, part in zip(itertools.count(1), parts_of(value) or ()))
+
+
+def are_alike(numbers: Iterable[float]) -> bool:
+    """But for rounding."""
+    first, *others = numbers
+    return all(math.isclose(first, each, rel_tol=1e-6) or not math.isfinite(first + each) for each in others)

@@ -1,0 +1,102 @@
+"""Keeps the workers of a script at the same place in it.
+
+A script may take another branch on one worker. So before workers exchange anything they tell each other, in a few bytes, what they are about to do. Where that differs,
+they catch up with each other if the pattern has a way to; else all raise an error that names each one's line. Nobody waits for a deadline, or adds up what does not
+belong together.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from weft.comm.link import Link, name_ranks, tell_all
+from weft.errors import Mismatch
+from weft.tracebacks import PACKAGE
+
+LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__)
+DECIDE_TOGETHER = (
+    "All workers must take the same way through a script, but for printing and writing files: call run.mean, run.save and prepared loaders outside of "
+    "`if run.is_main:`, and decide together where a loss or a clock decides (`if run.any(condition): break`)."
+)
+
+
+class Call(Enum):
+    PREPARE = "calls run.prepare"
+    EPOCH = "begins a loader"
+    BATCH = "asks for the next batch"
+    SPLIT = "calls run.split"
+    FORWARD = "calls the model"
+    BACKWARD = "calls backward"
+    PARTS = "exchanges parts of the model, or of its gradients"
+    STEP = "steps the optimizer"
+    AVERAGE = "averages the models"
+    SYNC = "calls run.sync, or has come to the end of a loader"
+    WHOLE = "asks for the model of all workers"
+    WEIGH = "calls run.weigh"
+    MEAN = "calls run.mean"
+    SUM = "calls run.sum"
+    ANY = "calls run.any"
+    GATHER = "calls run.gather"
+    BARRIER = "waits for the others"
+    SAVE = "calls run.save"
+    LOAD = "calls run.load"
+    EXIT = "has come to the end of the script"
+
+
+CALLS = list(Call)
+
+
+class Position(NamedTuple):
+    """Of a worker: what it is about to do, after how many steps and batches. ``detail``: a number that goes with the call."""
+
+    call: Call
+    steps: int
+    batches: int
+    detail: float
+
+
+class Lockstep:
+    def __init__(self, link: Link) -> None:
+        self.link = link
+        self.steps = self.batches = 0
+        #: This worker is in a batch that another has skipped: until the next one it exchanges nothing.
+        self.skipping = False
+        #: Given all positions, does what others wait for. Returns whether this worker's own call may go ahead; else it is told again.
+        self.reconcile: Callable[[Sequence[Position]], bool] = self.insist
+
+    def agree(self, call: Call, detail: float = 0.0) -> list[float]:
+        """Returns each worker's ``detail`` when ``call`` may go ahead. Raises Mismatch."""
+        if self.link.world == 1 or self.skipping:
+            return [detail]
+        while True:
+            rows = torch.zeros(self.link.world, len(Position._fields), dtype=torch.float64, device="cpu")
+            rows.numpy()[self.link.rank] = CALLS.index(call), self.steps, self.batches, detail
+            self.link.all_reduce([rows])
+            positions = [Position(CALLS[int(k)], int(steps), int(batches), x) for k, steps, batches, x in rows.tolist()]
+            if self.reconcile(positions):
+                return [each.detail for each in positions]
+
+    def insist(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
+        """That all are about to do the same."""
+        if len({each.call for each in positions}) == 1:
+            return True
+        lines = tell_all(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
+        doing: dict[str, list[int]] = {}
+        for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
+            doing.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
+        said = "; ".join(f"{name_ranks(ranks)} {what}" for what, ranks in doing.items())
+        raise Mismatch(f"after {positions[0].steps} steps the workers have parted: {said}. {cure}")
+
+
+def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
+    """ "train.py:12": the innermost that is neither torch's nor Weft's; empty if there is none."""
+    own = [frame for frame in stack if not frame.filename.startswith(LIBRARIES) and "-packages/" not in frame.filename]
+    return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

@@ -1,0 +1,77 @@
+"""From a script's models to their training under a pattern: all workers get the same parameters, and a link that suits them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from weft.clusters.base import resolve
+from weft.comm.link import Link, tell_all
+from weft.errors import Incompatible
+from weft.patterns.training.parameters import about_joint_norm, about_max_norm
+from weft.scripts.lockstep import Lockstep
+from weft.scripts.recorder import Recorder
+from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.script_model import facts_of
+from weft.scripts.training import Training
+
+#: Imported when they are needed: torch's FSDP takes a second.
+TRAININGS = {
+    "allreduce": "weft.scripts.allreduce:AllReduceTraining",
+    "localsgd": "weft.scripts.local_steps:LocalTraining",
+    "gossip": "weft.scripts.local_steps:LocalTraining",
+    "sharded": "weft.scripts.sharded:ShardedTraining",
+}
+BESIDE_BYTES = 1 << 20  # of what travels beside gradients
+
+
+def start_training(
+    modules: Sequence[nn.Module], rendezvous: Rendezvous, lockstep: Lockstep, recorder: Recorder, sums: bool
+) -> Training:
+    config = recorder.config
+    model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+    if not any(p.requires_grad for p in model.parameters()):
+        raise Incompatible(
+            f"{type(modules[0]).__name__} has no parameter to train: give run.prepare the model that has, or leave this one out."
+        )
+    facts = facts_of(model, config, rendezvous.hosts)
+    if config.workers == 1:
+        return Training(lockstep, recorder, facts, model, modules, sums)
+    check_alike(model, lockstep.link)
+    splits = config.pattern == "sharded"
+    nbytes = BESIDE_BYTES + facts.running_bytes + sum(p.nbytes for p in facts.params if p.trainable and not splits)
+    messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
+    link = rendezvous.link(next(model.parameters()).device, nbytes, messages)
+    link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
+    lockstep.link.close()
+    lockstep.link = link
+    for text in (
+        about_max_norm(model, "the script", link.world),
+        about_joint_norm(model, "the script", link.world, splits),
+    ):
+        if text:
+            recorder.warn(text)
+    training: Training = resolve(TRAININGS[config.pattern])(lockstep, recorder, facts, model, modules, sums)
+    return training
+
+
+def check_alike(model: nn.Module, link: Link) -> None:
+    """The same model on all workers, and no GPU for two."""
+    own = {
+        name: f"{tuple(each.shape)} {each.dtype} on {each.device.type}{', trained' * each.requires_grad}"
+        for name, each in (*model.named_parameters(), *model.named_buffers())
+    }
+    device = next(model.parameters()).device
+    gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else link.rank
+    models, gpus = zip(*tell_all(link, [own, gpu]), strict=True)
+    for rank, theirs in enumerate(models):
+        if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
+            raise Incompatible(
+                f"the workers have made different models: {name} is {models[0].get(name, 'absent')} on rank 0, and {theirs.get(name, 'absent')} on rank {rank}."
+            )
+    if len({*gpus}) < link.world:
+        raise Incompatible(
+            "several workers have their model on the same GPU: write model.to(run.device), and start one worker for each GPU."
+        )

@@ -1,0 +1,192 @@
+"""The folder of a script's run, which worker 0 writes: settings, plan, events; and the trackers that hear of them."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shlex
+import sys
+import time
+from typing import Any
+
+import msgspec
+
+from weft.config import PLAN, Config, RunFolder
+from weft.errors import RunFolderError
+from weft.events import Event, EventLog
+from weft.machine.resource_usage import Usage
+from weft.patterns import registry
+from weft.patterns.base import Facts, StepReport
+from weft.plan import MemberPlan, Plan
+from weft.report.exporters import Observer, Silent, exported
+from weft.resilience import checkpoint
+from weft.runtime.main import SUMS, TICK_S, USAGE_S
+
+
+class Warnings(Silent):
+    def on_event(self, event: Event) -> None:
+        if event.kind == "warning":
+            say(f"warning: {event.values['text']}")
+
+
+def say(text: str) -> None:
+    print(f"weft: {text}", file=sys.stderr, flush=True)
+
+
+class Recorder:
+    """``writes``: this is worker 0. ``locks``: no launcher holds the folder for it."""
+
+    def __init__(self, folder: RunFolder, config: Config, writes: bool, locks: bool) -> None:
+        self.folder, self.config, self.writes = folder, config, writes
+        self.step = 0
+        self.logged: dict[str, float] = {}  # the newest of each name
+        #: The folder has checkpoints that the script has not asked for.
+        self.holds_earlier = writes and bool(checkpoint.list_checkpoints(folder.checkpoints))
+        self._at_end = contextlib.ExitStack()
+        self._observer: Observer = Silent()
+        self._events: EventLog | None = None
+        self._early: list[Event] = []  # until training begins
+        self._plan: Plan | None = None
+        self._reports: list[StepReport] = []
+        self._warned: set[str] = set()
+        self._usage = Usage()
+        self._begun = self._ticked = self._sampled = time.monotonic()
+        if writes:
+            if locks:
+                self._at_end.enter_context(folder.locked())
+                self._at_end.callback(folder.remove_if_unused)
+            self._observer = self._at_end.enter_context(exported(config, folder, Warnings()))
+
+    def prepared(self, facts: Facts, batch: int, transport: str, sums: bool) -> None:
+        """``batch``: the global one; 0: no loader tells."""
+        if not self.writes or self._plan is not None:
+            return
+        config = self.config
+        task = msgspec.structs.replace(config.task, options={"script": shlex.quote(sys.argv[0])})
+        self.config = config = msgspec.structs.replace(config, batch=batch, task=task)
+        self._plan = plan_of(config, facts, transport)
+        if config.workers > 1:
+            options = "".join(f" {name}={value}" for name, value in changed_options(config).items())
+            shared = f"each batch of {batch}" if batch else "each batch"
+            say(
+                f"{config.pattern}{options}: {config.workers} workers share {shared}, over {transport}; the loss counts as a {'sum' if sums else 'mean'} over examples"
+            )
+        say(f"run folder {os.path.relpath(self.folder.path)}")
+        if not self.holds_earlier:
+            self.begin()
+
+    def begin(self) -> None:
+        """From here on the folder is this run's."""
+        self.holds_earlier = False
+        if self._plan is None or self._events is not None:
+            return
+        folder = self.folder
+        again = RunFolder.holds_run(folder.path) and not checkpoint.list_checkpoints(folder.checkpoints)
+        folder.began = True
+        folder.write_config(self.config)
+        folder.write(PLAN, self._plan)
+        self._events = self._at_end.enter_context(contextlib.closing(EventLog(folder.events)))
+        self._observer.on_plan(self._plan)
+        self.tell("plan", text=f"{self._plan.task} x {self._plan.pattern}")
+        if again:
+            self.tell("restarted", attempt=1, from_step=0, lost_steps=0, reason="the script had saved nothing")
+        self.tell("started", pid=os.getpid())
+        while self._early:
+            self._write(self._early.pop(0))
+
+    def check_may_train(self) -> None:
+        if self.holds_earlier:
+            raise RunFolderError(
+                f"{str(self.folder.path)!r} holds the checkpoints of an earlier run, and the script trains from the start: call run.load() before its loop, "
+                "or choose another --run-dir."
+            )
+
+    def tell(self, kind: str, /, **values: Any) -> None:
+        if self.writes:
+            self._write(Event(kind=kind, member=0, step=self.step, values=values))
+
+    def _write(self, event: Event) -> None:
+        if self._events is None:
+            self._early.append(event)
+            return
+        try:
+            self._events.write(event)
+        except OSError as error:
+            self.warn(
+                f"cannot write in {str(self.folder.path)!r}: {error.strerror}. The run goes on, and parts of its history will be missing."
+            )
+        self._observer.on_event(event)
+
+    def warn(self, text: str, about: str = "") -> None:
+        """Once for each text, or for each thing that it is ``about``."""
+        if (about or text) not in self._warned:
+            self._warned.add(about or text)
+            self.tell("warning", text=text)
+
+    def log(self, values: dict[str, float]) -> None:
+        self.logged |= values
+        self.tell("log", **values)
+
+    def add(self, step: int, report: StepReport) -> None:
+        self.step = step
+        self._reports.append(report)
+        if step == 1 or time.monotonic() - self._ticked >= TICK_S:
+            self.flush()
+
+    def flush(self) -> None:
+        reports, self._reports, self._ticked = self._reports, [], time.monotonic()
+        if reports and self.writes:
+            sums = {name: float(sum(getattr(each, name) for each in reports)) for name in SUMS}
+            self.tell("ticks", first=self.step - len(reports) + 1, last=self.step, **sums)
+            if self._ticked - self._sampled >= USAGE_S:
+                self._sampled = self._ticked
+                self.tell("usage", **self._usage.sample())
+
+    def close(self, error: BaseException | None) -> None:
+        self.flush()
+        if error is None:
+            self.tell("finished", seconds=time.monotonic() - self._begun, metrics=self.logged)
+        elif isinstance(error, KeyboardInterrupt):
+            self.tell("stopped", reason="asked to")
+        else:
+            self.tell("failed", cause=f"{type(error).__name__}: {error}", traceback="")
+        self.writes = False
+        self._at_end.close()
+
+
+def changed_options(config: Config) -> dict[str, Any]:
+    asked, plain = registry.build(config.pattern, config.pattern_options), registry.build(config.pattern, {})
+    return {name: value for name, value in vars(asked).items() if value != getattr(plain, name)}
+
+
+def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
+    """Only the script knows how long it trains."""
+    pattern = registry.build(config.pattern, config.pattern_options)
+    does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
+    return Plan(
+        task=config.task.name,
+        pattern=config.pattern,
+        tier=pattern.tier,
+        answers=pattern.answers,
+        cluster=config.cluster,
+        steps=0,
+        epochs=None,
+        batch=config.batch,
+        num_parameters=sum(math.prod(p.shape) for p in facts.params),
+        num_trainable=sum(math.prod(p.shape) for p in facts.params if p.trainable),
+        train_examples=None,
+        test_examples=0,
+        dtype=facts.params[0].dtype,
+        members=[
+            MemberPlan(
+                role="worker", member=rank, device=facts.device, does=does, examples_per_step=examples, memory={}
+            )
+            for rank in range(config.workers)
+        ],
+        links=[],
+        checkpoints=f"where the script calls run.save(), the last {config.keep} are kept",
+        choices={"link": transport},
+        notes=["times and bytes are those of worker 0"] * (config.workers > 1),
+        config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
+    )

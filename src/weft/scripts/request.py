@@ -1,0 +1,157 @@
+"""What a script's run is asked to be, by `weft launch`, the environment and `weft.attach`; and what of that is possible. No torch here."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import secrets
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from weft import validation
+from weft.clusters import SCRIPT
+from weft.codecs.spec import AUTO
+from weft.config import Config, RunFolder, TaskRef
+from weft.errors import ConfigError, Incompatible
+from weft.options import parse_assignments
+from weft.patterns import registry
+from weft.patterns.base import Pattern
+
+LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # variables of the environment
+DEADLINE_S = 1800.0  # as torch's: one worker of a script may evaluate or download while the others wait
+
+#: The patterns that a script can have, and those of their options.
+POSSIBLE = {
+    "allreduce": ("compress", "overlap"),
+    "localsgd": ("every", "outer", "compress"),
+    "gossip": ("graph", "combine", "rule", "every", "outer", "compress", "pull", "drop"),
+    "sharded": ("reshard",),
+}
+#: Why not the others, and what of a Task does it.
+NEED_A_TASK = {
+    "ps": "it hands out the work itself (Task.data), and its servers make the steps (Task.optimizer)",
+    "federated": "it deals the examples to clients (Task.data, Task.client_of), and trains each of them itself",
+    "pipeline": "it calls forward and backward itself, stage by stage (Task.loss, Task.blocks)",
+    "tensor": "it tries where matrices can be cut before it trains (Task.loss, Task.tensor_plan)",
+    "mesh": "it tries where the model can be cut before it trains (Task.loss, Task.blocks, Task.tensor_plan)",
+}
+#: Options that stand for lines of a loop.
+IN_THE_LOOP = {
+    "accumulate": "call backward several times before optimizer.step()",
+    "clip_norm": "call torch.nn.utils.clip_grad_norm_ before optimizer.step()",
+    "autocast": "compute the loss under torch.autocast",
+}
+WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it by `weft run`"
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """None: nobody has said."""
+
+    pattern: str | None = None
+    options: dict[str, Any] = {}
+    run_dir: str | None = None
+    track: str | None = None
+    keep: int | None = None
+    deadline_s: float | None = None
+
+    def merged(self, other: Request, where: str) -> Request:
+        """With what ``other`` says, which stands ``where``. ConfigError if the two contradict each other."""
+        said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
+        for name in said.keys() - {"options"}:
+            own, theirs = self._meaning(name), other._meaning(name)
+            if own not in (None, theirs):
+                raise ConfigError(
+                    f"{name} is {own!r} by the command, and {theirs!r} by {where}: leave one of them out."
+                )
+        return msgspec.structs.replace(self, **said)
+
+    def _meaning(self, name: str) -> object:
+        value = getattr(self, name)
+        if value is not None and name == "pattern":
+            return registry.build(value, self.options)
+        return str(Path(value).resolve()) if value is not None and name == "run_dir" else value
+
+
+class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What `weft launch` tells a worker. ``store``: the file in which workers meet; ``notes``: that in which they tell it how far they came."""
+
+    request: Request
+    rank: int
+    world: int
+    store: str
+    notes: str
+    folder: str  # which it has made for the run, and holds
+
+
+class Note(msgspec.Struct, frozen=True):
+    """A line of these notes. ``error``: by which the worker ends, as ``errors.to_wire`` writes it."""
+
+    rank: int
+    prepared: bool = False
+    error: dict[str, Any] | None = None
+
+
+def of_environment(environ: Mapping[str, str]) -> Request:
+    """WEFT_PATTERN="localsgd every=10", for launchers that know no patterns."""
+    name, *options = shlex.split(environ.get(PATTERN, "")) or [""]
+    return Request(
+        pattern=name or None, options=parse_assignments(options, "pattern"), run_dir=environ.get(RUN_DIR) or None
+    )
+
+
+def make_config(request: Request, command: Sequence[str], workers: int) -> Config:
+    """``command``: the script and its arguments."""
+    name = request.pattern or "allreduce"
+    if name in NEED_A_TASK:
+        raise Incompatible(
+            f"pattern {name!r} cannot run a script's own loop: {NEED_A_TASK[name]}. Take one of {', '.join(POSSIBLE)}, or {WRITE_A_TASK}."
+        )
+    check_options(registry.build(name, request.options))
+    config = Config(
+        task=TaskRef(name=Path(command[0]).stem.strip("-_") or SCRIPT),
+        pattern=name,
+        pattern_options=request.options,
+        workers=workers,
+        cluster=SCRIPT,
+        track=request.track or "",
+        deadline_s=DEADLINE_S if request.deadline_s is None else request.deadline_s,
+    )
+    if request.keep is not None:
+        config = msgspec.structs.replace(config, keep=request.keep)
+    validation.check(config)
+    return config
+
+
+def check_options(pattern: Pattern) -> None:
+    possible = POSSIBLE[pattern.name]
+    for field in dataclasses.fields(pattern):
+        name, value = field.name, getattr(pattern, field.name)
+        if value == field.default or (name, value) == ("shared_step", "off"):
+            continue
+        if name in IN_THE_LOOP:
+            raise Incompatible(f"{name}={value} is for Weft's own loop. In a script, {IN_THE_LOOP[name]}.")
+        if name not in possible:
+            raise Incompatible(
+                f"{name}={value} needs Weft's own loop, around Task.loss. A script under {pattern.name} can have {', '.join(possible)}; for more, {WRITE_A_TASK}."
+            )
+        if (name, value) in (("compress", AUTO), ("rule", "adpsgd")):
+            raise Incompatible(
+                f"{name}={value} decides itself when to call Task.loss, which a script does not have: take another (`weft patterns {pattern.name}`), or {WRITE_A_TASK}."
+            )
+
+
+def open_folder(run_dir: str | None, config: Config) -> RunFolder:
+    """A new one, or that of a script's earlier run."""
+    name = f"{config.task.name}-{config.pattern}-{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+    path = Path(run_dir or Path("runs", name)).absolute()
+    if not RunFolder.holds_run(path):
+        return RunFolder.create(path)
+    folder = RunFolder.open(path)
+    if folder.config().cluster != SCRIPT:
+        raise RunFolder.taken(path, "that of a task")
+    folder.began = True
+    return folder

@@ -1,0 +1,129 @@
+"""A script's model as the exchanges of the patterns know one; and its gradients, weighed as they arrive."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, cast
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.nn.modules.batchnorm import _NormBase
+
+from weft.comm.link import Link
+from weft.config import Config
+from weft.errors import Incompatible
+from weft.patterns import registry
+from weft.patterns.base import BufferFact, Context, Facts, ParamFact, StepReport
+from weft.patterns.gossip.mixing import PeerModel
+from weft.patterns.training.collected_gradients import collect
+from weft.patterns.training.optimizer_state import dtype_name
+from weft.patterns.training.running_buffers import saved_buffers
+from weft.update import Update
+
+
+def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
+    """As far as they can be seen without a trial step. Raises Incompatible, or ConfigError, where the pattern cannot train this model."""
+    if lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]:
+        raise Incompatible(
+            f"parameter {lazy[0]!r} has no values yet: run a batch through the model before run.prepare."
+        )
+    if any(isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()):
+        raise Incompatible("the model is wrapped in (Distributed)DataParallel, whose work Weft does: leave that out.")
+    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+    sparse = {id(table.weight) for table in tables if table.sparse}
+    statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
+    settled = saved_buffers(model) if config.pattern == "gossip" else ()  # peers cannot take up others later
+    facts = Facts(
+        params=[
+            ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, p.requires_grad, id(p) in sparse)
+            for n, p in model.named_parameters()
+        ],
+        buffers=[
+            BufferFact(n, dtype_name(b), b.nbytes, id(b) in statistics or n in settled)
+            for n, b in model.named_buffers()
+        ],
+        train_examples=0,
+        test_examples=0,
+        optimizer_bytes=0,
+        activation_bytes=0,
+        sums={},
+        notes={},
+        device=next((p.device.type for p in model.parameters()), "cpu"),
+        optimizer="optimizer",
+        momentum_stays="it is the script's own",
+        hosts=hosts,
+        between_hosts=len(hosts) > 1,
+    )
+    pattern = registry.build(config.pattern, config.pattern_options)
+    if not pattern.splits:
+        pattern.check(facts, msgspec.structs.replace(config, steps=1, batch=config.workers))
+    return facts
+
+
+class ScriptModel(PeerModel):
+    """All workers count alike here: their gradients are weighed before."""
+
+    def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, tell: Callable[..., None]) -> None:
+        ctx = Context(
+            task=cast(Any, None),  # exchanges call none
+            pattern=registry.build(config.pattern, config.pattern_options),
+            config=config,
+            facts=facts,
+            rank=link.rank,
+            world=link.world,
+            total_steps=0,
+            device=next(model.parameters()).device,
+            link=link,
+            stop_requested=lambda: False,
+            tell=tell,
+        )
+        super().__init__(ctx)
+        self.hold(model, "the script")
+        # Autograd may hold them for a second backward, and must not see that they are averaged meanwhile.
+        self.running = {name: buffer.data for name, buffer in self.running.items()}
+        self.buffers.begin()
+        self.joined = self.drawn = 1.0
+        self.optimizer = torch.optim.SGD([{"params": []}])  # the script's are saved apart from the exchange
+        self.optimizer_state = dict
+        self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
+
+    def gradients(self) -> Update:
+        self.late_buffers = [*self.late_buffers, *self.buffers.settle()]
+        return collect(self.params, self.sparse, self.no_gradients())
+
+    def no_gradients(self) -> Update:
+        self.report = StepReport(losses=[0.0], weights=[1.0], examples=self.link.world)
+        return Update({}, 1.0, self.step, self.link.rank)
+
+    def thawed(self) -> str:
+        """The name of a parameter that was frozen when this was made, and is no longer."""
+        return next((name for name, p in self._frozen.items() if p.requires_grad), "")
+
+    def check_none_thawed(self) -> None:
+        if name := self.thawed():
+            raise Incompatible(
+                f"parameter {name!r} was frozen at run.prepare, where the workers settled what they exchange, and is trained now: freeze it after "
+                "run.prepare, not before."
+            )
+
+
+class GradientWeight:
+    """Multiplies what a backward adds to the gradients of ``params``. A factor of 1, the usual one, costs nothing."""
+
+    def __init__(self) -> None:
+        self.factor = 1.0
+        self._hooks: list[tuple[Any, Any]] = []  # a node of autograd lasts only while somebody holds it
+
+    def set(self, factor: float, params: Iterable[nn.Parameter]) -> None:
+        self.factor = factor
+        while self._hooks:
+            self._hooks.pop()[1].remove()
+        if factor != 1.0:
+            nodes = [get_gradient_edge(p).node for p in params if p.requires_grad]
+            self._hooks = [(node, node.register_prehook(self._weighed)) for node in nodes]
+
+    def _weighed(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
+        """The mean of no examples is not a number, and counts for nothing."""
+        return tuple(g if g is None else g * self.factor if self.factor else torch.zeros_like(g) for g in gradients)

@@ -1,0 +1,213 @@
+"""A script under `sharded`: each worker holds a part of every parameter. `state_dict` of model and optimizer is whole, as the script knows it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map
+
+from weft.comm.link import Op, WrappedLink, tell_all
+from weft.comm.process_group_backend import process_groups
+from weft.errors import Incompatible, Mismatch
+from weft.patterns.model_parallel.replica.dtensors import distributed_like, local, whole
+from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS
+from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, shard, whole_norms
+from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
+from weft.patterns.model_parallel.sharded import Sharded
+from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
+from weft.patterns.training.gradient_mean import Running, learn_late
+from weft.scripts.lockstep import Call, Lockstep, Position
+from weft.scripts.request import WRITE_A_TASK
+from weft.scripts.script_model import ScriptModel
+from weft.scripts.synchronous import Synchronous
+from weft.scripts.training import Hook, parameters_of
+
+TOGETHER = (
+    "Under `sharded` all workers call the model together: evaluate outside of `if run.is_main:`, and leave out a batch by "
+    "`if run.any(condition): continue`."
+)
+
+
+class AgreeingLink(WrappedLink):
+    """For torch's exchanges, which may come anywhere in a script. In a step that is skipped nothing travels, and what is computed is thrown away."""
+
+    def __init__(self, lockstep: Lockstep) -> None:
+        super().__init__(lockstep.link)
+        self.lockstep = lockstep
+
+    def _all_come(self) -> bool:
+        self.lockstep.agree(Call.PARTS)
+        return not self.lockstep.skipping
+
+    def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
+        if self._all_come():
+            self._link.all_reduce(buffers, op)
+
+    def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
+        if self._all_come():
+            self._link.broadcast(buffers, root)
+
+    def all_gather(self, tensor: Tensor) -> list[Tensor]:
+        return self._link.all_gather(tensor) if self._all_come() else [tensor] * self.world
+
+    def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
+        if self._all_come():
+            self._link.all_gather_into(whole, mine)
+        else:
+            whole.zero_()
+
+    def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
+        if self._all_come():
+            self._link.reduce_scatter(mine, given)
+        else:
+            mine.zero_()
+
+
+class ShardedTraining(Synchronous):
+    def start(self) -> None:
+        super().start()
+        self.log = WeighingLog()
+        self.at_end = contextlib.ExitStack()
+        self.at_end.enter_context(process_groups(AgreeingLink(self.lockstep)))
+        self.at_end.enter_context(whole_norms())
+        self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
+        self.running = Running(self.replica, self.link)
+        self.successors = shard(
+            self.modules, self.link.world, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
+        )
+        #: What one worker may ask for alone; the others do their part of gathering it when they next hear of it.
+        self.state_dicts: list[Callable[[], Any]] = []
+        self._helps = False
+        self._before_skip: dict[str, Tensor] | None = None  # gradients
+        for module in self.modules:
+            gather = partial(self._make_whole, len(self.state_dicts))
+            self.state_dicts.append(module.state_dict)
+            self.handles.append(module.register_state_dict_post_hook(Hook(gather)))
+            self.handles.append(module.register_load_state_dict_pre_hook(Hook(cut_model_state)))
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        if type(optimizer) not in ELEMENTWISE:
+            raise Incompatible(
+                f"under `sharded` a script's optimizer steps parts of parameters, and {type(optimizer).__name__} is not known to treat each number by itself, as "
+                f"torch's SGD and AdamW do. Use --pattern allreduce, or {WRITE_A_TASK}: Task.optimizer may return any."
+            )
+        states = {id(p): state for p, state in optimizer.state.items()}
+        optimizer.state.clear()
+        for group in optimizer.param_groups:
+            for place, old in enumerate(group["params"]):
+                group["params"][place] = new = self.successors.get(old, old)
+                for key, value in states.get(id(old), {}).items():
+                    optimizer.state[new][key] = value if new is old else own_part_of_state(optimizer, key, value, new)
+        super().add_optimizer(optimizer)
+        self.handles.append(optimizer.register_state_dict_post_hook(partial(self._make_whole, len(self.state_dicts))))
+        self.handles.append(optimizer.register_load_state_dict_pre_hook(cut_optimizer_state))
+        self.state_dicts.append(optimizer.state_dict)
+
+    def set_factor(self, factor: float) -> None:
+        super().set_factor(factor)
+        self.log.weight = factor / self.link.world
+
+    def before_forward(self, module: nn.Module) -> None:
+        self.lockstep.skipping = False
+        self.lockstep.agree(Call.FORWARD)
+
+    def reconcile(self, positions: Sequence[Position]) -> bool:
+        asked = [int(each.detail) for each in positions if each.call is Call.WHOLE]
+        if not asked:
+            if any(each.call is Call.FORWARD for each in positions):
+                return self.lockstep.insist(positions, TOGETHER)
+            goes_ahead = super().reconcile(positions)
+            if self.lockstep.skipping:
+                self._before_skip = {n: p.grad.clone() for n, p in self.params.items() if p.grad is not None}
+            return goes_ahead
+        if self._skipper is not None:
+            return self.lockstep.insist(positions, TOGETHER)
+        own = positions[self.link.rank]
+        if own.call is Call.WHOLE and own.detail == asked[0]:
+            return True
+        self._helps = True
+        try:
+            self.state_dicts[asked[0]]()
+        finally:
+            self._helps = False
+        return False
+
+    def _make_whole(self, number: int, owner: Any, state: dict[str, Any], *unused: Any) -> None:
+        keeps = not self._helps
+        if keeps:
+            self.lockstep.skipping = False  # without the others it cannot be had: that is told as an error
+            self.lockstep.agree(Call.WHOLE, number)
+        gathered: dict[int, Any] = {}
+
+        def gather(value: Any) -> Any:
+            if id(value) not in gathered:
+                found = whole(value)
+                gathered[id(value)] = found if keeps else None
+            return gathered[id(value)]
+
+        if isinstance(owner, Optimizer):
+            state["state"] = tree_map(gather, state["state"])
+            return
+        prefix = unused[0]
+        with torch.no_grad():
+            for name, p in owner.named_parameters(remove_duplicate=False):  # tied ones stay one tensor
+                if prefix + name in state:
+                    state[prefix + name] = gather(p)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        super().before_step(optimizer)
+        if self.lockstep.skipping:
+            return
+        params, replica = parameters_of(optimizer), self.replica
+        replica.late_buffers = replica.buffers.settle()
+        own = [self.log.order, -self.log.order, len(replica.late_buffers), *(id(p) in self.log.used for p in params)]
+        self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
+        last, first, late, *used = largest.tolist()
+        if last != -first:
+            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}.")
+        for p, is_used in zip(params, used, strict=True):
+            self.log.used.discard(id(p))
+            if not is_used:  # zeros would make AdamW move it
+                p.grad = None
+        if late:
+            learn_late(replica, self.link)
+            self.running = Running(replica, self.link)
+        if self.running.number:
+            self.link.all_reduce(self.running.stage(1 / self.link.world))
+            self.running.take(1.0)
+
+    def take_gradients_of(self, skipper: int) -> None:
+        has_some = any(p.grad is not None and bool(local(p.grad).any()) for p in self.params.values())
+        kept = tell_all(self.link, has_some)[skipper]
+        if self._before_skip is not None:
+            for name, p in self.params.items():
+                p.grad = self._before_skip.get(name) if kept else None
+        self._before_skip, self.log.order = None, 0
+        for module in self.modules:
+            forget_forward(module)
+
+    def close(self) -> None:
+        super().close()
+        self.at_end.close()
+
+
+def cut_model_state(module: nn.Module, state: dict[str, Any], prefix: str, *unused: Any) -> None:
+    forget_forward(module)
+    for name, p in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if type(state.get(name)) in (Tensor, nn.Parameter) and state[name].shape == p.shape:
+            state[name] = distributed_like(state[name].detach(), p)
+
+
+def cut_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    params = dict(zip((k for group in saved["param_groups"] for k in group["params"]), parameters_of(optimizer)))
+    parts = {
+        k: {key: own_part_of_state(optimizer, key, value, params[k]) for key, value in state.items()}
+        for k, state in saved["state"].items()
+    }
+    return saved | {"state": parts}

@@ -1,0 +1,89 @@
+"""Workers of a script that all make the same steps: what `allreduce` and `sharded` have in common.
+
+A worker that goes on to the next batch without a step (`if not loss.isfinite(): continue`) has done what one process would do. So the others make no step either, and
+take over from it what they have changed meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from weft.comm.link import name_ranks
+from weft.errors import Mismatch
+from weft.patterns.gossip.membership import give
+from weft.patterns.training.equal_copies import numbers_in
+from weft.patterns.training.optimizer_state import options_of
+from weft.scripts.local_batches import are_alike
+from weft.scripts.lockstep import Call, Position
+from weft.scripts.training import Training, parameters_of
+
+
+class Synchronous(Training):
+    def start(self) -> None:
+        self._skipper: int | None = None
+
+    def reconcile(self, positions: Sequence[Position]) -> bool:
+        calls = {each.call for each in positions}
+        if not any(calls == {Call.BATCH, call} for call in (Call.BACKWARD, Call.PARTS, Call.STEP)):
+            return self.lockstep.insist(positions)
+        skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
+        self._skipper = skippers[0]
+        self.recorder.warn(
+            f"{name_ranks(skippers)} skipped step {self.lockstep.steps + 1}, so all workers do. Counters of the script's own have gone on with the others; "
+            "`if run.any(condition): continue` keeps them equal too.",
+            about="skipping",
+        )
+        self.lockstep.skipping = self.link.rank not in skippers
+        return self.lockstep.skipping
+
+    def end_batch(self) -> None:
+        self.lockstep.skipping = False
+        self.lockstep.agree(Call.BATCH)
+        if self._skipper is not None:
+            self._follow(self._skipper)
+            self._skipper = None
+        super().end_batch()
+
+    def _follow(self, skipper: int) -> None:
+        stateful = {name: found[0] for name, found in self.schedulers_and_scalers().items() if len(found) == 1}
+        own = {
+            "options": [options_of(optimizer) for optimizer in self.stepping],
+            "others": {name: each.state_dict() for name, each in stateful.items()},
+        }
+        state = give(self.link, skipper, own if self.link.rank == skipper else None)
+        for optimizer, options in zip(self.stepping, state["options"], strict=True):
+            for group, values in zip(optimizer.param_groups, options, strict=True):
+                group.update(values)
+        for name, each in stateful.items():
+            each.load_state_dict(state["others"][name])
+        self.take_gradients_of(skipper)
+
+    def take_gradients_of(self, skipper: int) -> None:
+        """It may have kept them, or cleared them."""
+        raise NotImplementedError
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        self.check_ready()
+        steps = self.lockstep.steps
+        options = [x for each in options_of(optimizer) for x in numbers_in(each)]
+        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))  # so that small ones count too
+        if self.lockstep.skipping:
+            for p in parameters_of(optimizer):
+                p.grad = None
+        elif not are_alike(rates):
+            raise Mismatch(
+                f"at step {steps + 1} the workers' learning rates, or other options of their optimizers, differ. Let them go by what all have alike: "
+                "scheduler.step(run.mean(loss)), not a worker's own loss."
+            )
+
+    def loss_of_closure(self, loss: Any) -> Any:
+        """L-BFGS decides by it how often it calls."""
+        if loss is None:
+            return None
+        loss = torch.as_tensor(loss).detach()
+        losses = self.lockstep.agree(Call.MEAN, float(loss) * self.factor if self.factor else 0.0)
+        return loss.new_tensor(sum(losses) / len(losses))

@@ -1,0 +1,305 @@
+"""What happens in a script's loop, seen through hooks on its model and optimizer. Each pattern adds what workers exchange then; this alone is one process."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from weft.comm.link import WORLD, Link
+from weft.data.seeding import key_int
+from weft.errors import Incompatible
+from weft.patterns.base import Facts, Resume, StepReport
+from weft.patterns.training.loop import Meter
+from weft.patterns.training.optimizer_state import inner_optimizers
+from weft.patterns.training.rng_state import seed_torch
+from weft.scripts.local_batches import Share, mark, marked_in, moved
+from weft.scripts.lockstep import Call, Lockstep, Position
+from weft.scripts.recorder import Recorder
+
+
+class Hook:
+    """On a module. A copy of that (an average of weights, a pickle) has nothing to do with the run, and needs no Weft."""
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        self.call = torch.compiler.disable(call)
+
+    def __call__(self, *args: Any) -> Any:
+        return self.call(*args)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (sys.audit, "weft.hook")  # Python's own function that takes any arguments, and does nothing
+
+
+class Training:
+    """``model``: all prepared modules as one; ``modules``: as the script calls them. ``sums``: its loss is a sum over examples, not their mean."""
+
+    def __init__(
+        self,
+        lockstep: Lockstep,
+        recorder: Recorder,
+        facts: Facts,
+        model: nn.Module,
+        modules: Sequence[nn.Module],
+        sums: bool,
+    ) -> None:
+        self.lockstep, self.recorder, self.model, self.modules, self.sums = lockstep, recorder, model, modules, sums
+        self.device = next((p.device for p in model.parameters()), torch.device("cpu"))
+        self.config, self.facts = recorder.config, facts
+        self.handles: list[RemovableHandle] = []
+        self.optimizers: list[Optimizer] = []
+        self.stepping: list[Optimizer] = []  # the same, or those that they wrap
+        self._stepped: set[Optimizer] = set()
+        self._newest: Optimizer | None = None
+        #: This worker's gradient times this, averaged over workers, is that of the global batch; None: it has had no batch.
+        self.factor: float | None = None
+        self._counted: float | None = None  # by run.weigh
+        self.share: Share | None = None  # of the batch that the script is at
+        self.seen = 0.0  # examples that this worker has counted for in the newest pass over a loader
+        self.seen_twice = 0  # in that pass, by all workers
+        self.syncs = True  # False within run.no_sync()
+        self.draws_apart = self.link.rank == 0  # with other random numbers than worker 0
+        self._normalises = any(isinstance(each, _BatchNorm) for each in model.modules())
+        self._meter, self._report = Meter({WORLD: self.link}), StepReport()
+        self._step_began = self._asked = time.perf_counter()
+        self.start()
+        if self.link.world > 1:
+            self.handles.append(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
+        self.params = dict(model.named_parameters())
+        lockstep.reconcile = self.reconcile
+        for module in modules if self.link.world > 1 else ():
+            if not isinstance(module, torch.jit.ScriptModule):
+                hook = Hook(self._before_forward)
+                self.handles.append(module.register_forward_pre_hook(hook, with_kwargs=True, prepend=True))
+
+    def start(self) -> None:
+        """Sets up what the pattern needs."""
+
+    def reconcile(self, positions: Sequence[Position]) -> bool:
+        """See ``Lockstep``."""
+        return self.lockstep.insist(positions)
+
+    @property
+    def link(self) -> Link:
+        return self.lockstep.link
+
+    @property
+    def evaluates(self) -> bool:
+        return not torch.is_grad_enabled()
+
+    @property
+    def examples(self) -> float:
+        """For how many this worker counts: in the batch that the script is at, or else in its last loop."""
+        if self._counted is not None:
+            return self._counted
+        return self.share.examples if self.share is not None else self.seen
+
+    # -- batches
+
+    def share_rule(self, batch_size: int | None) -> Callable[[int], Share]:
+        """BatchNorm needs two examples, which the short last batch of an epoch may not have for each worker."""
+        world = self.link.world
+        needs_two = self._normalises and not self.evaluates and (batch_size or 2 * world) >= 2 * world
+        return partial(Share.of, rank=self.link.rank, world=world, least=1 + needs_two)
+
+    def begin_pass(self) -> int:
+        """Returns the steps so far."""
+        self.lockstep.skipping = False  # others cannot be left out of a loop: that is told as an error
+        self.lockstep.agree(Call.EPOCH)
+        self.seen, self.seen_twice = 0.0, 0
+        self._asked = time.perf_counter()
+        return self.lockstep.steps
+
+    def begin_batch(self, batch: Any, share: Share) -> Any:
+        """Returns it as the script gets it."""
+        batch = moved(batch, self.device)
+        self.lockstep.batches += 1
+        self.share, self._counted = share, None
+        self.seen += share.examples
+        self.seen_twice += share.total * (share.copies > 1)
+        self._report.data_s += time.perf_counter() - self._asked
+        if not self.evaluates:
+            self._report.examples += share.total
+            self._count_as(share)
+        if self.link.world > 1:
+            mark(batch, share)
+        return batch
+
+    def end_batch(self) -> None:
+        self._asked = time.perf_counter()
+
+    def leave_pass(self, steps_before: int) -> None:
+        """Also by `break` or an error, so nothing is exchanged here."""
+        self.share = self._counted = None
+
+    def end_pass(self, steps_before: int) -> None:
+        """The loader has no batch left."""
+
+    def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:
+        self.before_forward(module)
+        if not self.evaluates and self._counted is None and (share := marked_in((args, kwargs))):
+            self._count_as(share)
+
+    def before_forward(self, module: nn.Module) -> None:
+        pass
+
+    def _count_as(self, share: Share) -> None:
+        part = 1 / share.copies if self.sums else share.examples / share.total
+        self.set_factor(part * self.link.world)
+
+    def weigh(self, count: float) -> None:
+        counts = self.lockstep.agree(Call.WEIGH, count)
+        self._counted = count
+        if self.sums:
+            self.set_factor(len(counts) / (self.share.copies if self.share else 1))
+        else:
+            self.set_factor(count * len(counts) / sum(counts) if count else 0.0)
+
+    def set_factor(self, factor: float) -> None:
+        if not self.draws_apart:  # or all would drop out the same units
+            seed_torch(key_int(int(torch.randint(2**62, ())), "worker", self.link.rank))
+            self.draws_apart = True
+        self.factor = factor
+
+    def check_ready(self) -> None:
+        """At a backward."""
+        if not self.optimizers:
+            raise Incompatible(
+                "the script calls backward, and Weft has not seen its optimizer: give it to run.prepare."
+            )
+        if self.factor is None:
+            raise Incompatible(
+                "the script calls backward on a batch that Weft has not seen, so all workers may be doing the same work. Loop over the loader that "
+                "run.prepare returns; without a DataLoader write `x, y = run.split(x, y)`; where each worker has data of its own, call run.weigh(len(x))."
+            )
+
+    # -- steps
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        self.check_optimizer(optimizer)
+        self.optimizers.append(optimizer)
+        for each in inner_optimizers(optimizer) or [optimizer]:
+            self.stepping.append(each)
+            self.handles.append(each.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            self.handles.append(each.register_step_post_hook(torch.compiler.disable(self._after_step)))
+
+    def check_optimizer(self, optimizer: Optimizer) -> None:
+        known = {id(p) for p in self.model.parameters()}
+        if strange := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in known]:
+            raise Incompatible(
+                f"{type(optimizer).__name__} steps {len(strange)} tensor(s) that no prepared model holds, the first of shape {tuple(strange[0].shape)}: each worker "
+                "would train its own. Give their module to run.prepare too, with the model (loose ones in a torch.nn.ParameterList)."
+            )
+
+    def completes_step(self, optimizer: Optimizer) -> bool:
+        """A step is made when each optimizer has stepped, or the same one again: the others may be of another phase of training."""
+        return optimizer in self._stepped or optimizer is self._newest or len(self._stepped) == len(self.stepping) - 1
+
+    def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if optimizer in self.stepping or optimizer in self.optimizers:
+            return
+        if {*map(id, parameters_of(optimizer))} & {*map(id, self.params.values())}:
+            raise Incompatible(
+                f"{type(optimizer).__name__} steps the model, and Weft has not seen it: write optimizer = run.prepare(optimizer)."
+            )
+
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self.recorder.check_may_train()
+        self.before_step(optimizer)
+        if closure := kwargs.get("closure") or (args[1] if len(args) > 1 and callable(args[1]) else None):
+            return args[:1], kwargs | {"closure": lambda: self.loss_of_closure(closure())}
+        return None
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        pass
+
+    def loss_of_closure(self, loss: Any) -> Any:
+        return loss
+
+    def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if self.lockstep.skipping:
+            return
+        if self.completes_step(optimizer):
+            self._stepped.clear()
+            self.finish_step()
+        else:
+            self._stepped.add(optimizer)
+        self._newest = optimizer
+
+    def finish_step(self) -> None:
+        self.lockstep.steps += 1
+        self.after_step()
+        report, now = self._report, time.perf_counter()
+        self._meter.end(report)
+        report.compute_s = max(0.0, now - self._step_began - report.data_s - report.exchange_s - report.wait_s)
+        self.recorder.add(self.lockstep.steps, report)
+        self._report, self._step_began = StepReport(), now
+        self._meter.begin()
+
+    def after_step(self) -> None:
+        pass
+
+    def sync(self) -> None:
+        """All workers have one model afterwards."""
+
+    def schedulers_and_scalers(self) -> dict[str, list[Any]]:
+        """Those of the script, by names that are the same in each of its processes. They are looked for, so that no checkpoint lacks one."""
+        alive = [each for each in gc.get_objects() if issubclass(type(each), (LRScheduler, torch.amp.GradScaler))]
+        inner = {id(part) for each in alive for part in getattr(each, "_schedulers", ())}
+        optimizers = [*self.optimizers, *self.stepping]
+        found: dict[str, list[Any]] = {}
+        for each in alive:
+            if isinstance(each, torch.amp.GradScaler):
+                found.setdefault("GradScaler", []).append(each)
+            elif id(each) not in inner and getattr(each, "optimizer", None) in optimizers:
+                found.setdefault(f"{type(each).__name__} of optimizer {optimizers.index(each.optimizer)}", []).append(
+                    each
+                )
+        return found
+
+    # -- checkpoints
+
+    #: Each worker's optimizer has a state of its own.
+    optimizers_differ = False
+
+    def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """What the pattern keeps: alike on all workers, and on this one. All call together; until ``go_on`` the model is that of all."""
+        return {}, {}
+
+    def load_exchange(self, resume: Resume) -> None:
+        pass
+
+    def go_on(self) -> None:
+        pass
+
+    def close(self) -> None:
+        while self.handles:
+            self.handles.pop().remove()
+
+    def replace(self) -> None:
+        """Other models are trained from now on."""
+        self.sync()
+        self.close()
+        for optimizer in self.stepping if self.link.world > 1 else ():
+            optimizer.register_step_pre_hook(refuse_replaced)
+
+
+def refuse_replaced(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    raise Incompatible(
+        "the script trains a model whose place a later run.prepare has given to another. Give all models that train together to one call: run.prepare(generator, critic, ...)."
+    )
+
+
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [p for group in optimizer.param_groups for p in group["params"]]

@@ -1,0 +1,105 @@
+"""Scripts as users start them, by `weft launch` and by torchrun; and how they end."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+import weft
+from weft.errors import ConfigError
+from weft.events import read_events
+from weft.report.html import write_report
+
+pytestmark = pytest.mark.multiprocess
+
+LAUNCH = [sys.executable, "-m", "weft", "launch", "--workers", "2", "--run-dir", "run"]
+TRAINS = """
+import os, sys, torch, weft
+run = weft.attach()
+model = torch.nn.Linear(2, 1)
+model, optimizer = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+is_new = not run.load()
+while run.step < 6:
+    optimizer.zero_grad()
+    (loss := model(run.split(torch.randn(4, 2))).square().mean()).backward()
+    optimizer.step()
+    run.log(error=run.mean(loss))
+    run.save(saved=True)
+    if is_new and run.rank == 1 and run.step == 3:
+        raise ValueError("bad file")
+run.print("done", *sys.argv[1:])
+"""
+
+
+def start(folder: Path, command: list[str], script: str, **env: str) -> subprocess.CompletedProcess[str]:
+    (folder / "train.py").write_text(script)
+    return subprocess.run(command, cwd=folder, env=os.environ | env, capture_output=True, text=True, timeout=250)
+
+
+def logged_steps(run: Path) -> list[int]:
+    return [event.step for event in read_events(run / "events.jsonl") if event.kind == "log"]
+
+
+def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None:
+    command = [*LAUNCH, "-p", "localsgd", "-o", "every=2", "--track", "tensorboard", "train.py", "--workers", "7", "-o"]
+    failed = start(tmp_path, command, TRAINS)
+    assert failed.returncode == 1
+    assert "worker 1 failed: ValueError: bad file" in failed.stderr
+    assert 'train.py", line 14' in failed.stderr
+    with pytest.raises(ConfigError, match="weft launch"):
+        weft.resume(tmp_path / "run")
+    done = start(tmp_path, command, TRAINS)
+    assert (done.returncode, done.stdout) == (0, "done --workers 7 -o\n"), done.stderr
+    assert logged_steps(tmp_path / "run") == [1, 2, 3, 4, 5, 6]
+    assert weft.export(tmp_path / "run").step == 6
+    assert ">error<" in write_report(tmp_path / "run").read_text()
+    assert any((tmp_path / "run" / "tensorboard").iterdir())
+
+
+@pytest.mark.slow
+def test_torchrun_starts_it_again(tmp_path: Path) -> None:
+    torchrun = (
+        "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 train.py"
+    )
+    done = start(
+        tmp_path, [sys.executable, *torchrun.split()], TRAINS, WEFT_PATTERN="gossip every=2", WEFT_RUN_DIR="run"
+    )
+    assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
+    assert "gossip every=2: 2 workers" in done.stderr
+    assert logged_steps(tmp_path / "run") == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize(
+    ("script", "status", "said"),
+    [
+        ("print()", 2, "gave Weft no model"),
+        (
+            "import os, time\nos.abort() if '\"rank\":1' in os.environ['WEFT_LAUNCH'] else time.sleep(600)",
+            1,
+            "worker 1 failed: it was killed by SIGABRT",
+        ),
+    ],
+)
+def test_a_script_that_does_not_train_leaves_nothing(tmp_path: Path, script: str, status: int, said: str) -> None:
+    done = start(tmp_path, [*LAUNCH, "train.py"], script)
+    assert done.returncode == status
+    assert said in done.stderr
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
+def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: int) -> None:
+    (tmp_path / "train.py").write_text("import time\nprint('here')\ntime.sleep(600)")
+    with subprocess.Popen([*LAUNCH, "train.py"], cwd=tmp_path, stdout=subprocess.PIPE) as launcher:
+        assert launcher.stdout.readline() == b"here\n"
+        workers = psutil.Process(launcher.pid).children()
+        launcher.send_signal(number)
+        assert launcher.wait(100) == status
+    assert workers
+    assert all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(workers, 10)[1])

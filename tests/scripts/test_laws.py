@@ -1,0 +1,348 @@
+"""A script on several workers does what it does without Weft, or what the pattern's rule says; and goes on from a checkpoint to the bit."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import math
+import pickle
+import random
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from tests.laws.reference import distance
+from tests.scripts.workers import on_workers
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, TensorDataset, WeightedRandomSampler
+
+import weft
+from weft.events import read_events
+from weft.finished_run.difference import final_parameters
+
+pytestmark = pytest.mark.multiprocess
+
+
+class Plain:
+    """In the place of a run, for the same script without Weft."""
+
+    is_main, rank = True, 0
+    any = bool
+    no_sync = contextlib.nullcontext
+
+    def prepare(self, *objects: Any, reduction: str = "") -> Any:
+        return objects
+
+    def mean(self, value: Any) -> Any:
+        return value
+
+    sum = gather = weigh = mean
+
+
+class Net(nn.Module):
+    def __init__(self, kind: str = "") -> None:
+        super().__init__()
+        self.kind = kind
+        self.table = nn.Embedding(3, 4, sparse=kind == "sparse")
+        self.layers = nn.Sequential(nn.Linear(4, 70), nn.Tanh(), nn.Linear(70, 70), nn.Tanh(), nn.Linear(70, 3))
+        self.unused = nn.Linear(2, 2)
+        self.noise = nn.Sequential(nn.BatchNorm1d(4), nn.Dropout(0.3)) if kind == "noisy" else nn.Identity()
+
+    def forward(self, x: Tensor) -> Tensor:
+        x = self.noise(x + self.table((x[:, 0] > 0).long()))
+        return checkpoint(self.layers, x, use_reentrant=True) if self.kind == "reentrant" else self.layers(x)
+
+
+def examples(number: int = 31) -> TensorDataset:
+    return TensorDataset(torch.randn(number, 4), torch.randint(3, (number,)))
+
+
+class Stream(IterableDataset):
+    def __init__(self, dataset: TensorDataset) -> None:
+        self.dataset = dataset
+
+    def __iter__(self) -> Any:
+        return (self.dataset[k] for k in torch.randperm(len(self.dataset)))
+
+
+def make_loader(kind: str, dataset: Any) -> DataLoader[Any]:
+    """Batches of 10, 10, 10 and 1: three workers get unequal parts, and of the last not each one."""
+    options: dict[str, Any] = {
+        "weighted": {"sampler": WeightedRandomSampler(range(1, 32), 31)},
+        "endless": {"sampler": RandomSampler(dataset, replacement=True, num_samples=10**10)},
+        "generator": {"shuffle": True, "generator": torch.Generator().manual_seed(5)},
+        "processes": {"shuffle": True, "num_workers": 1},
+        "persistent": {"shuffle": True, "num_workers": 1, "persistent_workers": True},
+        "stream": {},
+    }.get(kind, {"shuffle": True})
+    return DataLoader(Stream(dataset) if kind == "stream" else dataset, batch_size=10, **options)
+
+
+def train(attach: Any, kind: str) -> dict[str, Tensor]:
+    run = attach()
+    model, dataset = Net(kind), examples()
+    model.layers[0].requires_grad_(kind != "thawed")
+    make = partial(torch.optim.SGD, momentum=0.5) if kind in ("sparse", "sum", "sgd") else torch.optim.AdamW
+    optimizer = make(model.parameters(), lr=0.02)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    scaler = torch.amp.GradScaler("cpu", enabled=kind == "overflow")
+    reduction = "sum" if kind == "sum" else "mean"
+    model, optimizer, loader = run.prepare(model, optimizer, make_loader(kind, dataset), reduction=reduction)
+    told = []
+    for _ in range(1 if kind == "endless" else 2):
+        for number, (x, y) in enumerate(list(loader) if kind == "fetched ahead" else loader):
+            if number == 5:
+                break
+            is_odd = bool((x == dataset[7][0]).all(1).any())  # on one worker
+            if kind == "tokens":
+                y = y.where((y == 0) | (len(y) == 1), -100)
+                run.weigh((y != -100).sum())
+            loss = F.cross_entropy(model(x), y, reduction=reduction)
+            if (kind == "skips" and is_odd) or (kind == "skips together" and run.any(is_odd)):
+                continue
+            waits = kind in ("accumulates", "no_sync") and number % 2 == 0
+            with run.no_sync(waits and kind == "no_sync"):
+                scaler.scale(loss * (math.inf if is_odd and kind in ("overflow", "skips late") else 1)).backward()
+            if kind == "skips late" and is_odd:
+                optimizer.zero_grad()
+                continue
+            if waits:
+                continue
+            scaler.unscale_(optimizer)
+            if kind not in ("sparse", "sum", "sgd"):
+                norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5).item()
+                told += [norm, run.mean(loss.item())] if kind in ("plain", "tokens") else []
+            scaler.step(optimizer)
+            scaler.update()
+            scheduler.step()
+            optimizer.zero_grad(set_to_none=kind != "zeros")
+        model.requires_grad_(True)
+    return model.state_dict() | {"told": torch.tensor([*told, scaler.get_scale() / 65536]).nan_to_num()}
+
+
+SYNCHRONOUS = ("plain", "accumulates", "tokens", "sum", "overflow", "skips late", "skips together", "reentrant")
+LOADERS = ("weighted", "endless", "generator", "processes", "persistent", "stream", "fetched ahead")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "kind"),
+    [
+        *(("allreduce", kind) for kind in (*SYNCHRONOUS, *LOADERS, "no_sync", "zeros", "skips", "sparse", "thawed")),
+        *(("allreduce overlap=on", kind) for kind in ("accumulates", "skips", "reentrant")),
+        *(("sharded", kind) for kind in (*SYNCHRONOUS, "thawed", "skips")),
+        ("sharded reshard=false", "skips"),
+        ("localsgd every=1", "sgd"),
+        ("gossip graph=complete", "sgd"),
+    ],
+)
+def test_equal_to_the_script_without_weft(tmp_path: Path, pattern: str, kind: str) -> None:
+    (truth,) = on_workers(partial(train, Plain, kind), tmp_path / "plain", 1)
+    for found in on_workers(partial(train, weft.attach, kind), tmp_path, 3, pattern):
+        assert distance(found, truth) < 1e-9
+
+
+def test_alone_it_also_draws_the_same_random_numbers(tmp_path: Path) -> None:
+    def script(attach: Any) -> Any:
+        run, model = attach(), Net("noisy")
+        loader = DataLoader(examples(), batch_size=8, shuffle=True)
+        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+        for x, y in itertools.chain(loader, loader):
+            step(model, optimizer, x, y)
+        return model.state_dict()
+
+    assert distance(*(on_workers(partial(script, attach), tmp_path, 1)[0] for attach in (Plain, weft.attach))) == 0
+
+
+def step(model: nn.Module, optimizer: torch.optim.Optimizer, x: Tensor, y: Tensor) -> None:
+    optimizer.zero_grad()
+    F.cross_entropy(model(x), y).backward()
+    optimizer.step()
+
+
+def two_models(attach: Any) -> Any:
+    run = attach()
+    maker, critic = nn.Sequential(nn.Linear(4, 4), nn.Tanh()), nn.Sequential(nn.Linear(4, 1), nn.Tanh())
+    first, second = (torch.optim.Adam(each.parameters(), 0.05) for each in (critic, maker))
+    *_, loader = run.prepare(maker, critic, first, second, make_loader("", examples()))
+    for x, _ in loader:
+        made = maker(x.flip(1))
+        first.zero_grad()
+        (1 - critic(x)).square().mean().backward()
+        critic(made.detach()).square().mean().backward()
+        first.step()
+        second.zero_grad()
+        (1 - critic(made)).square().mean().backward()
+        second.step()
+    return nn.ModuleList([maker, critic]).state_dict()
+
+
+def line_search(attach: Any) -> Any:
+    run, model = attach(), nn.Linear(4, 3)
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=3, line_search_fn="strong_wolfe")
+    for x, y in run.prepare(model, optimizer, DataLoader(examples(), batch_size=31))[2]:
+
+        def closure(x: Tensor = x, y: Tensor = y) -> Tensor:
+            optimizer.zero_grad()
+            (loss := F.cross_entropy(model(x), y)).backward()
+            return loss
+
+        optimizer.step(closure)
+    return model.state_dict()
+
+
+def one_after_the_other(attach: Any) -> Any:
+    run, dataset, found = attach(), examples(), {}
+    for fold in "ab":
+        model = Net()
+        for x, y in run.prepare(model, optimizer := torch.optim.Adam(model.parameters()), make_loader("", dataset))[2]:
+            step(model, optimizer, x, y)
+        found |= model.state_dict(prefix=f"{fold}.")
+    return found
+
+
+def own_checkpoints(attach: Any) -> Any:
+    """Goes back to the state after its first epoch."""
+    run, model = attach(), Net()
+    model, optimizer, loader = run.prepare(model, torch.optim.Adagrad(model.parameters()), make_loader("", examples()))
+    for epoch in range(3):
+        for x, y in loader:
+            step(model, optimizer, x, y)
+        if epoch == 0 and run.is_main:
+            torch.save([model.state_dict(), optimizer.state_dict()], "own.pt")
+        if epoch == 1:
+            for each, state in zip((model, optimizer), torch.load("own.pt")):
+                each.load_state_dict(state)
+    return model.state_dict()
+
+
+def evaluation(attach: Any) -> Any:
+    run, model = attach(), Net()
+    model, loader = run.prepare(model, DataLoader(examples(), batch_size=10))
+    with torch.no_grad():
+        losses = [F.cross_entropy(model(x), y, reduction="none") for x, y in loader]
+        mean, count = run.mean(torch.cat(losses).mean()), run.sum({"n": sum(map(len, losses))})["n"]
+        assert type(count) is int
+        return {"mean": mean, "count": torch.tensor(count * 1.0), "all": torch.cat([run.gather(x) for x, _ in loader])}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "script"),
+    [
+        *itertools.product(("allreduce", "sharded"), (two_models, one_after_the_other, own_checkpoints, evaluation)),
+        ("allreduce", line_search),
+    ],
+)
+def test_other_loops_are_equal_too(tmp_path: Path, pattern: str, script: Any) -> None:
+    (truth,) = on_workers(partial(script, Plain), tmp_path / "plain", 1)
+    for found in on_workers(partial(script, weft.attach), tmp_path, 2, pattern):
+        assert distance(found, truth) < 1e-9
+
+
+@pytest.mark.parametrize("pattern", ["localsgd every=3", "gossip every=3 graph=complete"])
+@pytest.mark.parametrize(("skipped", "last"), [(0, 7), (3, 7), (2, 7), (7, 7), (0, 5)])
+def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, last: int) -> None:
+    """Worker 1 does not make step ``skipped``. The loop is left after step ``last`` of 7, and worker 0 alone asks for the model."""
+
+    def by_hand() -> Any:
+        models = [model := Net(), copy.deepcopy(model)]
+        optimizers = [torch.optim.AdamW(each.parameters(), 0.02) for each in models]
+        for number, (x, y) in enumerate(itertools.islice(DataLoader(examples(28), batch_size=4), last), 1):
+            for rank in range(1 if number == skipped else 2):
+                step(models[rank], optimizers[rank], x.chunk(2)[rank], y.chunk(2)[rank])
+            for p, q in zip(*(each.parameters() for each in models)) if number in (3, 6, last) else ():
+                p.data.copy_(q.data.lerp_(p.data, 0.5))
+        return model.state_dict()
+
+    def script() -> Any:
+        run, model = weft.attach(), Net()
+        optimizer = torch.optim.AdamW(model.parameters(), 0.02)
+        for number, (x, y) in enumerate(run.prepare(model, optimizer, DataLoader(examples(28), batch_size=4))[2], 1):
+            if (run.rank, number) != (1, skipped):
+                step(model, optimizer, x, y)
+            run.mean(1.0)
+            if number == last < 7:
+                break
+        return model.state_dict() if run.is_main else None
+
+    assert distance(on_workers(script, tmp_path, 2, pattern)[0], on_workers(by_hand, tmp_path / "plain", 1)[0]) < 1e-9
+
+
+class Augmented(TensorDataset):
+    def __getitem__(self, index: int) -> Any:
+        x, y = super().__getitem__(index)
+        return x + 0.1 * torch.randn(4) + 0.1 * random.random(), y
+
+
+def saving(kind: str, crashes_at: int = 0, noisy: bool = True) -> Any:
+    random.seed(0)
+    run, model = weft.attach(), Net("noisy" * noisy)
+    dataset = Augmented(*examples(33).tensors) if noisy else examples(33)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.02)
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, total_steps=12)
+    scaler = torch.amp.GradScaler("cpu", growth_interval=5)
+    model, optimizer, loader = run.prepare(model, optimizer, make_loader(kind, dataset))
+    for epoch in range(run.load().get("epoch", 0), 3):
+        for x, y in loader:
+            optimizer.zero_grad()
+            scaler.scale(F.cross_entropy(model(x), y)).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            scheduler.step()
+            if run.step == crashes_at:
+                raise ZeroDivisionError
+            if run.step in (5, 8):  # within an epoch, and at its last batch
+                run.save(epoch=epoch)
+    run.save(epoch=3)
+    return model.state_dict() | {"scale": torch.tensor(scaler.get_scale() / 65536)}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "kind"),
+    [
+        *(("allreduce", kind) for kind in ("", "generator", "processes", "stream")),
+        ("allreduce compress=topk:0.1", ""),
+        ("sharded", ""),
+        ("localsgd every=3 outer=diloco compress=int8", ""),
+        ("gossip every=3 compress=int8", ""),
+        ("gossip rule=tracking", ""),
+    ],
+)
+def test_goes_on_to_the_bit(tmp_path: Path, pattern: str, kind: str) -> None:
+    whole = on_workers(partial(saving, kind), tmp_path / "whole", 2, pattern)
+    for crashes_at in (7, 9):
+        with pytest.raises(ZeroDivisionError):
+            on_workers(partial(saving, kind, crashes_at), tmp_path, 2, pattern)
+    resumed = on_workers(partial(saving, kind), tmp_path, 2, pattern)
+    assert [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "resumed"] == [5, 8]
+    assert distance(resumed[0], whole[0]) == distance(resumed[1], whole[0]) == 0
+
+
+def test_goes_on_under_another_pattern(tmp_path: Path) -> None:
+    on_workers(partial(saving, "", noisy=False), tmp_path / "whole", 1)
+    for crashes_at, workers, pattern in ((7, 2, "allreduce"), (9, 3, "sharded")):
+        with pytest.raises(ZeroDivisionError):
+            on_workers(partial(saving, "", crashes_at, noisy=False), tmp_path, workers, pattern)
+    for workers, pattern in ((1, "allreduce"), (2, "gossip"), (3, "localsgd compress=int8"), (2, "sharded")):
+        on_workers(partial(saving, "", noisy=False), tmp_path, workers, pattern)
+        assert distance(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "whole" / "run")) < 1e-9
+
+
+def test_a_codec_forgets_an_overflow(tmp_path: Path) -> None:
+    first, second = on_workers(partial(train, weft.attach, "overflow"), tmp_path, 2, "allreduce compress=topk:0.1")
+    assert distance(first, second) == 0
+    assert first["told"] == 0.25  # two steps were skipped, and no more
+
+
+def test_workers_drop_out_other_units_and_copies_need_no_weft(tmp_path: Path) -> None:
+    def script() -> Any:
+        run = weft.attach()
+        model, loader = run.prepare(nn.Sequential(nn.Linear(4, 50), nn.Dropout()), make_loader("", examples()))
+        assert b"weft.scripts" not in pickle.dumps(model)
+        return copy.deepcopy(model)(next(iter(loader))[0]) == 0
+
+    assert not torch.equal(*on_workers(script, tmp_path, 2, "localsgd"))

@@ -1,0 +1,124 @@
+"""What a script cannot have is refused with its cause and cure: at once, and never by a deadline or another result."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+from tests.scripts.workers import on_workers
+
+from weft.errors import ConfigError, WeftError
+from weft.events import read_events
+from weft.patterns.registry import PATTERNS
+from weft.scripts.request import NEED_A_TASK, PATTERN, POSSIBLE, Request, make_config, of_environment
+
+SCRIPT = """
+import numpy as np, torch, weft
+from torch import nn
+from torch.utils.data import *
+early = torch.randn(12, 2)
+run = weft.attach()
+model, rows = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)), torch.randn(12, 2)
+optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(rows, batch_size=4)
+{before}
+model, optimizer, loader = run.prepare(model, optimizer, loader)
+{after}
+for x in loader:
+    loss = model(x).square().mean()
+    {within}
+    loss.backward()
+    optimizer.step()
+{end}
+"""
+
+
+def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
+    text = SCRIPT.format(**dict.fromkeys(("before", "after", "within", "end"), "") | lines)
+    on_workers(lambda: exec(compile(dedent(text), "train.py", "exec"), {}), folder, 2, pattern)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("lines", "said"),
+    [
+        ({"before": "loader = DataLoader(early, batch_size=4)"}, "not the same. Call weft.attach"),
+        (
+            {"before": "loader = DataLoader(rows, 4, sampler=np.roll(np.arange(12), run.rank))"},
+            "batch 1 .* not the same",
+        ),
+        ({"before": "loader = DataLoader(rows, 4, sampler=DistributedSampler(rows, 2, 0))"}, "shuffle=True"),
+        ({"before": "loader = DataLoader(rows)"}, "batch_size=1 is the global batch"),
+        ({"before": "loader = rows.split(4)"}, "run.split"),
+        ({"after": "loader = loader.original"}, "a batch that Weft has not seen"),
+        ({"before": "model[1] = nn.Linear(2, 1 + run.rank)"}, r"1.weight is \(1, 2\).* \(2, 2\)"),
+        ({"before": "optimizer.add_param_group({'params': nn.Parameter(torch.ones(3))})"}, "no prepared model holds"),
+        ({"after": "optimizer = torch.optim.Adam(model.parameters())"}, "Adam steps the model"),
+        ({"after": "run.prepare(nn.Linear(1, 1))"}, "to one call"),
+        ({"within": "run.is_main and run.mean(loss)"}, r"rank 0 calls run.mean \(train.py:14\); rank 1 calls backward"),
+        ({"within": "if run.rank: break"}, "rank 1 has come to the end"),
+        ({"within": "if run.rank: break", "pattern": "localsgd every=2"}, "rank 1 has come to the end"),
+        ({"end": "run.is_main and run.save()"}, "rank 0 calls run.save"),
+        ({"within": "optimizer.param_groups[0]['lr'] = 1e-7 * (1 + run.rank)"}, "learning rates"),
+        ({"within": "model[0].bias.data += torch.randn(2)"}, "models differ"),
+        ({"after": "(quiet := run.no_sync()).__enter__()"}, "within run.no_sync"),
+        (
+            {"before": "model[0].requires_grad_(False)", "after": "model.requires_grad_()", "pattern": "gossip"},
+            "freeze it after",
+        ),
+        ({"end": "run.is_main and model(rows)", "pattern": "sharded"}, "evaluate outside"),
+        (
+            {
+                "before": "kept = [*model.parameters()]",
+                "within": "nn.utils.clip_grad_norm_(kept, 1)",
+                "pattern": "sharded",
+            },
+            "before run.prepare",
+        ),
+        ({"before": "optimizer = torch.optim.Adafactor(model.parameters())", "pattern": "sharded"}, "Task.optimizer"),
+    ],
+)
+def test_is_refused(tmp_path: Path, lines: dict[str, str], said: str) -> None:
+    with pytest.raises(WeftError, match=said):
+        start(tmp_path, **lines)
+
+
+@pytest.mark.multiprocess
+def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
+    start(tmp_path, end="run.save()")
+    before = {path: path.read_bytes() for path in (tmp_path / "run").rglob("*.*")}
+    scheduler = "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1); run.load()"
+    for lines, said in (({}, r"call run.load\(\) before"), ({"after": scheduler}, "the script has .*StepLR")):
+        with pytest.raises(WeftError, match=said):
+            start(tmp_path, "localsgd", end="run.save()", **lines)
+    assert {path: path.read_bytes() for path in (tmp_path / "run").rglob("*.*")} == before
+
+
+@pytest.mark.multiprocess
+def test_the_model_of_one_worker_is_not_saved_without_a_word(tmp_path: Path) -> None:
+    start(tmp_path, "localsgd every=3", within="model.state_dict()")
+    (warning,) = (event for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning")
+    assert "run.sync()" in warning.values["text"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "said"),
+    [
+        *((name, r"Task\.") for name in NEED_A_TASK),
+        ("allreduce clip_norm=1", "clip_grad_norm_"),
+        ("localsgd island=2", "can have every"),
+        ("gossip rule=adpsgd", "Task.loss"),
+        ("localsgd evry=2", "every"),
+    ],
+)
+def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
+    assert {*POSSIBLE, *NEED_A_TASK} == {*PATTERNS}
+    with pytest.raises(ConfigError, match=said):
+        make_config(of_environment({PATTERN: pattern}), ["train.py"], 2)
+
+
+def test_command_and_script_must_not_contradict_each_other() -> None:
+    command = Request(pattern="localsgd", options={"every": "5"})
+    assert command.merged(Request(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
+    with pytest.raises(ConfigError, match="every=5.* by the command.*every=6"):
+        command.merged(Request(pattern="localsgd", options={"every": 6}), "the script")
