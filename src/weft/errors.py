@@ -3,6 +3,7 @@
 WeftError                     .code = exit status of the command line
 ├── ConfigError               the request is impossible; found before any worker starts (also a ValueError)
 │   ├── UnknownName           a task, pattern, option or value that does not exist; names the nearest that does
+│   ├── UnknownArgument       a keyword that the function does not have; says where it belongs (also a TypeError)
 │   └── Incompatible          two settings that must not go together
 ├── TaskError                 the user's task returned or did the wrong thing
 ├── DataError                 the data cannot be cut or read as asked
@@ -56,6 +57,10 @@ class UnknownName(ConfigError):
         ask = f" Did you mean {near[0]!r}?" if near else ""
         have = f" Possible: {', '.join(shown or names)}." if names else ""
         return cls(f"unknown {what} {value!r}.{ask}{have}{' ' + hint if hint else ''}")
+
+
+class UnknownArgument(ConfigError, TypeError):
+    pass
 
 
 class Incompatible(ConfigError):

@@ -126,6 +126,7 @@ def resume(
             pattern_options=options,
             cluster=cluster,
             observer=terminal,
+            quiet=True,  # the terminal shows it already
             interrupts=driver.Interrupts(lasting=True),
             **settings,
         )

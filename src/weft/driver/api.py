@@ -17,16 +17,20 @@ from weft.driver.request import make_config, open_cluster
 from weft.driver.resume_request import place_to_resume, resumed_config
 from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.stopping import Interrupts
+from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import RunFolderError
 from weft.patterns.base import Pattern
 from weft.plan import Plan
-from weft.report.exporters import Observer, OnlyWarnings
+from weft.report.audience import Audience
+from weft.report.exporters import Observer
+from weft.task_loading import check_not_imported
 
 if TYPE_CHECKING:
     from weft.comm.fault_injection import Fault
     from weft.task import Task
 
 
+@explains_unknown_arguments
 def run(
     task: Task | str,
     pattern: Pattern | str = "allreduce",
@@ -62,7 +66,7 @@ def run(
     attackers: int = 0,
     trace: bool = False,
     tensorboard: bool = False,
-    track: str = "",
+    track: str | Sequence[str] = "",
     metrics_port: int = -1,
     insecure: bool = False,
     check_equivalence: int | bool = 0,
@@ -70,6 +74,7 @@ def run(
     run_dir: str | Path | None = None,
     faults: Sequence[Fault] = (),
     observer: Observer | None = None,
+    quiet: bool = False,
 ) -> RunResult:
     """Train ``task`` under ``pattern`` on ``cluster`` and return the result. The same as ``weft run``.
 
@@ -83,9 +88,16 @@ def run(
     after a server of ``ps`` was killed, a few times; 0: never, and no server is started again). ``balance="auto"``: each worker's share of a batch follows its measured
     speed, with the same update. ``collective``: how an exchange by messages travels (direct, tree, ring, halving; auto chooses by
     size, world and speed). ``max_workers``: others may join (``weft.join``), up to so many at once, where the run says (``join_at``: HOST or
-    HOST:PORT, by default on this host alone); with fewer than ``min_workers`` it waits; ``key``: the file that all must hold, from `weft key`. ``attack``: the last ``attackers`` workers or clients lie in this way, to try a robust rule. ``trace``: record what each member does when, into trace.json; ``tensorboard``: write its
-    events; ``metrics_port``: serve Prometheus (0: any free port, -1: no). ``check_equivalence``: compare the gradients of so many steps
+    HOST:PORT, by default on this host alone); with fewer than ``min_workers`` it waits; ``key``: the file that all must hold, from `weft key`. ``attack``: the last ``attackers`` workers or clients lie in this way, to try a robust rule. ``trace``: record what each member does when, into trace.json;
+    ``metrics_port``: serve Prometheus (0: any free port, -1: no). ``check_equivalence``: compare the gradients of so many steps
     (True: 3) with those of one process first, to ``tolerance`` (None: by dtype). ``faults``: from weft.testing, for trials of recovery.
+
+    ``keep_best="accuracy"``: keep the checkpoint at which this held-out metric was best. ``stop_early="accuracy:patience=5"``: end
+    the run when it has not improved in so many evaluations. Both go by the evaluations that ``eval_every`` asks for.
+
+    ``track``: show the run in "wandb", "mlflow" or "tensorboard"; several as a list, or with commas between them
+    (``tensorboard=True`` is short for the last). ``observer``: a ``weft.Observer`` that hears every event; without one, the run's
+    warnings are Python warnings. Progress is shown in a notebook, and on stderr if that is a terminal, unless ``quiet``.
 
     Raises ConfigError, TaskError or DataError before any worker starts; NotEquivalent before the first step; MemberFailed when a member fails and no restart
     is left; Interrupted when the user stopped it (the run can be resumed).
@@ -104,10 +116,13 @@ def run(
         faults=[f.to_dict() for f in faults],
         **settings,
     )
-    with open_cluster(config, cluster) as session:
-        return start(config, session, observer or OnlyWarnings(), run_dir)
+    with Audience(observer, quiet) as audience, open_cluster(config, cluster) as session:
+        result = start(config, session, audience, run_dir)
+        audience.show_result(result.as_json())
+        return result
 
 
+@explains_unknown_arguments
 def resume(
     run_dir: str | Path,
     *,
@@ -134,11 +149,12 @@ def resume(
     key: str | None = None,
     trace: bool | None = None,
     tensorboard: bool | None = None,
-    track: str | None = None,
+    track: str | Sequence[str] | None = None,
     metrics_port: int | None = None,
     insecure: bool = False,
     faults: Sequence[Fault] = (),
     observer: Observer | None = None,
+    quiet: bool = False,
     interrupts: Interrupts | None = None,
 ) -> RunResult:
     """Go on with a run from its newest good checkpoint: bit for bit, or with another number of workers, or under another pattern.
@@ -146,7 +162,7 @@ def resume(
     What is None stays as it was, but under torchrun there are as many workers as it started. ``pattern_options`` are those of
     ``pattern``; without it, or with the run's own, they change what they name, and its other options stay. The plan says what of
     the old pattern's state the new one has no place for. ``task`` is needed where the run was started with a live object: only
-    names are saved.
+    names are saved. Trackers go on with the runs that they have; ``track="none"`` turns them off. ``observer``, ``quiet``: see ``run``.
     Raises RunFolderError if there is no such run or it has ended; CheckpointError if no checkpoint of it is good, or it is of
     another model.
 
@@ -156,6 +172,7 @@ def resume(
         name: value for name, value in locals().items() if name in (*SETTING_NAMES, "cluster") and value is not None
     }
     settings["faults"] = [f.to_dict() for f in faults]
+    check_not_imported()
     folder = RunFolder.open(run_dir)
     saved = folder.config()
     place = place_to_resume(saved, cluster)
@@ -167,10 +184,10 @@ def resume(
             f"the task of {str(run_dir)!r} was a live object: resume with weft.resume(run_dir, task=...)."
         )
     config, notes = resumed_config(saved, place, task, pattern, pattern_options or {}, settings)
-    with open_cluster(config) as session:
-        return resume_with(
-            config, folder, session, observer or OnlyWarnings(), interrupts, launch, notes, brings_task=task is not None
-        )
+    with Audience(observer, quiet) as audience, open_cluster(config) as session:
+        result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task=task is not None)
+        audience.show_result(result.as_json())
+        return result
 
 
 def explain(config: Config, session: Session, observer: Observer) -> Plan:

@@ -67,11 +67,13 @@ def with_room(config: Config) -> Config:
     return msgspec.structs.replace(config, pattern_options={**config.pattern_options, **room, **chosen})
 
 
-def name_pattern(pattern: Pattern | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
     """Name and options, checked."""
     if isinstance(pattern, str):
         registry.build(pattern, options)
         return pattern, dict(options)
+    if isinstance(pattern, type):
+        raise ConfigError(f"the pattern is the class {pattern.__name__}: give an instance, weft.{pattern.__name__}().")
     if options:
         raise ConfigError("pattern_options are for a pattern given by name: set them on the pattern itself.")
     return pattern.name, registry.options_of(pattern)
@@ -119,6 +121,10 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
     place, _, name = task.rpartition(":")
     if not place:
         raise TaskError(f"task {task!r} names no file: write path/to/file.py:{name} or package.module:{name}.")
+    if place == "__main__":
+        raise TaskError(
+            f"task {task!r} cannot be found by the workers, which do not run this program: give an instance, {name}()."
+        )
     if place.endswith(".py"):
         place = str(check_file(place).resolve())  # a resume may start elsewhere
     return TaskRef(name=name, target=f"{place}:{name}", options=dict(options))

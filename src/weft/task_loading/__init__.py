@@ -8,6 +8,8 @@ import importlib.util
 import inspect
 import sys
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
@@ -21,8 +23,17 @@ from weft.task import Task
 from weft.task_loading.task_source import REQUIRED, source_of, task_names
 from weft.tracebacks import for_user
 
-#: The task's file that is being imported just now.
-IMPORTED: ContextVar[str] = ContextVar("imported", default="")
+#: Whether the code of a task is being imported just now.
+IMPORTING: ContextVar[bool] = ContextVar("importing", default=False)
+
+
+@contextmanager
+def _importing() -> Iterator[None]:
+    token = IMPORTING.set(True)
+    try:
+        yield
+    finally:
+        IMPORTING.reset(token)
 
 
 def load_task(ref: TaskRef) -> Task:
@@ -30,7 +41,8 @@ def load_task(ref: TaskRef) -> Task:
     if ref.pickled:
         import cloudpickle
 
-        task = cloudpickle.loads(ref.pickled)
+        with _importing():
+            task = cloudpickle.loads(ref.pickled)
     else:
         task = construct(load_class(ref.target), ref.options, f"task {ref.name!r}")
     check_task(task)
@@ -42,7 +54,8 @@ def load_class(target: str) -> type:
     place, colon, name = target.rpartition(":")
     if not colon:
         raise TaskError(f"task {target!r} names no class: write path/to/file.py:MyTask or package.module:MyTask.")
-    module = _load_file(Path(place)) if place.endswith(".py") else _load_module(place)
+    with _importing():
+        module = _load_file(Path(place)) if place.endswith(".py") else _load_module(place)
     found = getattr(module, name, None)
     if not isinstance(found, type):
         classes = {k: v for k, v in vars(module).items() if isinstance(v, type) and v.__module__ == module.__name__}
@@ -141,14 +154,11 @@ def _load_file(path: Path) -> ModuleType:
     folder = str(path.resolve().parent)
     if folder not in sys.path:
         sys.path.insert(0, folder)  # as `python file.py` does: a task may import its neighbours
-    token = IMPORTED.set(str(path))
     try:
         spec.loader.exec_module(module)
     except BaseException as error:
         del sys.modules[name]
         raise _import_failed(str(path), error) from error
-    finally:
-        IMPORTED.reset(token)
     return module
 
 
@@ -174,5 +184,9 @@ def _import_failed(what: str, error: BaseException) -> WeftError:
 
 def check_not_imported() -> None:
     """A file that starts a run when it is imported would do so in each worker, too."""
-    if file := IMPORTED.get():
-        raise TaskError(f'{file} starts a run when it is imported: put that below `if __name__ == "__main__":`.')
+    if IMPORTING.get():
+        lines = [f"{f.filename}, line {f.lineno}," for f in traceback.extract_stack() if f.name == "<module>"]
+        raise TaskError(
+            f"{lines[-1] if lines else 'the task'} starts a run when it is imported, and each worker imports it: "
+            'put that below `if __name__ == "__main__":`.'
+        )

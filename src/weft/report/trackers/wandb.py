@@ -33,7 +33,7 @@ class WandbRun:
             name=own.run_name or before.get("name") or name,
             settings=wandb.Settings(console="off"),
         )
-        run.config.update(dict(settings), allow_val_change=True)
+        run.config.update(dict(settings), allow_val_change=True)  # type: ignore[no-untyped-call]
         run.define_metric(STEP, hidden=True)
         run.define_metric("*", step_metric=STEP)
         run.summary["weft/status"] = "running"

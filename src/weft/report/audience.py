@@ -1,0 +1,77 @@
+"""Who hears of a run that a Python program has started: the person at a terminal or a notebook, and the program's observer."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Mapping
+from types import TracebackType
+from typing import Any, Self
+
+from rich.console import Console
+
+from weft.errors import ConfigError
+from weft.events import Event
+from weft.plan import Plan
+from weft.report.exporters import Observer, OnlyWarnings
+from weft.report.notebook import cell_console, in_notebook
+from weft.report.run_display import RunDisplay, is_terminal
+
+METHODS = ("on_plan", "on_event", "on_output", "on_idle")
+
+
+class Audience(Observer):
+    """Passes everything on to both. Without an ``observer``, the run's warnings are Python's, and are not displayed as well."""
+
+    def __init__(self, observer: Observer | None, quiet: bool) -> None:
+        if isinstance(observer, type):
+            raise ConfigError(
+                f"the observer is the class {observer.__name__}: give an instance, {observer.__name__}()."
+            )
+        self._warns = observer is None
+        self._observer = OnlyWarnings() if observer is None else observer
+        if not any(hasattr(self._observer, method) for method in METHODS):
+            raise ConfigError(
+                f"observer={observer!r} has none of the methods {', '.join(METHODS)}: give an instance of a class that derives from weft.Observer."
+            )
+        self._display = None if quiet else _open_display()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        if self._display:
+            self._display.leave(error)
+
+    def on_plan(self, plan: Plan) -> None:
+        self._pass_on("on_plan", plan)
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "warning" and self._warns:
+            self._observer.on_event(event)
+        else:
+            self._pass_on("on_event", event)
+
+    def on_output(self, member: int, text: str) -> None:
+        self._pass_on("on_output", member, text)
+
+    def on_idle(self) -> None:
+        self._pass_on("on_idle")
+
+    def show_result(self, result: Mapping[str, Any]) -> None:
+        if self._display:
+            self._display.show_result(result)
+
+    def _pass_on(self, method: str, *arguments: Any) -> None:
+        for listener in (self._display, self._observer):
+            if hear := getattr(listener, method, None):
+                hear(*arguments)
+
+
+def _open_display() -> RunDisplay | None:
+    """None where nobody looks on. Runs in other threads get none, as their pictures would be drawn over each other."""
+    if threading.current_thread() is not threading.main_thread():
+        return None
+    if in_notebook():
+        return RunDisplay(cell_console(), notebook=True)
+    return RunDisplay(Console(stderr=True)) if is_terminal(sys.stderr) else None

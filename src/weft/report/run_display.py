@@ -1,0 +1,83 @@
+"""A run on a console, from its plan to its closing summary: the same for the command line and for Python."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:  # `weft --help` imports this file
+    from rich.console import Console
+
+    from weft.events import Event
+    from weft.plan import Plan
+    from weft.report.terminal import LiveView, Printout
+
+
+def is_terminal(stream: Any) -> bool:
+    """A program may have replaced its streams by anything that can write."""
+    return hasattr(stream, "isatty") and not getattr(stream, "closed", False) and bool(stream.isatty())
+
+
+class RunDisplay:
+    """An Observer. ``notebook``: the console is the output of a cell."""
+
+    def __init__(self, console: Console, notebook: bool = False) -> None:
+        self.console, self.notebook = console, notebook
+        self.brief = True  # a plan without its reasons
+        self.view: LiveView | None = None
+
+    @cached_property
+    def printout(self) -> Printout:
+        from weft.report.terminal import Printout
+
+        return Printout(self.console)
+
+    def on_plan(self, plan: Plan) -> None:
+        from weft.report.notebook import NotebookView
+        from weft.report.terminal import LiveView, render_plan
+
+        console = self.console
+        console.print(render_plan(plan, self.brief))
+        self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "tracker":
+            from weft.report.terminal import output_line, print_whole
+
+            print_whole(output_line(-1, event.values["text"]), self.console)
+        elif self.view is not None:
+            if event.kind == "plan":
+                self._start(self.view)
+            self.view.on_event(event)
+        elif event.kind == "warning":
+            self.console.print(f"warning: {event.values['text']}", markup=False)
+        elif event.kind == "trying":
+            self.console.print(event.values["text"], markup=False, highlight=False)
+
+    def _start(self, view: LiveView) -> None:
+        """Rich takes over stdout, to print above the picture. What a program prints into a file or a pipe must still get there."""
+        stdout = sys.stdout
+        view.__enter__()
+        if not is_terminal(stdout):
+            sys.stdout = stdout
+
+    def on_output(self, member: int, text: str) -> None:
+        (self.view or self.printout).on_output(member, text)
+
+    def on_idle(self) -> None:
+        if self.view is not None:
+            self.view.on_idle()
+
+    def show_result(self, result: Mapping[str, Any]) -> None:
+        from weft.report.terminal import closing_summary
+
+        if (view := self.view) is not None:
+            self.leave(None)
+            self.console.print(closing_summary(result, view.summary, view.plan))
+
+    def leave(self, error: BaseException | None) -> None:
+        if self.view is not None:
+            self.view.__exit__(type(error) if error else None, error, None)
+            self.view = None
