@@ -48,6 +48,7 @@ ALONG: dict[str, Callable[[Tensor, int], Any]] = {
     "index_select": lambda x, d: x.index_select(d, torch.tensor([1, 0])),
     "gather": lambda x, d: x.gather(d, torch.zeros(2, 2, 2, dtype=torch.long)),
     "cat": lambda x, d: torch.cat([x, 2 * x], d),
+    "cat to nothing": lambda x, d: torch.cat([torch.tensor([]), x], d),
     "stack": lambda x, d: torch.stack([x, 2 * x], d),
     "cosine_similarity": lambda x, d: F.cosine_similarity(x, x * x + 1, dim=d),
     "repeat_interleave": lambda x, d: x.repeat_interleave(2, d),
@@ -118,7 +119,7 @@ OPS |= {f"{name} along {d}": lambda x, op=op, d=d: op(x, d) for name, op in ALON
 
 #: What torch computes rightly, or we make it: these may not say that they cannot.
 COMPUTED = [
-    *(f"{name} along {d}" for name in ("cumsum", "softmax", "sum", "any", "index_select", "cat") for d in (1, 2, -1, -2)),
+    *(f"{name} along {d}" for name in ("cumsum", "softmax", "sum", "any", "index_select", "cat", "cat to nothing") for d in (1, 2, -1, -2)),
     *("conv1d", "conv1d over the middle", "mse_loss", "huber_loss", "binary_cross_entropy", "cosine_embedding_loss"),
     *("any, as numbers", "filled like a sum", "layer_norm", "matmul"),
 ]  # fmt: skip

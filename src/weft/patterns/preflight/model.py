@@ -48,6 +48,20 @@ def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
     return found
 
 
+def about_eval_mode(model: nn.Module, name: str) -> str:
+    """What to say where a Hugging Face model with dropout is to be trained in the mode in which it was loaded."""
+    for module in model.modules():
+        if module.training or not hasattr(type(module), "from_pretrained"):
+            continue
+        is_off = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in module.modules())
+        if is_off and any(p.requires_grad for p in module.parameters()):
+            return (
+                f"{name}.model has a {type(module).__name__} in eval mode, as from_pretrained leaves it, so it is trained without its dropout: "
+                "return model.train()"
+            )
+    return ""
+
+
 def check_complex(model: nn.Module, name: str) -> None:
     if strange := [n for n, p in model.named_parameters() if p.is_complex()]:
         raise TaskError(

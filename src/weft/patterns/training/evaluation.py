@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from weft.comm.link import Link
 from weft.errors import TaskError
@@ -21,16 +22,37 @@ def evaluating(model: nn.Module, gradients: bool = False, optimizer: Any = None)
     """In eval mode, without ``gradients`` unless the task takes some itself; afterwards each module is in the mode in which it was, for a task may keep some in eval mode.
     ``optimizer``: one that has modes, too (schedule-free ones evaluate at another point than they train at), changes them with the model."""
     modes = [(module, module.training) for module in model.modules()]
-    model.eval()
+    with hiding_meta_device(model):
+        model.eval()
     if has_modes(optimizer):
         optimizer.eval()
     try:
         with torch.set_grad_enabled(gradients):
             yield
     finally:
-        set_modes(modes)
+        with hiding_meta_device(model):
+            set_modes(modes)
         if has_modes(optimizer):
             optimizer.train()
+
+
+def hiding_meta_device(model: nn.Module) -> AbstractContextManager[Any]:
+    """In a pipeline the parameters of other stages are meta tensors, and a model's own ``train()`` may ask any parameter where the model computes: those of
+    transformers choose their kernels so."""
+    if not any(p.is_meta for p in model.parameters()):
+        return nullcontext()
+    return MetaAsOn(next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu")))
+
+
+class MetaAsOn(TorchFunctionMode):
+    """Meta tensors say that they are on ``device``."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()
+        self.device = device
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return self.device if func == Tensor.device.__get__ and args[0].is_meta else func(*args, **(kwargs or {}))
 
 
 def has_modes(optimizer: Any) -> bool:

@@ -196,7 +196,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
             if waited:
                 tensor.untyped_storage().resize_(0)  # one at a time here, too
             if not equal:
-                return f"{name} comes out otherwise if it is to wait (torch's orthogonal_ and trunc_normal_ look at what they fill)"
+                return f"{name} comes out otherwise if it is to wait (as with from_pretrained, or with torch's orthogonal_ and trunc_normal_, which look at what they fill)"
     except Exception as error:
         return f"it needs numbers, or places in memory, while it is made ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
     return ""

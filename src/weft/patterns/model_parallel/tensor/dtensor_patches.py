@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import reduce
 from typing import Any
 
 import torch
@@ -200,6 +201,18 @@ def _looked_up(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 
 HANDLERS[aten.gather.default] = _looked_up
+
+
+def _joined(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Concatenates. A tensor of shape (0,) goes with any other and counts for the type alone, but torch tries to cut it like the others. The key-value cache
+    of transformers begins with one."""
+    tensors, *rest = args
+    kept = [t for t in tensors if t.shape != (0,)] or tensors
+    made = _as_torch(op, (kept, *rest), kwargs)
+    return made if len(kept) == len(tensors) else made.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
+
+
+HANDLERS[aten.cat.default] = _joined
 
 
 class WritesArrive(TorchDispatchMode):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -25,18 +25,21 @@ class Call:
     module: nn.Module
     given: Tensor
     made: Tensor
+    adapter: tuple[str, ...] = ()  # the two Linears of a low-rank adapter beside it: down, up
 
 
 @dataclass
 class Pair:
-    """``columns``: Linears that are cut by columns; ``row``: the one that takes what they return, cut by rows."""
+    """``columns``: Linears that are cut by columns; ``row``: the one that takes what they return, cut by rows. ``adapters``: the styles of those Linears of
+    their adapters that are cut with them."""
 
     columns: list[str]
     row: str
+    adapters: dict[str, str] = field(default_factory=dict)
     styles: dict[str, str] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.styles = dict.fromkeys(self.columns, COLUMN) | {self.row: ROW}
+        self.styles = dict.fromkeys(self.columns, COLUMN) | {self.row: ROW} | self.adapters
 
     def __str__(self) -> str:
         return f"{', '.join(self.columns)} and {self.row}"
@@ -51,14 +54,42 @@ def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
         if args and isinstance(args[0], Tensor) and isinstance(made, Tensor):
             calls.append(Call(names[module], module, args[0], made))
 
-    hooks = [m.register_forward_hook(note) for m in names if isinstance(m, nn.Linear | nn.Embedding)]
+    hooks = [m.register_forward_hook(note) for m in names if isinstance(m, nn.Linear | nn.Embedding) or is_conv1d(m)]
     try:
         with torch.no_grad():
             task.loss(model, batch)
     finally:
         for hook in hooks:
             hook.remove()
-    return calls
+    return with_adapters(calls)
+
+
+def is_conv1d(module: nn.Module) -> bool:
+    """Whether it is the transposed Linear of transformers' GPT-2, which torch cannot cut."""
+    return type(module).__name__ == "Conv1D" and has_own_weight(module)
+
+
+def with_adapters(calls: Sequence[Call]) -> list[Call]:
+    """The calls, where those of a low-rank adapter (LoRA) count as a part of the frozen layer beside it."""
+    found: list[Call] = []
+    for call in calls:
+        found.append(call)
+        if len(found) >= 3 and is_adapted(*found[-3:]):
+            found[-3:] = [replace(found[-3], adapter=(found[-2].name, call.name))]
+    return found
+
+
+def is_adapted(base: Call, down: Call, up: Call) -> bool:
+    """Whether the three look like ``base(x) + up(down(x))`` in a module of their own, as peft makes it."""
+    holder = base.name.rpartition(".")[0] + "."
+    return (
+        not base.adapter
+        and not any(p.requires_grad for p in base.module.parameters())
+        and all(isinstance(call.module, nn.Linear) and call.name.startswith(holder) for call in (down, up))
+        and all(has_own_weight(call.module) for call in (down, up))
+        and up.given is down.made
+        and (down.given.shape, up.made.shape) == (base.given.shape, base.made.shape)
+    )
 
 
 def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pair, bool], bool]) -> list[Pair]:
@@ -120,7 +151,9 @@ def pair_of(first: Sequence[Call], second: Sequence[Call], cuttable: Set[str]) -
         return None
     if not fits([call.made.shape[-1] for call in first], second[0].given.shape[-1]):
         return None
-    return Pair(names, second[0].name)
+    # Of each adapter, the Linear is cut that touches what is in parts. The other stays whole.
+    adapters = {call.adapter[1]: COLUMN for call in first if call.adapter}
+    return Pair(names, second[0].name, adapters | dict.fromkeys(second[0].adapter[:1], ROW))
 
 
 def has_own_weight(module: nn.Module) -> bool:
@@ -137,7 +170,7 @@ def fits(made: Sequence[int], taken: int) -> bool:
 def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[str, str]]:
     """Styles of the embeddings and the head (the last Linear), where a part saves more than its exchange costs; and why other large ones stay whole."""
     names: dict[str, str] = {}
-    left: dict[str, str] = {}
+    left = {call.name: "it is a Conv1D, and only a Linear can be cut" for call in calls if is_conv1d(call.module)}
     linears = [call for call in calls if isinstance(call.module, nn.Linear)]
     ends = [call for call in calls if isinstance(call.module, nn.Embedding)] + linears[-1:]
     weights = [weight_of(call.module) for call in ends]
@@ -149,7 +182,7 @@ def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[
         if not has_own_weight(call.module):
             left[call.name] = "its weight is made of others at each step"
             continue
-        if why := indivisible(call.module, style, degree):
+        if why := "it has an adapter" if call.adapter else indivisible(call.module, style, degree):
             left[call.name] = why
         else:
             names[call.name] = style  # modules that share a weight are all cut alike: by rows of the table

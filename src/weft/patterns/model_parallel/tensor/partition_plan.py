@@ -171,9 +171,9 @@ class PairTrials:
             ) from error
         finally:
             counting.remove()
-        needed = len(forwards) + len(
-            pair.columns
-        )  # forward, of what the row makes; backward, of what each column was given
+        rows = sum(style == ROW for style in pair.styles.values())
+        # forward, of what each row makes; backward, of what each column was given
+        needed = len(forwards) * rows + len(pair.styles) - rows
         if exchanges > needed:
             return f"what lies between them needs all of it: {exchanges} exchanges instead of {needed}"
         return ""
@@ -189,9 +189,8 @@ def as_found(
     for pair, refusal, within_block in trials.refused:
         if within_block and not styles.keys() & pair.styles.keys():  # else one of them belongs with another
             raise refusal
-    left = {name: why for name, why in trials.left.items() if name not in styles}
     ends, whole_ends = find_ends(calls, degree)
-    left |= whole_ends
+    left = {name: why for name, why in (trials.left | whole_ends).items() if name not in styles}
     if not styles and not ends:
         if trials.refused:
             raise trials.refused[0][1]

@@ -1,0 +1,158 @@
+"""Fine-tunes a Hugging Face model to classify texts. It needs the extra `pretrained`; docs/pretrained.md is the guide.
+
+weft run examples/fine_tune.py --workers 2 -t train=lora --run-dir runs/lora
+python examples/fine_tune.py runs/lora my-adapter        # writes a folder for from_pretrained
+"""
+
+import argparse
+import csv
+import importlib.util
+import json
+import random
+import re
+import tempfile
+from functools import cached_property
+from pathlib import Path
+from typing import Annotated, Literal
+
+import peft
+import safetensors.torch
+import torch
+import transformers
+
+import weft
+
+PACKAGES = ("networkx", "numpy", "rich", "sympy")  # all are installed with Weft
+RATES = {"all": 1e-4, "head": 1e-2, "lora": 2e-3}
+
+transformers.logging.disable_progress_bar()
+
+
+class FineTune(weft.Task):
+    defaults = weft.Defaults(batch=32, epochs=3)
+
+    def __init__(
+        self,
+        model: Annotated[str, "a name on the Hugging Face hub, or a folder"] = "sentence-transformers/all-MiniLM-L6-v2",
+        train: Literal["all", "head", "lora"] = "lora",
+        data: Annotated[str, "a CSV file with the columns text and label; default: docstrings by package"] = "",
+        lr: Annotated[float | None, "default: by what is trained"] = None,
+        max_tokens: int = 32,
+    ):
+        self.source, self.train, self.file, self.max_tokens = model, train, data, max_tokens
+        self.lr = RATES[train] if lr is None else lr
+
+    @cached_property
+    def rows(self):
+        return read_csv(self.file) if self.file else docstrings()
+
+    @cached_property
+    def labels(self):
+        return sorted({label for _, label in self.rows})
+
+    @cached_property
+    def tokenizer(self):
+        tokenizer = transformers.AutoTokenizer.from_pretrained(self.source)
+        if tokenizer.pad_token is None:  # GPT-2 and Llama have none
+            tokenizer.pad_token = tokenizer.eos_token
+        return tokenizer
+
+    def model(self):
+        model, loaded = transformers.AutoModelForSequenceClassification.from_pretrained(
+            self.source,
+            id2label=dict(enumerate(self.labels)),
+            label2id={label: k for k, label in enumerate(self.labels)},
+            pad_token_id=self.tokenizer.pad_token_id,
+            problem_type="single_label_classification",
+            dtype=torch.float32,
+            ignore_mismatched_sizes=True,  # a head for other labels is replaced
+            output_loading_info=True,
+        )
+        model.config.use_cache = False  # a decoder's cache is for generating text
+        # Layers of the backbone that were not loaded are random, so they are trained and saved with the head.
+        new = {key.rpartition(".")[0] for key in loaded["missing_keys"] if key.startswith(model.base_model_prefix)}
+        if self.train == "head":
+            model.base_model.requires_grad_(False)
+            for name in new:
+                model.get_submodule(name).requires_grad_(True)
+        if self.train == "lora":
+            lora = peft.LoraConfig(
+                task_type="SEQ_CLS", r=8, lora_alpha=16, target_modules="all-linear", modules_to_save=sorted(new)
+            )
+            model = peft.get_peft_model(model, lora)
+        return model.train()
+
+    def data(self):
+        examples = [(text, self.labels.index(label)) for text, label in self.rows]
+        random.Random(0).shuffle(examples)
+        return examples[len(examples) // 5 :], examples[: len(examples) // 5]
+
+    def collate(self, examples):
+        texts, labels = zip(*examples, strict=True)
+        batch = self.tokenizer(
+            list(texts), padding=True, truncation=True, max_length=self.max_tokens, return_tensors="pt"
+        )
+        batch["labels"] = torch.tensor(labels)
+        return batch
+
+    def loss(self, model, batch):
+        return model(**batch).loss
+
+    def evaluate(self, model, batch):
+        output, labels = model(**batch), batch["labels"]
+        correct = (output.logits.argmax(-1) == labels).sum()
+        return {"loss": (output.loss * len(labels), len(labels)), "accuracy": (correct, len(labels))}
+
+    def optimizer(self, params):
+        return torch.optim.AdamW(params, lr=self.lr)
+
+    def schedule(self, optimizer, total_steps):
+        return transformers.get_linear_schedule_with_warmup(optimizer, total_steps // 10, total_steps)
+
+
+def docstrings(each=400):
+    """(the first line of a docstring, its package). Lines that name their package are left out."""
+    rows = {}
+    for package in PACKAGES:
+        files = Path(importlib.util.find_spec(package).origin).parent.rglob("*.py")
+        source = "".join(file.read_text("utf-8") for file in files if file.parent.name != "tests")
+        found = set(re.findall(r':\n +r?"""\s*([A-Z][^\n"]{25,}\.)(?:\n|""")', source))
+        lines = sorted(line for line in found if package not in line.lower())
+        rows |= dict.fromkeys(random.Random(0).sample(lines, min(each, len(lines))), package)
+    return list(rows.items())
+
+
+def read_csv(path):
+    with Path(path).open(newline="", encoding="utf-8-sig") as file:
+        table = csv.DictReader(file)
+        if not {"text", "label"} <= set(table.fieldnames or ()):
+            raise weft.ConfigError(f"{path!r} has the columns {table.fieldnames}: name two of them text and label.")
+        return [(row["text"], row["label"]) for row in table]
+
+
+def save_pretrained(run_dir, folder, merge=False):
+    """Writes the model of a run, or its LoRA adapter, and the tokenizer as a Hugging Face folder."""
+    with tempfile.TemporaryDirectory() as temporary:
+        file = Path(temporary, "model.safetensors")
+        weft.export(run_dir, output=file)
+        task = FineTune(**json.loads(Path(run_dir, "config.json").read_text())["task"]["options"])
+        if merge and task.train != "lora":
+            raise weft.ConfigError(f"--merge needs an adapter, and this run had train={task.train}: leave it out.")
+        model = task.model()
+        model.load_state_dict(safetensors.torch.load_file(file))
+    (model.merge_and_unload() if merge else model).save_pretrained(folder)
+    model.config.save_pretrained(folder)  # an adapter by itself does not know the labels
+    task.tokenizer.save_pretrained(folder)
+    return task.labels
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=save_pretrained.__doc__)
+    parser.add_argument("run_dir")
+    parser.add_argument("folder")
+    parser.add_argument("--merge", action="store_true", help="add the adapter to the weights, and write a whole model")
+    args = parser.parse_args()
+    try:
+        print(f"Wrote {args.folder}, for the labels {save_pretrained(**vars(args))}.")
+    except weft.WeftError as error:
+        parser.error(str(error))

@@ -1,0 +1,146 @@
+"""examples/fine_tune.py and docs/pretrained.md on tiny Hugging Face models: frozen parameters and adapters under each pattern. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import json
+import re
+import runpy
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from tests.laws.pretrained import FAMILIES, save_model, save_texts
+from tests.laws.reference import distance, train_apart, train_plainly
+from typer.testing import CliRunner
+
+import weft
+from weft.cli import app
+from weft.finished_run.difference import final_parameters
+from weft.patterns.preflight.model import about_eval_mode
+from weft.patterns.registry import PATTERNS
+
+pytestmark = pytest.mark.multiprocess
+
+ROOT = Path(__file__).parents[2]
+EXAMPLE = str(ROOT / "examples" / "fine_tune.py")
+LENGTH = {"steps": 3, "batch": 8}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "localsgd": {"every": 1},
+    "federated": {"clients": 4},
+    "pipeline": {"microbatches": 2},
+    "mesh": {"data": 2, "pipeline": 2, "microbatches": 2},
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """The working directory has a folder for each family of models, and texts.csv."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HF_HUB_OFFLINE", "1")
+        pytest.importorskip("peft")
+        patch.chdir(tmp_path_factory.mktemp("pretrained"))
+        for family in FAMILIES:
+            save_model(family, Path(family))
+        save_model("bert", Path("no-pooler"), add_pooling_layer=False)
+        save_texts(Path("texts.csv"))
+        with weft.warm(["peft", *(f"transformers.models.{family}.modeling_{family}" for family in FAMILIES)]):
+            yield
+
+
+def task_of(model: str, train: str) -> Any:
+    """With batches as dicts, which the plain loop takes."""
+    task = runpy.run_path(EXAMPLE)["FineTune"](model, train, "texts.csv")
+    collate = task.collate
+    task.collate = lambda examples: dict(collate(examples))
+    return task
+
+
+def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
+    return weft.run(
+        EXAMPLE,
+        task_options={"model": model, "train": train, "data": "texts.csv"},
+        pattern=pattern,
+        pattern_options=OPTIONS.get(pattern, {}),
+        workers=4 if pattern == "mesh" else 2,
+        dtype="float64",
+        run_dir=run_dir,
+        **LENGTH,
+    )
+
+
+OTHERS = [
+    ("bert", "all", "allreduce"),
+    ("bert", "head", "sharded"),
+    ("bert", "head", "pipeline"),
+    ("gpt2", "lora", "tensor"),
+]
+
+
+@pytest.mark.parametrize(
+    ("model", "train", "pattern"),
+    [
+        *(("bert", "lora", pattern) for pattern in PATTERNS),
+        *(pytest.param(*each, marks=pytest.mark.slow) for each in OTHERS),
+    ],
+)
+def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:
+    result, task = run(model, train, pattern, tmp_path), task_of(model, train)
+    got, first = final_parameters(tmp_path), train_plainly(task, steps=0, batch=8)
+    trained = {n for n, p in task.model().named_parameters() if p.requires_grad}
+    assert {n for n in first if not torch.equal(got[n], first[n])} == trained
+    assert train == "all" or all(re.search("lora_|classifier|score", n) for n in trained)
+    if pattern == "localsgd":
+        assert distance(got, train_apart(task, workers=2, every=1, **LENGTH)) < 1e-9
+    elif pattern not in ("gossip", "federated"):
+        assert distance(got, train_plainly(task, **LENGTH)) < 1e-9
+    if model == "bert" and train != "all":
+        frozen_bytes = sum(t.nbytes for n, t in first.items() if n not in trained)
+        at_start = 2 * frozen_bytes if pattern == "ps" else 0  # the server gives each worker the model
+        # In all steps together less travels than half a copy of them, unless they are gathered.
+        assert (result.bytes_sent - at_start < frozen_bytes / 2) == (pattern != "sharded")
+    if pattern == "tensor" and train == "lora":
+        notes = "\n".join(json.loads((tmp_path / "plan.json").read_text())["notes"])
+        assert re.search(
+            "it is a Conv1D" if model == "gpt2" else r"cut by rows: \S*(attention|attn)\S*base_layer", notes
+        )
+
+
+def test_the_guide_gives_folders_that_compute_what_was_trained(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of a checkpoint without a pooler, which is then random: an adapter that left it out would compute something else."""
+    page = (ROOT / "docs" / "pretrained.md").read_text().replace(" examples/fine_tune.py", f" {shlex.quote(EXAMPLE)}")
+    for command in re.findall(r"^\$ (.*)", page, re.MULTILINE):
+        program, *args = shlex.split(command, comments=True)
+        if program == "weft":
+            done = CliRunner().invoke(app, [*args, "-t", "model=no-pooler", "-t", "data=texts.csv", "--steps", "3"])
+            assert done.exit_code == 0, done.output
+        else:
+            monkeypatch.setattr("sys.argv", args)
+            runpy.run_path(args[0], run_name="__main__")
+    names: dict[str, Any] = {}
+    for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+        exec(code, names)
+    task = task_of("no-pooler", "lora")
+    held_out, reported = task.collate(task.data()[1]), json.loads(Path("runs/lora/result.json").read_text())["loss"]
+    for model in (names["classify"].model, names["adapted"]):
+        assert model.cpu()(**held_out).loss.item() == pytest.approx(reported, rel=1e-5)
+        assert model.config.id2label == {0: "x", 1: "y", 2: "z"}
+    assert not Path("my-adapter/model.safetensors").exists()
+
+
+def test_a_model_that_is_trained_without_its_dropout_is_told() -> None:
+    import transformers
+
+    model = transformers.AutoModel.from_pretrained("bert", hidden_dropout_prob=0.1)
+    assert "BertModel in eval mode" in about_eval_mode(model, "Mine")
+    assert not about_eval_mode(model.train(), "Mine")
+    assert not about_eval_mode(model.eval().requires_grad_(False), "Mine")
+
+
+def test_the_default_texts_are_many_and_none_is_both_trained_on_and_held_out() -> None:
+    train, held_out = runpy.run_path(EXAMPLE)["FineTune"]().data()
+    assert len(train) > 1000
+    assert {label for _, label in held_out} == {0, 1, 2, 3}
+    assert not dict(train).keys() & dict(held_out).keys()
