@@ -209,8 +209,7 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
     assert simulated is not None
     assert (step.tried_s, simulated.tried_s) == (2.0, 0.0)
     assert step.seconds == simulated.seconds, "a trial does not say where the time goes"
-    assert "takes" not in simulated.advice
-    assert step.advice.startswith("predicted 2 s a step; one worker alone takes 1.7 s")
+    assert step.alternatives == simulated.alternatives
 
 
 def test_one_that_fails_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -204,10 +204,9 @@ def outcome(run_dir: Path, **settings: Any) -> Any:
 def steady(plan: Plan) -> dict[str, Any]:
     """What two plans of the same run have alike: without the config, since repeating a setting is not applying it, and without measured times."""
     kept: dict[str, Any] = msgspec.to_builtins(plan)
-    del kept["config"]
+    del kept["config"], kept["advice"]
     if plan.step is not None:
         kept["step"] = plan.step.tried_s > 0
-        kept["notes"] = [note for note in plan.notes if note != plan.step.advice]
         kept["choices"] = {name: choice.partition(" (")[0] for name, choice in plan.choices.items()}
     return kept
 

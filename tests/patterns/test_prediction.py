@@ -11,7 +11,7 @@ from tests.patterns.predicted import MB, NUM_BLOCKS, facts_of
 from weft import AllReduce
 from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
-from weft.cost import UNMEASURED, LinkSpeed, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
+from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
 from weft.patterns.base import Facts, Pattern, tail_numel
 from weft.patterns.model_parallel.base import SplitPattern
@@ -27,6 +27,7 @@ SPEED = LinkSpeed(1e-3, 1e8)
 WHOLE = NUM_BLOCKS * 10 * MB  # of the parameters
 SNAIL = LinkSpeed(0.1, 1e6)  # nothing that travels over it pays
 GB = 1 << 30
+SHARDING_S = (3 * NUM_BLOCKS + 2) * 0.5e-3  # of a core in a step
 
 
 def on_link(speed: LinkSpeed, **known: Any) -> Facts:
@@ -50,6 +51,11 @@ def predicted(pattern: Pattern, workers: int, facts: Facts) -> StepPlan:
     assert step is not None
     assert step.whole_s == sum(step.seconds.values())
     return step
+
+
+def advised(pattern: Pattern, workers: int, facts: Facts, tried_s: float = 0.0) -> str:
+    links = [LinkSpec("shm", workers, 60.0)]
+    return make_plan(config_of(pattern, workers), facts, pattern, links, 20, 0, "auto", tried_s=tried_s).advice
 
 
 def takes_s(exchanges: int, nbytes: float, speed: LinkSpeed = SPEED) -> float:
@@ -81,7 +87,7 @@ def test_tensor_is_a_part_of_the_computing_and_its_exchanges() -> None:
 def test_sharded_gathers_twice_and_scatters_once() -> None:
     gathered, reduced = all_gather_bytes("shm", 2 * WHOLE // 4, 4), reduce_scatter_bytes("shm", WHOLE, 4, ring)
     step = predicted(Sharded(), 4, facts_of(speed=SPEED))
-    exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + told_s(4)
+    exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + told_s(4) + SHARDING_S
     assert step.seconds == pytest.approx({"computing": 1.6, "optimizer": 0.025, "exchanging": exchanging})
 
 
@@ -110,8 +116,9 @@ def test_of_stages_each_copy_exchanges_its_own() -> None:
 def test_workers_that_share_cores_take_longer() -> None:
     alone = predicted(Sharded(), 4, facts_of(cores=4.0)).seconds
     shared = predicted(Sharded(), 4, facts_of(cores=1.0)).seconds
-    for part, times in (("computing", 4), ("optimizer", 4), ("exchanging", 1)):
-        assert shared[part] == pytest.approx(times * alone[part])
+    for part in ("computing", "optimizer"):
+        assert shared[part] == pytest.approx(4 * alone[part])
+    assert shared["exchanging"] == pytest.approx(alone["exchanging"] + 3 * SHARDING_S)
     apart = predicted(Sharded(), 4, facts_of(cores=1.0, per_host=1, between_hosts=True)).seconds
     assert apart["computing"] == pytest.approx(alone["computing"])
 
@@ -161,19 +168,18 @@ def test_a_slow_link_makes_fewer_workers_quicker_and_the_plan_says_so(
     facts = on_link(SNAIL, **known)
     step = predicted(pattern, workers, facts)
     joined_s = pattern.shares(workers) * 1.6 + 0.1  # one worker computes all shares
-    assert step.advice.startswith(f"predicted {step.whole_s:.3g} s a step; one worker alone takes {joined_s:.3g} s")
-    assert step.advice.endswith("for speed use --pattern allreduce --workers 1")
-    plan = make_plan(
-        facts=facts,
-        config=config_of(pattern, workers),
-        pattern=pattern,
-        specs=[LinkSpec("shm", workers, 60.0)],
-        total_steps=20,
-        save_every=0,
-        why="auto",
-    )
-    assert plan.notes[0] == step.advice
-    assert plan.step == step
+    advice = advised(pattern, workers, facts)
+    assert f"than {workers}: {joined_s:.3g} s a step instead of {step.whole_s:.3g} s" in advice
+    assert "For speed use --pattern allreduce --workers 1" in advice
+
+
+def test_a_step_that_was_tried_counts_as_it_took() -> None:
+    assert "1.7 s a step instead of 3 s" in advised(Pipeline(), 2, facts_of(microbatches=8), tried_s=3.0)
+
+
+def test_one_worker_does_once_what_does_not_shrink_with_the_batch() -> None:
+    facts = facts_of(step_cost=StepCost(1.0, 0.05, 0.1))
+    assert predicted(Sharded(), 2, facts).alternatives[0].step_s == pytest.approx(1.0 + 2 * 0.6 + 0.1)
 
 
 @each_layout
@@ -182,29 +188,29 @@ def test_it_says_nothing_where_memory_forces_the_split(
 ) -> None:
     """Parameters, gradients and the optimizer of one worker alone take 320 MB, whatever the batch is cut into."""
     facts = on_link(SNAIL, memory_left=310 * MB, per_host=1, between_hosts=True, **known)
-    assert "one worker alone" not in predicted(pattern, workers, facts).advice
+    assert "One worker is" not in advised(pattern, workers, facts)
     roomy = msgspec.structs.replace(facts, memory_left=4 * GB)
-    assert "one worker alone" in predicted(pattern, workers, roomy).advice
+    assert "One worker is" in advised(pattern, workers, roomy)
 
 
 @each_layout
 def test_on_a_quick_link_there_is_nothing_to_say(pattern: SplitPattern, workers: int, known: dict[str, Any]) -> None:
-    assert predicted(pattern, workers, facts_of(**known)).advice == ""
+    assert advised(pattern, workers, facts_of(**known)) == ""
 
 
 @pytest.mark.parametrize("pattern", [Sharded(), Sharded(accumulate=4)])
 def test_alone_it_may_have_to_take_the_batch_in_pieces(pattern: SplitPattern) -> None:
     """320 MB of state, 320 MB of activations of both shares, 420 MB of memory: four pieces of 80 MB."""
     facts = facts_of(speed=SNAIL, memory_left=420 * MB)
-    advice = predicted(pattern, 2, facts).advice
-    assert "fits into the memory of a host (419 MB of 440 MB)" in advice
+    advice = advised(pattern, 2, facts)
+    assert predicted(pattern, 2, facts).alternatives[0].bytes_on_host == 400 * MB
     assert "--pattern allreduce --workers 1 -o accumulate=4" in advice
 
 
 def test_tensor_alone_takes_the_activations_of_the_whole() -> None:
     """Not those of a part: 320 + 160 MB do not go into 450."""
     facts = facts_of(speed=SNAIL, tensor=2, memory_left=450 * MB)
-    assert "-o accumulate=2" in predicted(Tensor(), 2, facts).advice
+    assert "-o accumulate=2" in advised(Tensor(), 2, facts)
 
 
 def test_half_of_them_may_be_enough() -> None:
@@ -212,8 +218,9 @@ def test_half_of_them_may_be_enough() -> None:
     facts = facts_of(tensor=4, speed=SPEED, cores=2.0)
     step = predicted(Tensor(), 4, facts)
     halves = 0.8 + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + told_s(2)
-    assert f"a half of them (tensor=2) takes {1000 * halves:.3g} ms" in step.advice
-    assert "for speed use --workers 2" in step.advice
+    assert (step.alternatives[1].workers, step.alternatives[1].step_s) == (2, pytest.approx(halves))
+    assert advised(Tensor(), 4, facts) == "", "it is close"
+    assert "For speed use --workers 2" in advised(Tensor(), 4, facts, tried_s=1.5)
 
 
 def test_a_half_of_a_pipeline_goes_by_the_slowest_link_where_its_own_was_not_measured() -> None:
@@ -222,17 +229,17 @@ def test_a_half_of_a_pipeline_goes_by_the_slowest_link_where_its_own_was_not_mea
     facts = facts_of(speed=SNAIL, microbatches=8)
     assert facts.pipeline is not None
     facts = msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, speeds=speeds))
-    assert "one worker alone" in predicted(Pipeline(), 8, facts).advice
+    assert "One worker is" in advised(Pipeline(), 8, facts)
 
 
 def test_as_many_copies_may_be_quickest() -> None:
     facts = facts_of(tensor=2, speed=LinkSpeed(0.08, 1e9))
-    advice = predicted(Tensor(), 2, facts).advice
+    advice = advised(Tensor(), 2, facts)
     copies = 0.8 + 0.1 + takes_s(2, ring(WHOLE, 2) + ring(8 * tail_numel(2, NUM_BLOCKS), 2), LinkSpeed(0.08, 1e9))
-    assert advice.endswith(f"or --pattern allreduce --workers 2 ({copies:.3g} s)")
+    assert advice.endswith(f"or --pattern allreduce --workers 2 ({copies:.3g} s).")
     tight = msgspec.structs.replace(facts, memory_left=500 * MB)  # enough for one of them
-    assert "workers 2" not in predicted(Tensor(), 2, tight).advice
+    assert "workers 2" not in advised(Tensor(), 2, tight)
 
 
 def test_one_worker_gets_no_advice() -> None:
-    assert predicted(Sharded(), 1, facts_of(speed=SNAIL)).advice == ""
+    assert advised(Sharded(), 1, facts_of(speed=SNAIL)) == ""

@@ -24,10 +24,20 @@ class LinkPlan(msgspec.Struct, frozen=True, kw_only=True, rename={"transport": "
     group: str = "world"  # whose link it is
 
 
+class Alternative(msgspec.Struct, frozen=True, kw_only=True):
+    """Another way to train on the same global batch, as predicted."""
+
+    pattern: str
+    workers: int
+    options: list[str] = []  # of the pattern, as "key=value"
+    step_s: float
+    bytes_on_host: int  # the memory that its workers take on one host
+
+
 class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     seconds: dict[str, float]  # predicted, by what they go into
     link: str  # "link 16 Gbit/s assumed"
-    advice: str = ""  # where fewer workers would be quicker
+    alternatives: list[Alternative] = []  # what the plan's advice chooses from
     tried_s: float = 0.0  # what a step has taken in a trial before the run; 0: nobody tried
 
     @property

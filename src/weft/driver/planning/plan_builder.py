@@ -11,6 +11,7 @@ from weft import cost
 from weft.clusters.base import LinkSpec, bytes_by
 from weft.comm.link import WORLD
 from weft.config import Config
+from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
 from weft.patterns.base import Facts, Pattern, numbered
 from weft.plan import MemberPlan, Plan
@@ -59,10 +60,10 @@ def make_plan(
         members=plan_members(config, facts, pattern, transport),
         links=pattern.links(facts, config, bytes_by(specs), transport),
         step=step,
+        advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=checkpoint_policy(config, save_every, total_steps),
         choices=choices | pattern.choices(facts, config, transport),
         notes=[
-            *([step.advice] if step and step.advice else []),
             *pattern.notes(facts, config),
             *([facts.unsaved] if facts.unsaved else []),
             *facts.about_data,

@@ -199,10 +199,12 @@ class SplitPattern(Pattern):
     ) -> StepPlan | None:
         if not facts.step_s:
             return None
-        halves = ((half.split(facts, config.workers // 2), use) for half, use in self._halves(config.workers))
+        halves = (
+            (half.split(facts, config.workers // 2), self.name, use) for half, use in self._halves(config.workers)
+        )
         return step_plan(self.split(facts, config.workers), halves, bytes_for, transport, tried_s)
 
-    def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, str]]:
+    def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
         """The same pattern with half of the workers on one of its axes, and the options that ask for it. None where that would leave a single worker."""
         if workers % 2 or workers < 4:
             return
@@ -215,8 +217,7 @@ class SplitPattern(Pattern):
             with contextlib.suppress(ConfigError):
                 pattern = dataclasses.replace(self, **change)
                 pattern.layout(workers // 2)
-                options = "".join(f" -o {name}={str(value).lower()}" for name, value in change.items())
-                yield pattern, f"--workers {workers // 2}{options}"
+                yield pattern, [f"{name}={str(value).lower()}" for name, value in change.items()]
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         return plan_notes.notes(self.split(facts, config.workers))

@@ -19,6 +19,7 @@ def on_host(facts: Facts, workers: int) -> int:
 def scaled(facts: Facts, examples: float) -> Facts:
     """Facts of local batches with ``examples`` times as many examples."""
     compute_s = facts.step_s - facts.optimizer_s
+    fixed_s = min(compute_s, facts.step_cost.fixed_s) if facts.step_cost else 0.0
     tensor, pipeline = facts.tensor, facts.pipeline
     if tensor is not None:
         tensor = replace(
@@ -45,7 +46,7 @@ def scaled(facts: Facts, examples: float) -> Facts:
         pipeline = replace(pipeline, items=items, settled=None)
     return replace(
         facts,
-        step_s=examples * compute_s + facts.optimizer_s,
+        step_s=fixed_s + examples * (compute_s - fixed_s) + facts.optimizer_s,
         activation_bytes=round(examples * facts.activation_bytes),
         tensor=tensor,
         pipeline=pipeline,

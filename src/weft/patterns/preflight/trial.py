@@ -29,7 +29,7 @@ from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_r
 from weft.patterns.preflight.joined_gradients import about_joined_gradients
 from weft.patterns.preflight.loss import about_weights, fewest_examples
 from weft.patterns.preflight.metrics import about_metrics, trial_evaluation
-from weft.patterns.preflight.model import make_model, trainable, whole_or_late
+from weft.patterns.preflight.model import about_eval_mode, make_model, trainable, whole_or_late
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
     check_schedule,
@@ -38,6 +38,7 @@ from weft.patterns.preflight.optimizer import (
     momentum_before,
     rate_drop,
 )
+from weft.patterns.preflight.step_cost import measure_step_cost
 from weft.patterns.preflight.trial_step import moved, trial_step
 from weft.patterns.preflight.written_parameters import about_written_parameters
 from weft.patterns.training.attributes.attribute_state import some_of
@@ -111,6 +112,7 @@ def preflight(
     told = [
         rounded,
         about_norm,
+        about_eval_mode(model, name),
         about_hooks(model, name, workers),
         about_max_norm(model, name, workers),
         *data.warnings,
@@ -198,6 +200,9 @@ def preflight(
     if pattern.splits or getattr(pattern, "compress", None) == AUTO:
         seconds = step_seconds(task, model, batch, optimizer)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
+    if data.first is None:  # what it takes to read a stream, which workers share, cannot be timed here
+        step_cost = measure_step_cost(task, model, optimizer, batch_of, facts, config, workers)
+        facts = msgspec.structs.replace(facts, step_cost=step_cost)
     if step.changes and workers > 1 and other is not None and not about_max_norm(model, name, workers):
         # last of all, for the task may keep the model that it made
         if text := about_written_parameters(task, lambda: place_model(task.model(), device, casting), batch, other()):

@@ -10,35 +10,33 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import NamedTuple
 
-from weft.codec_choice import format_size, format_time
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.patterns.base import Facts
-from weft.patterns.model_parallel.device_mesh import AXES, Layout
+from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, Layout
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, Traffic, sent_by_axis
 from weft.patterns.model_parallel.pipeline.schedule_choice import predicted
 from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, on_host, scaled, slowest_in_words
-from weft.plan import StepPlan
+from weft.plan import Alternative, StepPlan
+
+SHARDING_S = 0.5e-3  # of a core, in FSDP's hooks and copies round each exchange of any size
 
 
 def step_plan(
-    split: ModelSplit, halves: Iterable[tuple[ModelSplit, str]], bytes_for: BytesFor, transport: str, tried_s: float
+    split: ModelSplit,
+    halves: Iterable[tuple[ModelSplit, str, list[str]]],
+    bytes_for: BytesFor,
+    transport: str,
+    tried_s: float,
 ) -> StepPlan:
-    """``halves``: the same with half of the workers, and the options that ask for it. ``tried_s``: what a step has taken in a trial; 0: nobody tried."""
+    """``halves``: the same with half of the workers, with the pattern and the options that ask for it. ``tried_s``: what a step has taken in a trial; 0: nobody tried."""
     seconds, workers = step_seconds(split, bytes_for, transport), split.layout.world
-    advice = ""
-    if workers > 1:
-        alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
-        others = [(alone, "one worker alone", "--pattern allreduce --workers 1")]
-        others += [(half, f"a half of them ({half.layout})", use) for half, use in halves]
-        fewer = [alternative(split, other, who, use, bytes_for, transport) for other, who, use in others]
-        use = f"--pattern allreduce --workers {workers}"
-        replicas = alternative(split, copies, "as many copies", use, bytes_for, transport)
-        advice = advise(split.facts, tried_s or sum(seconds.values()), fewer, replicas)
-    return StepPlan(seconds=seconds, link=link_in_words(split.facts), advice=advice, tried_s=tried_s)
+    alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
+    others = [(alone, "allreduce", []), *halves, (copies, "allreduce", [])] if workers > 1 else []
+    alternatives = [alternative(split, *other, bytes_for, transport) for other in others]
+    return StepPlan(seconds=seconds, link=link_in_words(split.facts), alternatives=alternatives, tried_s=tried_s)
 
 
 def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, float]:
@@ -54,6 +52,8 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     if layout.world > 1:
         sent = sent_by_axis(split, bytes_for, transport)
         parts["exchanging"] = sum(exchange_s(on, speed_on(facts, layout, axis)) for axis, on in sent.items())
+        if layout.sharded > 1:
+            parts["exchanging"] += sent[SHARDED].exchanges * SHARDING_S * slowdown
     return parts
 
 
@@ -80,20 +80,8 @@ def link_in_words(facts: Facts) -> str:
     return slowest_in_words([facts.speed] if facts.speed else speeds, assumed_speed(facts))
 
 
-# -- whether other workers would be quicker
-
-
-class Alternative(NamedTuple):
-    """Another way to train on the same batch. ``use``: the options that ask for it; ``bytes_on_host``: what its workers take on one."""
-
-    who: str
-    use: str
-    step_s: float
-    bytes_on_host: float
-
-
 def alternative(
-    split: ModelSplit, other: ModelSplit, who: str, use: str, bytes_for: BytesFor, transport: str
+    split: ModelSplit, other: ModelSplit, pattern: str, options: list[str], bytes_for: BytesFor, transport: str
 ) -> Alternative:
     """``other``, with the global batch of ``split``. One worker that has too little memory for all activations takes the batch in pieces."""
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
@@ -102,27 +90,7 @@ def alternative(
     left, activations, memory = facts.memory_left, purposes["activations"], sum(purposes.values())
     if workers == 1 and left and memory > left > memory - activations:
         pieces = math.ceil(activations / (left - memory + activations))
-        use, memory = f"{use} -o accumulate={pieces}", memory - activations + activations // pieces
+        options, memory = [f"accumulate={pieces}"], memory - activations + activations // pieces
     step_s = sum(step_seconds(other, bytes_for, transport).values())
-    return Alternative(who, use, step_s, memory * on_host(facts, workers))
-
-
-def advise(facts: Facts, step_s: float, fewer: list[Alternative], replicas: Alternative) -> str:
-    """A note, where fewer workers are predicted to be quicker and have enough memory; else empty. ``replicas``: as many workers, each with the whole
-    model."""
-
-    def fits(other: Alternative) -> bool:
-        return not facts.memory_left or other.bytes_on_host <= facts.memory_left
-
-    quicker = [other for other in fewer if other.step_s < step_s and fits(other)]
-    if not quicker:
-        return ""
-    quickest = min(quicker, key=lambda other: other.step_s)
-    text = f"predicted {format_time(step_s)} a step; {quickest.who} takes {format_time(quickest.step_s)}"
-    if facts.memory_left:
-        needs, has = format_size(quickest.bytes_on_host), format_size(facts.memory_left)
-        text += f" and fits into the memory of a host ({needs} of {has})"
-    text += f": for speed use {quickest.use}"
-    if replicas.step_s < quickest.step_s and fits(replicas):
-        text += f", or {replicas.use} ({format_time(replicas.step_s)})"
-    return text
+    on_one_host = memory * on_host(facts, workers)
+    return Alternative(pattern=pattern, workers=workers, options=options, step_s=step_s, bytes_on_host=on_one_host)

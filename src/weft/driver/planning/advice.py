@@ -1,0 +1,88 @@
+"""Says where fewer workers, or one process, are predicted to be quicker than what was asked for, and how to ask for them."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from weft.codec_choice import format_time
+from weft.config import Config
+from weft.driver.planning import replica_forecast
+from weft.patterns.base import Facts, Pattern
+from weft.plan import Alternative, StepPlan
+
+CLEARLY = 1.25  # times as quick; predictions are good to about a quarter
+MIN_SAVED_S = 0.5  # of a whole run
+#: Options that mean to one process of `allreduce` what they mean to any pattern.
+KEPT_OPTIONS = ("accumulate", "autocast", "clip_norm")
+#: Settings that one process refuses, and their defaults.
+OF_SEVERAL = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
+
+
+def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:
+    """The first words of a plan; empty where there is nothing to say. ``step``: the pattern's own prediction, if it makes one."""
+    if config.workers == 1 or needs_its_workers(pattern, config):
+        return ""
+    if step is not None:
+        step_s, others = step.tried_s or step.whole_s, step.alternatives
+    elif facts.step_cost is not None:
+        step_s = replica_forecast.step_seconds(pattern, facts, config, transport)
+        others = replica_forecast.alternatives(pattern, facts, config, transport)
+    else:
+        return ""
+    others = [other for other in others if not facts.memory_left or other.bytes_on_host <= facts.memory_left]
+    enough_s = min(step_s / CLEARLY, step_s - MIN_SAVED_S / steps)
+    fewer = [other for other in others if other.workers < config.workers and other.step_s <= enough_s]
+    if not fewer:
+        return ""
+    # Predictions favour more workers, so of those that are close the fewest are taken.
+    close_s = CLEARLY * min(other.step_s for other in fewer)
+    best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
+    who = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
+    text = (
+        f"{who} predicted to be quicker than {config.workers}: {format_time(best.step_s)} a step instead of {format_time(step_s)}, "
+        f"because {cause(facts, config)}. For speed use {flags(best, pattern, config)}"
+    )
+    quickest = min(others, key=lambda other: other.step_s)
+    if CLEARLY * quickest.step_s <= best.step_s:
+        text += f", or {flags(quickest, pattern, config)} ({format_time(quickest.step_s)})"
+    return f"{text}."
+
+
+def needs_its_workers(pattern: Pattern, config: Config) -> bool:
+    """Whether workers are there for something else than speed: they have data of their own, come and go, lie or outvote liars, or are under test."""
+    has_own_data = pattern.deals is not None or config.partition != "shuffle"
+    outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
+    is_tested = config.attackers or config.faults or config.check_equivalence
+    return bool(has_own_data or config.max_workers or config.min_workers > 1 or outvotes or is_tested)
+
+
+def cause(facts: Facts, config: Config) -> str:
+    here = facts.per_host or config.workers
+    if here > facts.cores:
+        return f"{here} workers share a host that has cores for {facts.cores:.3g}"
+    return "what each worker repeats and exchanges takes more time than dividing the step saves"
+
+
+def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
+    """What to change in the command."""
+    words = [f"--pattern {other.pattern}"] * (other.pattern != pattern.name) + [f"--workers {other.workers}"]
+    words += [f"-o {option}" for option in other.options]
+    dropped = dropped_options(pattern, config) if other.pattern != pattern.name or other.workers == 1 else []
+    if other.workers == 1:
+        dropped += [f"--{name}" for name, default in OF_SEVERAL.items() if getattr(config, name) != default]
+    if dropped:
+        words.append(f"without {' and '.join(dropped)}")
+    if config.cluster == "torchrun" and other.workers < config.workers:
+        where = f"with {other.workers} processes from your launcher, on as few hosts as possible"
+        words.append("in a single process" if other.workers == 1 else where)
+    return " ".join(words)
+
+
+def dropped_options(pattern: Pattern, config: Config) -> list[str]:
+    """The options that were set, and have no meaning to one process or to another pattern."""
+    changed = [field.name for field in dataclasses.fields(pattern) if getattr(pattern, field.name) != default_of(field)]
+    return [f"-o {name}" for name in changed if name in config.pattern_options and name not in KEPT_OPTIONS]
+
+
+def default_of(field: dataclasses.Field[object]) -> object:
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()

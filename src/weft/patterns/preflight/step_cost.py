@@ -1,0 +1,65 @@
+"""Times a task's step at two batch sizes, to tell the part that more workers would share from the part that each would repeat.
+
+How often the task is called depends on sizes and settings alone, never on a clock.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from weft.config import Config
+from weft.cost import StepCost
+from weft.patterns.base import Facts
+from weft.task import Task
+
+MIN_STEPS = 50  # timing would add noticeably to a shorter run
+LIGHT_BYTES = 32 << 20  # of parameters and a global batch's activations: such a step takes milliseconds
+LIGHT_REPEATS = 3
+FEW = 2  # examples; BatchNorm cannot take fewer
+
+
+def measure_step_cost(
+    task: Task,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batch_of: Callable[[int], Any],
+    facts: Facts,
+    config: Config,
+    shares: int,
+) -> StepCost | None:
+    """None where it is not timed. A light model takes a local and a global batch; a heavy one a local batch, once, and a few examples."""
+    is_short = config.total_steps(facts.train_examples) < MIN_STEPS
+    if shares == 1 or is_short or facts.device != "cpu" or facts.clients or config.cluster == "inprocess":
+        return None
+    local, whole = (min(n, facts.train_examples or n) for n in (-(-config.batch // shares), config.batch))
+    is_light = shares * facts.activation_bytes + sum(p.nbytes for p in facts.params) <= LIGHT_BYTES
+    sizes = [local, whole] * LIGHT_REPEATS if is_light else [local] if local < 2 * FEW else [FEW, local, FEW]
+    gradient_s: dict[int, list[float]] = {size: [] for size in sizes}
+    optimizer_s = []
+    try:
+        for size in sizes:
+            optimizer.zero_grad()
+            begin = time.perf_counter()
+            task.loss(model, batch_of(size)).backward()
+            computed = time.perf_counter()
+            optimizer.step()
+            optimizer_s.append(time.perf_counter() - computed)
+            gradient_s[size].append(computed - begin)
+    except Exception:  # a task need not take batches of a size that the run never gives it
+        return None
+    # Whatever disturbs a step makes it longer, so the quickest counts.
+    return fitted({size: min(seconds) for size, seconds in gradient_s.items()}, min(optimizer_s))
+
+
+def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:
+    """The line through the ``seconds`` of two batch sizes. Of one size, all is taken to shrink with the batch."""
+    few, many = min(seconds), max(seconds)
+    example_s = seconds[many] / many
+    if few < many:
+        example_s = min(example_s, max(0.0, seconds[many] - seconds[few]) / (many - few))
+    return StepCost(max(0.0, seconds[many] - many * example_s), example_s, optimizer_s)
