@@ -212,7 +212,10 @@ SOME = TensorDataset(torch.zeros(30, 6), torch.zeros(30, 1))
         ({"optimizer": lambda p: object.__new__(torch.optim.SGD)}, ["SGD does not call Optimizer.__init__"]),
         ({"optimizer": lambda p: torch.optim.SGD(nn.Linear(2, 2).parameters(), lr=1)}, ["not among the given params"]),
         ({"optimizer": lambda p: torch.optim.LBFGS(p)}, ["LBFGS", "closure", "AdamW"]),
-        ({"schedule": lambda o, n: torch.optim.lr_scheduler.ReduceLROnPlateau(o)}, ["ReduceLROnPlateau", "metric"]),
+        (
+            {"schedule": lambda o, n: torch.optim.lr_scheduler.ReduceLROnPlateau(o, "max")},
+            ["ReduceLROnPlateau", "metric"],
+        ),
         ({"schedule": constant(3)}, ["int", "LRScheduler"]),
         ({"evaluate": constant(3)}, ["int", "dict"]),
         ({"evaluate": constant({"accuracy": 0.5})}, ["'accuracy'", "(sum over the batch, count)"]),

@@ -20,6 +20,8 @@ Kinds and their ``values``:
   trying    before the run, to who looks: text
   equivalence before the run: text, detail; tolerance, steps (each: difference, loss, loss_difference, name, shape, worst, own), by_shares
   eval      metrics on held-out data by name (loss among them)
+  best      with --keep-best, once a better checkpoint is saved, and at the end: metric, direction, step, metrics
+  ended_early reason: --stop-early ends the run at this step
   clients   at an evaluation: clients (numbers), metrics and personal (of each, by name): with the server's model, and with what they have for themselves
   rounds    at an evaluation, of all so far: rounds, reported (how often clients did), dropped (how often, by why), received, sent (bytes, by all
             clients), staleness (of what they sent, in steps of the server), hours (by the virtual clock), times, examples (how often clients took

@@ -54,7 +54,9 @@ SETTINGS: dict[str, Setting] = {
         "seconds that a worker waits for another before the run fails, 0.01 or more", flags=("--deadline",)
     ),
     "save_every": Setting("steps between checkpoints (0: only at the end)", "a tenth of the run"),
-    "eval_every": Setting("steps between evaluations on held-out data (0: only at the end)"),
+    "eval_every": Setting(
+        "steps between evaluations on held-out data (0: only at the end; the plan chooses a period where a metric is watched)"
+    ),
     "keep": Setting("how many checkpoints are kept"),
     "keep_best": Setting(
         "also keep the checkpoint that is best on held-out data: accuracy, loss, rmse:min", metavar="METRIC"

@@ -54,8 +54,10 @@ class Task(ABC):
 
     defaults: ClassVar[Defaults] = Defaults()
     #: Which way its metrics get better, the one that matters most first: {"auc": "max"}. Of "loss" (min) and "accuracy" (max) it is known.
-    #: `weft compare` goes by it.
+    #: `weft compare`, --keep-best and --stop-early go by it.
     metric_goals: ClassVar[Mapping[str, Literal["min", "max"]]] = {}
+    #: The held-out metric that a ReduceLROnPlateau from ``schedule`` watches. Default: "loss"; with mode="max" the first of which more is better.
+    schedule_metric: str = ""
 
     @abstractmethod
     def model(self) -> torch.nn.Module:
@@ -105,7 +107,10 @@ class Task(ABC):
     def schedule(
         self, optimizer: torch.optim.Optimizer, total_steps: int
     ) -> torch.optim.lr_scheduler.LRScheduler | None:
-        """A learning-rate schedule, stepped once after every update; None keeps the rate."""
+        """A learning-rate schedule, stepped once after every update; None keeps the rate.
+
+        A ReduceLROnPlateau is stepped after every evaluation (--eval-every), with the held-out ``schedule_metric``.
+        """
         return None
 
     def blocks(self, model: torch.nn.Module) -> Sequence[torch.nn.Module]:

@@ -14,6 +14,7 @@ from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, parse_criterion
 
 DTYPES = ("auto", "float32", "float64")
 DEVICES = ("auto", "cpu", "cuda")
@@ -55,6 +56,8 @@ def check(config: Config) -> None:
     _at_least("max-workers", config.max_workers, 0)
     _at_least("restarts", config.restarts or 0, 0)
     _at_least("eval-every", config.eval_every, 0)
+    parse_criterion(KEEP_BEST, config.keep_best)
+    parse_criterion(STOP_EARLY, config.stop_early)
     _at_least("check-equivalence", config.check_equivalence, 0)
     if config.tolerance is not None:
         _check_tolerance(config.tolerance, config.check_equivalence)

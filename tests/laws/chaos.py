@@ -31,6 +31,7 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.work_queue import Share
 from weft.patterns.preflight.trial import preflight
+from weft.resilience.scoreboard import Scoreboard
 from weft.runtime import main
 
 MODULES = ("serving.server", "coordination.coordinator", "coordination.election", "worker")
@@ -420,7 +421,7 @@ def run(
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
             job = Job(save_every=save_every, config=config, run_dir="nowhere")
-            main.drive(named, told, job, SoloLink())  # type: ignore[arg-type]
+            main.drive(named, told, job, SoloLink(), Scoreboard())  # type: ignore[arg-type]
 
         return live
 

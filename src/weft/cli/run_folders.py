@@ -14,7 +14,6 @@ from weft.cli.arguments import (
 )
 from weft.cli.console import print_json
 from weft.config import RunFolder
-from weft.errors import CheckpointError
 
 
 def diff(
@@ -43,6 +42,7 @@ def export(
         Path | None, typer.Option(help="the file to write [default: model.safetensors or model.pt in the run's folder]")
     ] = None,
     step: Annotated[int | None, typer.Option(help="of this checkpoint [default: the newest good one]")] = None,
+    best: Annotated[bool, typer.Option("--best", help="of the checkpoint that --keep-best has kept")] = False,
     force: Annotated[bool, typer.Option("--force", help="overwrite the file if it exists")] = False,
     json_: Json = False,
 ) -> None:
@@ -50,7 +50,7 @@ def export(
     RunFolder.open(run_dir)  # before torch is imported, which takes seconds
     from weft.finished_run.model_export import export as write
 
-    done = write(run_dir, to, output, step=step, force=force)
+    done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
         print(f"warning: skipped a damaged checkpoint: {why}", file=sys.stderr)
     if json_:
@@ -105,20 +105,11 @@ def trace(
 
 
 def ckpt_list(run_dir: RunArgument) -> None:
-    """The checkpoints of a run, oldest first."""
-    from weft.resilience import checkpoint
+    """The checkpoints of a run, oldest first, with their held-out metrics."""
+    folder = RunFolder.open(run_dir)
+    from weft.finished_run.checkpoint_list import describe_checkpoints
 
-    paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).checkpoints)
-    for path in paths:
-        try:
-            manifest = checkpoint.read_manifest(path)
-        except CheckpointError as error:
-            print(f"{path}  DAMAGED: {error}")
-            continue
-        size = sum(f.stat().st_size for f in path.iterdir())
-        print(f"{path}  step {manifest.step}  {manifest.world} workers  {size / 1e6:.2f} MB")
-    if not paths:
-        print("no checkpoints yet")
+    print("\n".join(describe_checkpoints(folder)) or "no checkpoints yet")
 
 
 def ckpt_verify(run_dir: RunArgument) -> None:

@@ -71,7 +71,7 @@ def start(
                 folder.remove_if_unused()
                 raise
 
-    return together(config, session, request, lead, RunResult, interrupts)
+    return together(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
 def start_job_again(
@@ -114,7 +114,7 @@ def resume_with(
         return go_on(config, folder, session, observer, interrupts, known, around, notes)
 
     request = fingerprint("resume", config, str(folder.path))
-    return together(config, session, request, lead, RunResult, interrupts)
+    return together(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
 def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:

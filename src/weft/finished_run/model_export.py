@@ -17,11 +17,10 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from weft.config import FIRST_PART, RunFolder, partial_of
-from weft.errors import CheckpointError, ConfigError, Incompatible, UnknownName
-from weft.patterns import registry
-from weft.resilience import checkpoint
-from weft.resilience.checkpoint import Checkpoint, writing
+from weft.config import RunFolder, partial_of
+from weft.driver.trained_model import best_step, check_whole, model_of, pick
+from weft.errors import CheckpointError, ConfigError, UnknownName
+from weft.resilience.checkpoint import writing
 from weft.version import __version__
 
 #: Format -> the end of the file's name.
@@ -45,9 +44,11 @@ def export(
     output: str | Path | None = None,
     *,
     step: int | None = None,
+    best: bool = False,
     force: bool = False,
 ) -> Exported:
-    """Write the model of a run, of any pattern, to one file: from its newest good checkpoint, or from that of ``step``.
+    """Write the model of a run, of any pattern, to one file: from its newest good checkpoint, from that of ``step``, or from the ``best``
+    that ``keep_best`` has kept.
 
     ``to``: "safetensors" or "torch" (a state_dict saved by torch.save). ``output``: model.safetensors or model.pt in the run's
     folder by default; a file that stands there is overwritten with ``force`` only. The safetensors file's metadata hold task, step
@@ -60,6 +61,8 @@ def export(
     """
     if to not in FORMATS:
         raise UnknownName.of("format", to, FORMATS)
+    if best and step is not None:
+        raise ConfigError(f"best and step={step} both say which checkpoint to export: give one of them.")
     folder = RunFolder.open(run_dir)
     path = Path(output) if output is not None else folder.path / f"model{FORMATS[to]}"
     if path.is_dir():
@@ -67,7 +70,7 @@ def export(
     if path.exists() and not force:
         raise ConfigError(f"{str(path)!r} exists already: give force (--force) to overwrite it, or another output.")
     check_whole(folder)
-    found, skipped = pick(folder, step)
+    found, skipped = pick(folder, best_step(folder) if best else step)
     model = model_of(found)
     metadata = {"format": "pt", "task": folder.config().task.name, "step": str(found.step), "weft": __version__}
     partial = partial_of(path)
@@ -85,38 +88,6 @@ def export(
     finally:
         partial.unlink(missing_ok=True)
     return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
-
-
-def check_whole(folder: RunFolder) -> None:
-    """Raises Incompatible where a run leaves no model that could be used by itself."""
-    config = folder.config()
-    if why := registry.build(config.pattern, config.pattern_options).leaves:
-        raise Incompatible(f"the run {str(folder.path)!r} leaves no whole model: {why}.")
-
-
-def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
-    """The newest good checkpoint, or the newest of ``step``, with what all workers hold alike; why newer ones were passed over."""
-    paths = checkpoint.list_checkpoints(folder.checkpoints)
-    if not paths:
-        raise CheckpointError(
-            f"the run {str(folder.path)!r} has no checkpoint yet: it saves one every --save-every steps, when it is stopped, and at the "
-            "end."
-        )
-    if step is not None:
-        steps = {checkpoint.step_of(path): path for path in paths}  # the later of two of a step
-        if step not in steps:
-            have = ", ".join(map(str, steps))
-            raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint of step {step}: it has {have}.")
-        return checkpoint.load(steps[step], only=(FIRST_PART,)), []
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
-    if found is None:
-        raise CheckpointError(f"no checkpoint of {str(folder.path)!r} is good: {'; '.join(skipped)}")
-    return found, skipped
-
-
-def model_of(found: Checkpoint) -> dict[str, Any]:
-    state: Any = found.parts[FIRST_PART]
-    return dict(state["model"])
 
 
 def once_each(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:

@@ -8,8 +8,8 @@ from pathlib import Path
 import torch
 
 from weft.config import RunFolder
+from weft.driver.trained_model import check_whole, model_of, pick
 from weft.errors import Incompatible
-from weft.finished_run.model_export import check_whole, model_of, pick
 from weft.task_loading import load_task
 
 

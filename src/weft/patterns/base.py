@@ -18,6 +18,7 @@ from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.errors import ConfigError, Incompatible
 from weft.plan import LinkPlan, StepPlan
+from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.run_origin import Sample
 
 if TYPE_CHECKING:
@@ -217,6 +218,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: int
     sums: dict[str, tuple[int, ...]]  # shapes of what the task's evaluation adds up, by name
     metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known
+    schedule_metric: str = ""  # the held-out metric that the task's schedule watches, if it goes by one
     notes: dict[str, float]
     device: str
     why_device: str = ""  # for the plan
@@ -383,6 +385,7 @@ class Context:
     pause_at: int = 0  # the step at which it is saved and evaluated, and stops; 0: none
     tell: Callable[..., None] = lambda kind, **values: None  # an event
     resume: Resume | None = None
+    scoreboard: Scoreboard = field(default_factory=Scoreboard)
     joins: bool = False  # it came later, and may leave when it is asked to
     comes: bool = False  # the others may have trained before it was there
     form: Callable[[PeerGroup], Link] | None = (
@@ -444,6 +447,7 @@ class SafePoint:
     ``parts`` (by all members together): what this member writes to a checkpoint, by name; ``joint``: others than rank 0
     write, too. ``follows``: where another member leads, who alone evaluates, saves and stops; here is only what was done. ``leads``: whether it is this
     one, where who leads may change. ``link``: of those that evaluate and save together, where these may change; when it breaks, the role goes on with another.
+    ``scored``: hears of an evaluation that counts, before the run is saved here.
     """
 
     version: int
@@ -454,6 +458,7 @@ class SafePoint:
     joint: bool
     meta: Callable[[], dict[str, Any]]
     evaluate: Callable[[], dict[str, float]]
+    scored: Callable[[Scores], None] = lambda scores: None
     follows: bool = False
     leads: bool | None = None
     link: Link | None = None
@@ -575,6 +580,10 @@ class Pattern(ABC):
             return self.length
         batches = config.total_steps(facts.train_examples)
         return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
+
+    def metric_goals(self, facts: Facts) -> dict[str, str]:
+        """The held-out metrics that a run may watch, and which way each gets better."""
+        return facts.metric_goals
 
     def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
         """Options that suit a run of this length better than the defaults, for who has set none; none: the defaults do."""

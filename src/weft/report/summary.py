@@ -27,6 +27,9 @@ RESULT_KEYS = (
     "equivalence",
     "resumed_at",
     "whole_seconds",
+    "best_step",
+    "best_metrics",
+    "ended_early",
 )
 
 #: What a member's time goes into, and the key of its seconds in a "ticks" event.

@@ -236,6 +236,10 @@ class LiveView:
             case "failed" if not self.summary.failures:  # the later ones are echoes
                 cause = values["cause"].partition("\n")[0]
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
+            case "best" if values["step"] == step:
+                return Text(f"step {step}: the best {values['metric']} so far")
+            case "ended_early":
+                return Text(f"step {step}: ending early, {values['reason']}", "bold")
             case "stopped":
                 return Text(f"step {step}: stopped, {values['reason']}", "yellow")
         return None
@@ -365,6 +369,12 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     rows: list[tuple[str, RenderableType]] = [("held-out", Text(_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
+    if result.get("best_step"):
+        rows.append(
+            ("best", Text.assemble((_metrics(result["best_metrics"]), "bold"), f"  at step {result['best_step']}"))
+        )
+    if result.get("ended_early"):
+        rows.append(("ended early", f"at step {result['steps']} of {plan.steps}: {result['ended_early']}"))
     rows.append(("train loss", Curve(summary.curve.points, 3, number(result["train_loss"]))))
     rows += _speed(result)
     if summary.members:
@@ -384,8 +394,12 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         ("run folder", Text(result["run_dir"], "bold")),
         ("go on", Text(_next_commands(result, plan), "cyan")),
     ]
-    done = "done" if result["steps"] >= plan.steps else f"stopped at step {result['steps']} of {plan.steps}"
+    done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
     return Group(_title(plan, Text(done, "bold green" if done == "done" else "bold yellow")), Facts(rows))
+
+
+def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
+    return bool(result["steps"] >= plan.steps or result.get("ended_early"))
 
 
 def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -447,9 +461,11 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """A finished run is not resumed but compared."""
+    """A finished run is not resumed but exported or compared."""
     run = Path(result["run_dir"])
-    return weft_command("resume", run) if result["steps"] < plan.steps else weft_command("diff", run, "OTHER_RUN")
+    if not _is_done(result, plan):
+        return weft_command("resume", run)
+    return weft_command("export", run, "--best") if result.get("best_step") else weft_command("diff", run, "OTHER_RUN")
 
 
 # ------------------------------------------------------------------------------------------------------------ errors

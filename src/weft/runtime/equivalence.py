@@ -33,6 +33,7 @@ from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed
 from weft.patterns.training.devices import own_device
 from weft.patterns.training.loop import AS_IS, Exchange, Replica, trainable
+from weft.patterns.training.metric_schedule import make_schedule
 from weft.patterns.training.rng_state import (
     drawing_for_step,
     host_state,
@@ -142,7 +143,7 @@ class OneProcess:
         self.model = place_model(task.model(), self.device, order.facts.casting)
         self.params = trainable(self.model)
         self.optimizer = task.optimizer(Parameters(self.params))
-        self.schedule = task.schedule(self.optimizer, order.total_steps)
+        self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
         self.world = registry.build(config.pattern, config.pattern_options).shares(config.workers)
         self.step = 0
         self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.step_draws

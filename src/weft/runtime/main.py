@@ -33,10 +33,12 @@ from weft.patterns import registry
 from weft.patterns.base import Context, Deposed, Pattern, Resume, SafePoint, StepReport, left_behind
 from weft.patterns.checkpoint_conversion import without
 from weft.patterns.preflight.data_samples import check_same
+from weft.patterns.preflight.optimizer import PLATEAU_MODE, watched_metric
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import own_device
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
+from weft.resilience.scoreboard import SCORES, Best, Scoreboard, Scores, as_numbers, criteria_of
 from weft.resilience.task_faults import strike_task
 from weft.task import Task
 from weft.task_loading import load_task
@@ -67,6 +69,12 @@ def learn_facts(seat: Seat) -> None:
     validation.check(config)
     pattern = pattern_of(config)
     facts = preflight(task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus)
+    watched = watched_metric(task, PLATEAU_MODE.get(), pattern.metric_goals(facts))
+    facts = msgspec.structs.replace(facts, schedule_metric=watched)
+    if task.schedule_metric and not watched:
+        facts.warnings.append(
+            f"schedule_metric={task.schedule_metric!r} has no effect, for the task's schedule() returns no ReduceLROnPlateau"
+        )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     if job.run_dir:
@@ -189,6 +197,7 @@ def work(seat: Seat) -> None:
             tell=reporter.send,
             stop_requested=seat.stop_requested,
             resume=resume,
+            scoreboard=scoreboard_of(job, pattern, resume),
             joins=job.joins is not None,
             comes=comes,
             form=form if pattern.meets and endpoint is not None else None,
@@ -196,7 +205,18 @@ def work(seat: Seat) -> None:
             before=seat.before,
             spans=spans,
         )
-        drive(resolve(role.entry)(context), reporter, job, world, spans)
+        drive(resolve(role.entry)(context), reporter, job, world, context.scoreboard, spans)
+
+
+def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboard:
+    assert job.facts is not None
+    best, stop = criteria_of(job.config, pattern.metric_goals(job.facts))
+    if not (best or stop or job.facts.schedule_metric):
+        return Scoreboard()
+    board = Scoreboard(best, stop, job.config.eval_every, job.total_steps)
+    if resume is not None:
+        board.take_up(Scores.saved_in(resume.meta))
+    return board
 
 
 @contextlib.contextmanager
@@ -276,7 +296,7 @@ class Reporter:
         if joined != self._joined:
             self.flush()  # a tick tells either the joined loss of its steps or this member's own
             self._joined = joined
-        if point.link is not None and point.version > self.step + 1:  # others have made those between
+        if point.link is not None and (point.version > self.step + 1 or not r.weights):  # others have made steps
             self.flush()
             self._first = point.version
         self.step = max(self.step, point.version)
@@ -322,7 +342,7 @@ class Reporter:
         self.send("usage", **self.usage.sample())
 
 
-def drive(points: Any, reporter: Reporter, job: Job, link: Link, spans: Spans | None = None) -> None:
+def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
     """At each safe point: evaluate, save or stop, as the run's settings say. All members decide alike."""
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
@@ -339,7 +359,10 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, spans: Spans | 
             told = point.version
             reporter.add(point)
         try:
-            keep(point, point.version > led, reporter, job, link, span)
+            if not board.counts(point.version):
+                keep(point, point.version > led, reporter, job, link, board.scores, span)
+            elif keep_score(point, point.version > led, reporter, job, link, board, span):
+                return
         except Deposed:
             continue
         except CommError:
@@ -359,16 +382,16 @@ def keep(
     reporter: Reporter,
     job: Job,
     link: Link,
+    scores: Scores,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> None:
     """What is due here is saved and evaluated."""
     link = point.link or link
-    save_every, eval_every = job.save_every, job.config.eval_every
-    done = point.ended or point.stop
-    if is_new and (done or (save_every and point.version % save_every == 0)):
+    eval_every = job.config.eval_every
+    if is_new and is_saved(point, job):
         reporter.flush()
         with span("save"):
-            save(point, reporter, job, link)
+            save(point, reporter, job, link, scores)
     if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
         reporter.flush()
         with span("evaluate"):
@@ -377,7 +400,55 @@ def keep(
             reporter.send("eval", **metrics)
 
 
-def save(point: SafePoint, reporter: Reporter, job: Job, link: Link) -> None:
+def is_saved(point: SafePoint, job: Job) -> bool:
+    return point.ended or point.stop or bool(job.save_every and point.version % job.save_every == 0)
+
+
+def keep_score(
+    point: SafePoint,
+    is_new: bool,
+    reporter: Reporter,
+    job: Job,
+    link: Link,
+    board: Scoreboard,
+    span: Callable[[str], contextlib.AbstractContextManager[Any]],
+) -> bool:
+    """Where an evaluation counts it comes first, so that the checkpoint holds all that follows from it. True: the run ends early here."""
+    link, before, regroups = point.link or link, board.scores, point.link is not None
+    reporter.flush()
+    with span("evaluate"):
+        own = board.after(point.version, point.evaluate())
+        # all go by rank 0, for a task's summarise() may give each other numbers
+        scores = msgspec.convert(tell_all(link, own)[0], Scores)
+    if reporter.leads:
+        reporter.send("eval", **as_numbers(scores.metrics))
+    point.scored(scores)
+    why_end, is_best = board.why_end(scores), scores.best is not None and scores.best.step == point.version
+    # servers hear of an evaluation before it is saved, so one that has come to lead saves it again
+    is_unsaved = before.step < point.version or (is_new and not regroups)
+    if is_unsaved and (is_best or why_end or is_saved(point, job)):
+        with span("save"):
+            save(point, reporter, job, link, scores, before.best if regroups else None)
+            if regroups:  # peers that lose the one who commits go on with the best before
+                link.barrier()
+    board.scores = scores
+    if reporter.leads:
+        is_last = point.ended or why_end
+        if scores.best is not None and (is_best or is_last):
+            reporter.send("best", **msgspec.to_builtins(scores.best))
+        elif board.keep is not None and is_last:
+            reporter.send(
+                "warning",
+                text=f"no checkpoint is the best: no evaluation that counted gave a finite {board.keep.metric}",
+            )
+        if why_end:
+            reporter.send("ended_early", reason=why_end)
+    return bool(why_end)
+
+
+def save(
+    point: SafePoint, reporter: Reporter, job: Job, link: Link, scores: Scores, also_kept: Best | None = None
+) -> None:
     """By all members together. What all hold alike rank 0 writes alone; where others hold state of their own, each its part."""
     root, config, begun = Path(job.run_dir) / CHECKPOINTS, job.config, time.perf_counter()
     parts = point.parts()
@@ -389,8 +460,11 @@ def save(point: SafePoint, reporter: Reporter, job: Job, link: Link) -> None:
         "seed": config.seed,
         "events": events.VERSION,
     }
+    if scores.step:
+        meta[SCORES] = msgspec.to_builtins(scores)
     world = config.workers if point.link is None else point.link.world if point.joint else 1
     known: dict[str, Any] = {"step": point.version, "world": world, "meta": meta, "keep": config.keep}
+    known["spare"] = [best.step for best in (scores.best, also_kept) if best is not None]
     try:
         if point.joint:
             saved = save_jointly(root, parts, link, known)

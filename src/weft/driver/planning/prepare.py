@@ -16,6 +16,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint, about_handover, abou
 from weft.driver.planning.auto_choices import Resolved, resolve
 from weft.driver.planning.equivalence_plan import announce
 from weft.driver.planning.equivalence_result import Equivalence
+from weft.driver.planning.evaluations import about_changes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, shortage_of
 from weft.driver.planning.plan_builder import make_plan, save_interval
@@ -59,6 +60,8 @@ def prepare(
     warnings: list[str] = []
     if found:
         notes = [*about_handover(found, choices.resolved.config), *notes]
+        if folder:
+            notes = [*notes, *about_changes(folder.config(), config, choices.resolved.pattern.metric_goals(facts))]
         if folder and (other := about_samples(folder.origin().samples, facts.samples, config.cluster)):
             notes, warnings = [other, *notes], [other]
     prepared = plan(choices, [*notes, *choices.notes, *session.notes], warnings)
@@ -100,6 +103,8 @@ def choose(
     resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
     done = found.step if found else 0
     resolved, total = suited(resolved, done)
+    config, watched = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
+    resolved = dataclasses.replace(resolved, config=config)
     compared = announce(resolved.config, resolved.facts, resolved.pattern, total)
     short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
     if short and short.certain and not only_plan:
@@ -112,7 +117,7 @@ def choose(
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
             short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
     in_words = {"compress": resolved.choice} if resolved.choice else {}
-    return Choices(resolved, transport, total, short, in_words | compared, notes)
+    return Choices(resolved, transport, total, short, in_words | compared, [*watched, *notes])
 
 
 def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:

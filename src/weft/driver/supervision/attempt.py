@@ -201,7 +201,7 @@ class Attempt:
                 f"stopped at once; what came after the newest checkpoint is lost. Go on with: {self.run.resume_command}"
             )
         failures = record.failures
-        if not (failures or self.run.interrupts.count) and log.totals.step < (
+        if not (failures or self.run.interrupts.count or log.totals.ended_early) and log.totals.step < (
             self.run.pause_at or self.run.prepared.total_steps
         ):
             failures = record.spared  # the others ended as if all were done

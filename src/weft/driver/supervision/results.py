@@ -7,9 +7,10 @@ import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from weft.config import RunFolder
+from weft.config import RunFolder, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.bottleneck import Setting, Spent, diagnose
@@ -17,6 +18,11 @@ from weft.events import Event, losses_of
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
 from weft.report.summary import RESULT_KEYS, Speed
+from weft.resilience.scoreboard import as_numbers
+from weft.task import Task
+
+if TYPE_CHECKING:
+    import torch
 
 TRAIN_LOSS_STEPS = 50
 
@@ -28,7 +34,10 @@ class RunResult:
     ``equivalence``: to one process, in words, where that was checked.
 
     Of a run that was resumed, ``steps`` and ``whole_seconds`` count all of it; ``seconds``, ``examples_per_s``, ``bytes_sent`` and
-    ``bottleneck`` only what came after step ``resumed_at``."""
+    ``bottleneck`` only what came after step ``resumed_at``.
+
+    ``best_step``, ``best_metrics`` (the loss among them): of the checkpoint that ``keep_best`` has kept; 0 and empty if there is none.
+    ``ended_early``: why ``stop_early`` ended the run; empty if it did not."""
 
     loss: float
     train_loss: float
@@ -44,6 +53,25 @@ class RunResult:
     equivalence: str = ""
     resumed_at: int = 0
     whole_seconds: float = math.nan
+    best_step: int = 0
+    best_metrics: dict[str, float] = field(default_factory=dict)
+    ended_early: str = ""
+
+    def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
+        """The trained model in this process, on the CPU and in eval mode: the last one, or the one that ``keep_best`` has kept.
+
+        It is made as a worker makes it, by the task's ``data()`` and ``model()``. ``task``: makes it in the place of the run's own.
+        Raises CheckpointError if there is no such checkpoint; Incompatible if the pattern leaves no whole model.
+        """
+        from weft.driver.trained_model import trained_model  # it imports torch
+
+        path, own = vars(self).get("_source", (self.run_dir, None))
+        return trained_model(RunFolder.open(path), own if task is None else task, best)
+
+    def of_task(self, task: TaskRef) -> RunResult:
+        """Remember what ``model`` needs. It is no field, for a live task is neither written nor sent to other hosts."""
+        vars(self)["_source"] = (Path(self.run_dir).absolute(), task)
+        return self
 
     def as_json(self) -> dict[str, Any]:
         """One flat object; the task's metrics stand in it by their names."""
@@ -55,6 +83,7 @@ class RunResult:
         """The inverse of ``as_json``, also of what a file made of it (there NaN is null)."""
         values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
         own = {f.name: values.pop(f.name) for f in dataclasses.fields(cls) if f.name != "metrics" and f.name in values}
+        own["best_metrics"] = as_numbers(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
 
 
@@ -67,6 +96,8 @@ class Totals:
         self.bytes_sent = 0
         self.metrics: dict[str, float] = {}
         self.equivalence = ""
+        self.best: dict[str, Any] = {}  # the values of the newest such event
+        self.ended_early = ""
         self.step = 0
         self.spent: dict[int, Spent] = {}  # by member, without step 1, which warms up
         self.saving_s = 0.0
@@ -80,6 +111,10 @@ class Totals:
         if event.kind == "eval":
             self.metrics = dict(event.values)
         values = event.values
+        if event.kind == "best":
+            self.best = values
+        if event.kind == "ended_early":
+            self.ended_early, self.step = values["reason"], event.step
         if event.kind == "equivalence":
             self.equivalence = values["text"]
         if event.kind == "loss" or event.member == self.lead:
@@ -127,6 +162,7 @@ class Totals:
         self.losses += kept
         self.speed.begin_anew()
         self.step = step
+        self.best, self.ended_early = {}, ""  # they are told again at the end
 
     @property
     def train_loss(self) -> float:
@@ -152,6 +188,9 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
         equivalence=totals.equivalence,
         resumed_at=resumed_at,
         whole_seconds=totals.earlier_s + seconds,
+        best_step=totals.best.get("step", 0),
+        best_metrics=as_numbers(totals.best.get("metrics", {})),
+        ended_early=totals.ended_early,
     )
 
 

@@ -95,7 +95,7 @@ def begin_again(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoin
 def check_finished(run: Run) -> None:
     """Raises Interrupted if the run was stopped before its last step, MemberFailed if it ended there by itself."""
     step, total = run.log.totals.step, run.prepared.total_steps
-    if step >= total:
+    if step >= total or run.log.totals.ended_early:
         return
     if 0 < run.pause_at <= step:
         raise Paused(f"paused at step {step} of {total}, and saved. Go on with: {run.resume_command}")

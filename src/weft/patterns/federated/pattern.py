@@ -102,6 +102,12 @@ class Federated(FederatedOptions):
     def share_of(self, rank: int, workers: int) -> int:
         return 0
 
+    def metric_goals(self, facts: Facts) -> dict[str, str]:
+        prefixes = ["", "worst_"] if facts.judged else [""]
+        if facts.judged and self.personal.rule != "none" and not self.personal.parts:
+            prefixes += ["personal_", "personal_worst_"]
+        return {prefix + name: goal for prefix in prefixes for name, goal in facts.metric_goals.items()}
+
     def check(self, facts: Facts, config: Config) -> None:
         num = len(facts.clients)
         if facts.sets:

@@ -26,7 +26,9 @@ from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica
 from weft.patterns.training.loop import own_state, run, set_up
+from weft.patterns.training.metric_schedule import MetricSchedule
 from weft.resilience.checkpoint.state import decode, encode
+from weft.resilience.scoreboard import Scoreboard, Scores
 
 WAIT_S = 0.2
 FRUITLESS = 10  # times in a row that all are called together and nobody gets a step further
@@ -89,6 +91,7 @@ class Membership:
         self.silent.update(last.members if last is not None else ())
         self.silent &= {*self.endpoint.peers} - {*self.group.members}
         self.speaks = size_and_first(self.group.members) >= size_and_first(self.silent)
+        self.ctx.scoreboard.is_cut_off = not self.speaks
 
     def _await_enough(self) -> None:
         """Of fewer peers than the run needs none trains, until others call."""
@@ -105,6 +108,8 @@ class Membership:
         self.peer.members = self.group.members
         for point in run(ctx, peer, exchange):
             yield dataclasses.replace(point, leads=link.rank == 0 and self.speaks, link=link)
+            if link.error is not None and ctx.scoreboard.counts(point.version):
+                raise link.error  # before any update, so that the next group evaluates this step
 
     def _begin_together(self, ctx: Context) -> tuple[Peer, Mixing]:
         """From the mean of all models, at the step of whoever is furthest."""
@@ -138,6 +143,7 @@ class Membership:
         if before is not None and replica.schedule is not None:
             for _ in range(before.step, step):
                 replica.schedule.step()
+        agree_on_scores(link, ctx.scoreboard, replica.schedule)
         peer, mixing = cast(Peer, replica), cast(Mixing, exchange)
         if not self.speaks or any(told.joined for told in all_told):
             mixing.writers = ()  # who joined may not reach the run's folder: the first saves for all
@@ -152,6 +158,17 @@ class Membership:
             ctx.tell("view", lead=members[0], members=sorted(members), new=sorted(members[rank] for rank in new))
         if ctx.rank in new and not ctx.joins:
             ctx.tell("back")
+
+
+def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
+    """All go on from the newest evaluation that any of them has counted, and with one learning rate where that follows a metric."""
+    if not board.every:
+        return
+    board.scores = max(msgspec.convert(tell_all(link, board.scores), list[Scores]), key=lambda scores: scores.step)
+    if isinstance(schedule, MetricSchedule):
+        steps = tell_all(link, schedule.evaluated_at)
+        newest = steps.index(max(steps))
+        schedule.load_state_dict(give(link, newest, schedule.state_dict() if link.rank == newest else None))
 
 
 def size_and_first(members: Collection[int]) -> tuple[int, int]:

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 import msgspec
 
 from weft.errors import PeerLost
+from weft.resilience.scoreboard import Scores
 
 
 class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -91,6 +92,7 @@ class Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     lowest: int
     closed: list[int]
     norm: float = 0.0
+    scores: Scores = Scores()
 
 
 @dataclass(frozen=True)

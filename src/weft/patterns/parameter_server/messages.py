@@ -3,6 +3,7 @@
     worker -> lead       Join, Ask(done)                lead -> worker      Welcome, Train, Evaluate, Finish, Moved
     worker -> servers    Pull, Look, Push               servers -> worker   Values, Rows, Ack, Refused
     lead -> servers      Close, Apply, Collect, Leave   servers -> lead     Joined, State
+                         Scored
     along a chain        Copy
     candidate -> all     Propose                        all -> candidate    Grant, Deny
     candidate -> servers Install                        servers -> candidate Ready; who has a shard -> who shall   State
@@ -21,6 +22,7 @@ import msgspec
 
 from weft.errors import CommError
 from weft.patterns.parameter_server.membership import Told, View
+from weft.resilience.scoreboard import Scores
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag_field="op", tag=str.lower):
@@ -183,6 +185,13 @@ class Apply(Message, frozen=True):
     norm: float
 
 
+class Scored(Message, frozen=True):
+    """An evaluation has counted. Each server keeps the scores, for it may come to lead, and its schedule may watch them."""
+
+    epoch: int
+    scores: Scores
+
+
 class Collect(Message, frozen=True):
     """A shard as it is after ``version`` updates is wanted."""
 
@@ -244,7 +253,7 @@ class Deny(Message, frozen=True):
 class Install(Message, frozen=True):
     """A view that a majority has granted. All copies go to ``version``, by the update of this ``norm`` that they hold,
     and give up what they hold beyond; ``fresh``: (shard, member) that are given a copy. ``lowest``, ``closed``: batches before the one, and
-    these, are done."""
+    these, are done. ``scores``: the newest that any server has."""
 
     view: View
     version: int
@@ -252,6 +261,7 @@ class Install(Message, frozen=True):
     fresh: list[tuple[int, int]]
     lowest: int
     closed: list[int]
+    scores: Scores = Scores()
 
 
 class Ready(Message, frozen=True):
@@ -282,6 +292,7 @@ Any = (
     | Copy
     | Joined
     | Apply
+    | Scored
     | Collect
     | State
     | Leave

@@ -24,6 +24,7 @@ from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.elementwise_optimizers import has_hooks, is_large
 from weft.patterns.training.exchanged_parameters import inherit
 from weft.patterns.training.loop import all_finite, first_names, stored_once, trainable
+from weft.patterns.training.metric_schedule import make_schedule
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.rng_state import drawing_for_step, seed_everything
 from weft.resilience.checkpoint import check_same_model
@@ -66,6 +67,7 @@ class Built:
         self.task, self.total_steps, self.endpoint = ctx.task, ctx.total_steps, ctx.endpoint
         config = ctx.config
         self.seed, self.step_draws = config.seed, ctx.facts.step_draws
+        self.schedule_metric = ctx.facts.schedule_metric
         seed_everything(key_int(config.seed, "data"))
         self.train, _ = self.task.data()  # it may draw what model() draws after it
         seed_everything(key_int(config.seed, "init"))
@@ -83,7 +85,7 @@ class Built:
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
         """Another one, of all parameters, and its schedule."""
         optimizer = self.task.optimizer(Parameters(params))
-        schedule = self.task.schedule(optimizer, self.total_steps)
+        schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
         names = {id(p): n for n, p in params.items()}
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
         if self.loaded is not None:

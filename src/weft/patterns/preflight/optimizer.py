@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -19,6 +20,9 @@ from weft.patterns.training.exchanged_parameters import not_given
 from weft.patterns.training.optimizer_state import told_beside
 from weft.patterns.training.parameters import whose
 from weft.task import Parameters, Task
+
+#: Of the schedule that was checked last: "min" or "max" if it watches a metric.
+PLATEAU_MODE = ContextVar("PLATEAU_MODE", default="")
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
@@ -39,12 +43,32 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
 
 
 def check_schedule(schedule: Any, name: str) -> None:
+    PLATEAU_MODE.set("")
     if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        raise TaskError(
-            f"{name}.schedule returned ReduceLROnPlateau, which needs a metric at each step: use one that goes by steps."
-        )
+        PLATEAU_MODE.set(schedule.mode)
     if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
         raise TaskError(f"{name}.schedule returned {type(schedule).__name__}: return a torch LRScheduler, or None.")
+
+
+def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
+    """Which of the metrics in ``goals`` a ReduceLROnPlateau of this ``mode`` watches; empty without a mode."""
+    if not mode:
+        return ""
+    name, possible = type(task).__name__, ", ".join(goals)
+    metric = task.schedule_metric or ("loss" if mode == "min" else next((n for n in goals if goals[n] == mode), ""))
+    if not metric:
+        raise TaskError(
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), and of no metric it is known that more is better: name one "
+            f"with schedule_metric = '...' in the task. Possible: {possible}."
+        )
+    if metric not in goals:
+        raise TaskError(f"{name}.schedule_metric is {metric!r}, which the task does not measure. Possible: {possible}.")
+    if goals[metric] not in ("", mode):
+        raise TaskError(
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the rate while {metric} gets better: give it "
+            f"mode={goals[metric]!r}, or name another schedule_metric."
+        )
+    return metric
 
 
 def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern) -> None:
@@ -157,10 +181,10 @@ def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
 def scheduled(
     task: Task, params: Parameters, total_steps: int
 ) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
-    """(step, a fresh optimizer as the schedule sets it for that update, the schedule); nothing for a task without one."""
+    """(step, a fresh optimizer as the schedule sets it for that update, the schedule); nothing unless the task has one that goes by steps."""
     optimizer = task.optimizer(params)
     schedule = task.schedule(optimizer, total_steps)
-    if schedule is None:
+    if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
         return
     for step in range(total_steps):
         yield step, optimizer, schedule

@@ -56,7 +56,14 @@ class Checkpoint:
 
 
 def save(
-    root: Path, parts: Mapping[str, State], *, step: int, world: int, meta: Mapping[str, Json], keep: int = 3
+    root: Path,
+    parts: Mapping[str, State],
+    *,
+    step: int,
+    world: int,
+    meta: Mapping[str, Json],
+    keep: int = 3,
+    spare: Collection[int] = (),
 ) -> Saved:
     """Write a checkpoint with one file per part under ``root``, then delete old ones (see ``commit``).
 
@@ -72,7 +79,7 @@ def save(
     staging = begin(root, step)
     try:
         written = [write_tensors(staging, name, tree, tensors) for name, (tree, tensors) in encoded.items()]
-        saved = commit(staging, written, step=step, world=world, meta=meta, keep=keep)
+        saved = commit(staging, written, step=step, world=world, meta=meta, keep=keep, spare=spare)
     except BaseException:
         shutil.rmtree(staging, ignore_errors=True)
         raise
@@ -109,13 +116,20 @@ def write_part(staging: Path, name: str, state: State) -> Part:
 
 
 def commit(
-    staging: Path, parts: Sequence[Part], *, step: int, world: int, meta: Mapping[str, Json], keep: int = 3
+    staging: Path,
+    parts: Sequence[Part],
+    *,
+    step: int,
+    world: int,
+    meta: Mapping[str, Json],
+    keep: int = 3,
+    spare: Collection[int] = (),
 ) -> Saved:
     """Write the manifest, make the checkpoint visible in one rename, then delete old ones; ``seconds`` are this call's.
 
     The new one stays, and so do the newest intact ones of ``keep - 1`` other steps (manifest and file sizes are looked
     at, not every byte), and of all later steps: who saves late, woken from a freeze, takes nothing from who has followed it. What is older goes. A
-    damaged one goes only then, so that its owner can look at it.
+    damaged one goes only then, so that its owner can look at it. Those of the steps in ``spare`` stay however old they are.
     """
     start = time.perf_counter()
     _check([part.name for part in parts], meta, keep)
@@ -131,7 +145,7 @@ def commit(
         os.rename(staging, path)
         fsync_directory(root)
     with writing(root):
-        _prune(root, path, keep)
+        _prune(root, path, keep, spare)
     return Saved(path, len(data) + sum(part.bytes for part in parts), time.perf_counter() - start)
 
 
@@ -151,14 +165,14 @@ def _free_name(root: Path, step: int) -> Path:
     return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
 
 
-def _prune(root: Path, newest: Path, keep: int) -> None:
+def _prune(root: Path, newest: Path, keep: int, spare: Collection[int]) -> None:
     own = _number(newest)[0]
     kept = {own}
     for path in reversed(list_checkpoints(root)):
         step, _ = _number(path)
         if path == newest:
             continue
-        if step in kept or (len(kept) >= keep and not (step > own and _looks_intact(path))):
+        if step in kept or (len(kept) >= keep and step not in spare and not (step > own and _looks_intact(path))):
             _remove(path)
         elif _looks_intact(path):
             kept.add(step)

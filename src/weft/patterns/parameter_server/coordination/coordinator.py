@@ -112,7 +112,7 @@ class Coordinator(Server):
 
     def is_due(self, version: int) -> bool:
         """It was a pause, and nobody is known to have saved and evaluated there."""
-        return version == self.ctx.total_steps
+        return version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version)
 
     def next_pause(self, version: int) -> int:
         """The next version at which the run is saved or evaluated."""
@@ -123,9 +123,8 @@ class Coordinator(Server):
         self.outbox.count_into(report)
         stop = self.stopping and version == self.queue.limit
         ended = version == self.ctx.total_steps
-        return SafePoint(
-            version, stop, ended, report, self.parts, False, self.checkpoint.meta, self.evaluate, leads=True
-        )
+        at_safe_point = (self.parts, False, self.checkpoint.meta, self.evaluate, self.share_scores)
+        return SafePoint(version, stop, ended, report, *at_safe_point, leads=True)
 
     def finish(self) -> None:
         for worker in self.presence.idle:

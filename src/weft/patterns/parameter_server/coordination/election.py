@@ -250,7 +250,8 @@ class Succession:
                 self.ask(set(error.ranks))
             return
         self.election = None
-        install = m.Install(made.view, made.version, made.norm, made.fresh, made.lowest, made.closed)
+        scores = max((each.scores for each in told.values()), key=lambda each: each.step)
+        install = m.Install(made.view, made.version, made.norm, made.fresh, made.lowest, made.closed, scores)
         self.awaited = set(told)
         self.took_part = set(told)
         self.missed.clear()

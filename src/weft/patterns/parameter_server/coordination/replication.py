@@ -169,6 +169,7 @@ class Replicated(Coordinator):
         self.expect_signs()
         was = self.version
         self.applied.clear()
+        self.take_scores(install.scores)  # they may be of the version that a copy has,
         for number, shard in list(self.shards.items()):
             if self.rank in view.chains[number] and (number, self.rank) not in fresh:
                 self.bring(shard, install)
@@ -182,6 +183,7 @@ class Replicated(Coordinator):
             None,
         )
         self.norm = install.norm
+        self.take_scores(install.scores)  # or of the one that it was brought to
         if self.version > was and view.lead == self.rank:
             self.applied.append((self.version, self.report))
         self.report = StepReport()

@@ -18,10 +18,10 @@ from weft.patterns.training.evaluation import Totals
 # tuples: a union would be made anew at each question
 FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.Look, m.Push)
 FROM_SERVERS = (
-    *(m.Close, m.Copy, m.Joined, m.Apply, m.Collect, m.State, m.Leave),
+    *(m.Close, m.Copy, m.Joined, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
     *(m.Busy, m.Misses, m.Propose, m.Install, m.Ready),
 )
-FROM_COORDINATOR = (m.Close, m.Apply, m.Collect)
+FROM_COORDINATOR = (m.Close, m.Apply, m.Scored, m.Collect)
 GRADIENTS = (m.Push, m.Copy)
 OF_A_SHARD = (m.Pull, m.Look, m.Push)
 VIEWS = (m.Propose, m.Grant, m.Install)

@@ -31,6 +31,8 @@ from weft.patterns.parameter_server.serving.state_transfer import encode_state
 from weft.patterns.parameter_server.shard import Built, Pushed, ShardCopy, check_finite
 from weft.patterns.parameter_server.tensor_layout import Flat, are_places, rows_in
 from weft.patterns.parameter_server.work_queue import Share
+from weft.patterns.training.metric_schedule import follow_scores
+from weft.resilience.scoreboard import Scores
 from weft.update import EPSILON
 
 TICK_S = 0.5  # after which one that hears nothing looks whether it shall stop
@@ -262,7 +264,24 @@ class Server:
     def told(self) -> Told:
         """What is here, for who forms a view."""
         copies = [shard.state() for shard in self.shards.values()]
-        return Told(self.epoch, self.version, copies, self.open_from, sorted(self.closed), self.norm)
+        return Told(
+            self.epoch, self.version, copies, self.open_from, sorted(self.closed), self.norm, self.ctx.scoreboard.scores
+        )
+
+    def share_scores(self, scores: Scores) -> None:
+        """The others have them before they are asked for their state, or for the next update."""
+        self.take_scores(scores)
+        for other in sorted(set(self.servers) - {self.rank}):
+            self.outbox.send(other, m.Scored(self.epoch, scores))
+
+    def on_scored(self, peer: int, scored: m.Scored, _: Any) -> None:
+        self.take_scores(scored.scores)
+
+    def take_scores(self, scores: Scores) -> None:
+        self.ctx.scoreboard.scores = scores
+        for shard in self.shards.values():
+            if shard.holding.version == scores.step:
+                follow_scores(shard.holding.schedule, scores)
 
     def on_collect(self, peer: int, collect: m.Collect, _: Any) -> None:
         self.send_state(peer, self.shards[collect.shard])

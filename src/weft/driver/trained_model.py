@@ -1,0 +1,111 @@
+"""The model that a run has left: which checkpoint holds it, and the module made of that. This imports torch, so a launcher does not import it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from weft.config import FIRST_PART, RunFolder, TaskRef
+from weft.data.seeding import key_int
+from weft.errors import CheckpointError, Incompatible, RunFolderError
+from weft.patterns import registry
+from weft.patterns.base import Casting
+from weft.patterns.training.batch_placement import enter_training, place_model
+from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.resilience import checkpoint
+from weft.resilience.checkpoint import Checkpoint
+from weft.resilience.scoreboard import Best, Scores
+from weft.task import Task
+from weft.task_loading import load_task
+
+
+def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
+    """See RunResult.model. ``task``: None is the one that the folder names."""
+    check_whole(folder)
+    found, skipped = pick(folder, best_step(folder) if best else None)
+    if skipped:  # an older model is not the one that the result tells of
+        raise CheckpointError(skipped[0])
+    config, state = folder.config(), model_of(found)
+    model = new_model(folder, config.task if task is None else task, config.seed).cpu()
+    if config.dtype != "auto":  # also buffers that no checkpoint holds
+        place_model(model, None, Casting(dtype=config.dtype))
+    enter_training(model)  # as it was saved
+    checkpoint.check_same_model(state, model)
+    for name, tensor in model.state_dict(keep_vars=True).items():
+        if isinstance(tensor, Tensor) and tensor.dtype != state[name].dtype:
+            tensor.data = tensor.data.to(state[name].dtype)
+    model.load_state_dict(state)
+    model.eval()
+    return model
+
+
+def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
+    """As a worker makes it: ``model()`` may need what ``data()`` has found. The caller's random numbers go on as they were."""
+    with contextlib.ExitStack() as at_end, host_state_kept(), torch.random.fork_rng(range(torch.cuda.device_count())):
+        if isinstance(task, TaskRef):
+            if not (task.target or task.pickled):
+                raise RunFolderError(
+                    f"the task of {str(folder.path)!r} was a live object: give it, as in result.model(task=...)."
+                )
+            if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
+                at_end.enter_context(contextlib.chdir(begun_in))  # its relative paths start there
+            task = load_task(task)
+        seed_everything(key_int(seed, "data"))
+        task.data()
+        seed_everything(key_int(seed, "init"))
+        return task.model()
+
+
+def best_of(folder: RunFolder) -> Best | None:
+    """As the newest checkpoint has it whose manifest can be read."""
+    for path in reversed(checkpoint.list_checkpoints(folder.checkpoints)):
+        with contextlib.suppress(CheckpointError):
+            return Scores.saved_in(checkpoint.read_manifest(path).meta).best
+    return None
+
+
+def best_step(folder: RunFolder) -> int:
+    """Raises CheckpointError if no checkpoint is the best."""
+    if (best := best_of(folder)) is not None:
+        return best.step
+    metric = folder.config().keep_best
+    why = f"no evaluation has given a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
+    raise CheckpointError(
+        f"the run {str(folder.path)!r} has no best checkpoint: {why}. Leave out best (--best) to take the newest."
+    )
+
+
+def check_whole(folder: RunFolder) -> None:
+    """Raises Incompatible where a run leaves no model that could be used by itself."""
+    config = folder.config()
+    if why := registry.build(config.pattern, config.pattern_options).leaves:
+        raise Incompatible(f"the run {str(folder.path)!r} leaves no whole model: {why}.")
+
+
+def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
+    """The newest good checkpoint, or the newest of ``step``, with what all workers hold alike; why newer ones were passed over."""
+    paths = checkpoint.list_checkpoints(folder.checkpoints)
+    if not paths:
+        raise CheckpointError(
+            f"the run {str(folder.path)!r} has no checkpoint yet: it saves one every --save-every steps, when it is stopped, and at the "
+            "end."
+        )
+    if step is not None:
+        steps = {checkpoint.step_of(path): path for path in paths}  # the later of two of a step
+        if step not in steps:
+            have = ", ".join(map(str, steps))
+            raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint of step {step}: it has {have}.")
+        return checkpoint.load(steps[step], only=(FIRST_PART,)), []
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
+    if found is None:
+        raise CheckpointError(f"no checkpoint of {str(folder.path)!r} is good: {'; '.join(skipped)}")
+    return found, skipped
+
+
+def model_of(found: Checkpoint) -> dict[str, Any]:
+    state: Any = found.parts[FIRST_PART]
+    return dict(state["model"])

@@ -1,0 +1,40 @@
+"""What `weft ckpt list` prints."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from weft.config import RunFolder
+from weft.driver.trained_model import best_of
+from weft.errors import CheckpointError
+from weft.events import read_events
+from weft.report.formatting import format_metric
+from weft.report.summary import Summary
+from weft.resilience import checkpoint
+from weft.resilience.scoreboard import Scores, as_numbers
+
+
+def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
+    """A line for each, with the metrics of those that were evaluated; one more if the run has ended early."""
+    summary, best, end = Summary(), best_of(folder), ""
+    for event in read_events(folder.events) if folder.events.is_file() else ():
+        if event.kind in ("eval", "resumed", "restarted"):
+            summary.add(event)
+            end = ""
+        elif event.kind == "ended_early":
+            end = f"ended early at step {event.step}: {event.values['reason']}"
+    evaluated = dict(summary.evals)
+    for path in checkpoint.list_checkpoints(folder.checkpoints):
+        try:
+            manifest = checkpoint.read_manifest(path)
+        except CheckpointError as error:
+            yield f"{path}  DAMAGED: {error}"
+            continue
+        step, scores = manifest.step, Scores.saved_in(manifest.meta)
+        metrics = as_numbers(scores.metrics) if scores.step == step else evaluated.get(step, {})
+        size = sum(f.stat().st_size for f in path.iterdir())
+        figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())
+        mark = f"  (best {best.metric})" if best is not None and best.step == step else ""
+        yield f"{path}  step {step}  {manifest.world} workers  {size / 1e6:.2f} MB{figures}{mark}"
+    if end:
+        yield end

@@ -1,0 +1,53 @@
+"""A learning-rate schedule that goes by a held-out metric (ReduceLROnPlateau), in the place of one that goes by steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from weft.errors import CheckpointError
+from weft.resilience.scoreboard import Scores
+from weft.task import Task
+
+
+class MetricSchedule:
+    """Steps the task's schedule once for each evaluation, also where one is made again after a failure."""
+
+    def __init__(self, schedule: ReduceLROnPlateau, metric: str) -> None:
+        self.schedule, self.metric = schedule, metric
+        self.evaluated_at = 0
+
+    def step(self) -> None:
+        """An update changes nothing."""
+
+    def state_dict(self) -> dict[str, Any]:
+        rates = [group["lr"] for group in self.schedule.optimizer.param_groups]
+        return {"schedule": self.schedule.state_dict(), "evaluated_at": self.evaluated_at, "rates": rates}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if "evaluated_at" not in state:
+            raise CheckpointError(
+                f"the checkpoint's schedule goes by steps, and the task's by {self.metric}: resume with the task it was made by."
+            )
+        self.schedule.load_state_dict(state["schedule"])
+        self.evaluated_at = state["evaluated_at"]
+        for group, rate in zip(self.schedule.optimizer.param_groups, state["rates"], strict=True):
+            group["lr"] = rate
+
+
+def make_schedule(task: Task, optimizer: torch.optim.Optimizer, total_steps: int, metric: str) -> Any:
+    """The task's, to be stepped after every update; None if it has none. ``metric``: Facts.schedule_metric."""
+    schedule = task.schedule(optimizer, total_steps)
+    return MetricSchedule(schedule, metric) if isinstance(schedule, ReduceLROnPlateau) else schedule
+
+
+def follow_scores(schedule: Any, scores: Scores) -> None:
+    """Give the newest evaluation to a schedule that watches a metric."""
+    if isinstance(schedule, MetricSchedule) and scores.step > schedule.evaluated_at:
+        value = scores.metrics.get(schedule.metric)
+        schedule.schedule.step(math.nan if value is None else value)
+        schedule.evaluated_at = scores.step

@@ -1,0 +1,309 @@
+"""--keep-best, --stop-early and ReduceLROnPlateau do what a plain loop does, whoever dies and when."""
+
+from __future__ import annotations
+
+import copy
+import json
+import math
+import os
+import signal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+from tests.laws.reference import Regression, distance, seed
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from typer.testing import CliRunner
+
+import weft
+from weft.cli import app
+from weft.config import FIRST_PART
+from weft.data.sampler import Sampler
+from weft.data.seeding import key_int
+from weft.driver.supervision.stopping import Interrupts
+from weft.errors import CheckpointError, Paused
+from weft.events import read_events
+from weft.resilience import checkpoint
+from weft.testing import kill, raise_error
+
+EVERY, PATIENCE, STEPS = 3, 4, 120
+JOB: dict[str, Any] = {
+    **{"workers": 2, "steps": STEPS, "dtype": "float64", "eval_every": EVERY, "save_every": 4, "keep": 1},
+    **{"keep_best": "loss", "stop_early": f"loss:patience={PATIENCE}"},
+}
+QUICK = JOB | {"cluster": "inprocess"}
+REPLICATED = weft.ParameterServer(servers=3, replicas=2)
+
+
+class Plateau(Regression):
+    def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
+        return ReduceLROnPlateau(optimizer, factor=0.7, patience=1)
+
+
+class Truth(NamedTuple):
+    steps: int
+    last: dict[str, Tensor]
+    best_step: int
+    best_loss: float
+    best: dict[str, Tensor]
+
+
+def held_out_loss(model: nn.Module) -> float:
+    seed(key_int(0, "data"))
+    return Plateau().loss(model, [t.double() for t in Plateau().data()[1][:]]).item()
+
+
+@pytest.fixture(scope="module")
+def truth() -> Truth:
+    task = Plateau()
+    seed(key_int(0, "data"))
+    train, _ = task.data()
+    seed(key_int(0, "init"))
+    model = task.model().double()
+    optimizer = task.optimizer(model.parameters())
+    schedule, sampler = task.schedule(optimizer, STEPS), Sampler(len(train), 24, 0, 1, 0)
+    best: Any = (0, math.inf, {})
+    for step in range(1, STEPS):
+        optimizer.zero_grad()
+        task.loss(model, [t.double() for t in train[sampler.next().indices.tolist()]]).backward()
+        optimizer.step()
+        if step % EVERY == 0:
+            schedule.step(loss := held_out_loss(model))
+            if loss < best[1]:
+                best = (step, loss, copy.deepcopy(model.state_dict()))
+            if step == best[0] + PATIENCE * EVERY:
+                assert optimizer.param_groups[0]["lr"] < 0.03
+                return Truth(step, model.state_dict(), *best)
+    raise AssertionError("the plain loop does not end early")
+
+
+def check_equal(result: weft.RunResult, truth: Truth) -> None:
+    assert (result.steps, result.best_step) == (truth.steps, truth.best_step)
+    assert f"since step {truth.best_step}" in result.ended_early
+    assert result.best_metrics["loss"] == pytest.approx(truth.best_loss, rel=1e-9)
+    assert distance(result.model().state_dict(), truth.last) < 1e-9
+    assert distance(result.model(best=True).state_dict(), truth.best) < 1e-9
+    saved = checkpoint.list_checkpoints(Path(result.run_dir) / "checkpoints")
+    assert [checkpoint.step_of(path) for path in saved] == [truth.best_step, truth.steps]
+
+
+def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
+    """Where no plain loop makes the same steps: with what follows from the run's own evaluations."""
+    folder = Path(result.run_dir)
+    losses = {e.step: e.values["loss"] for e in read_events(folder / "events.jsonl") if e.kind == "eval"}
+    assert list(losses) == list(range(EVERY, result.steps + 1, EVERY))
+    assert result.best_step == min(losses, key=losses.__getitem__) == result.steps - PATIENCE * EVERY
+    assert held_out_loss(result.model(best=True)) == pytest.approx(result.best_metrics["loss"], rel=1e-9)
+    optimizer = Plateau().optimizer([nn.Parameter(torch.ones(1))])
+    schedule = Plateau().schedule(optimizer, STEPS)
+    for loss in losses.values():
+        schedule.step(loss)
+    parts = checkpoint.load(checkpoint.list_checkpoints(folder / "checkpoints")[-1]).parts
+    saved = {part["optimizer"]["param_groups"][0]["lr"] for part in parts.values() if "optimizer" in part}
+    assert saved == {optimizer.param_groups[0]["lr"]} if rates else len(saved) == 1
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        weft.AllReduce(shared_step="on"),
+        weft.ParameterServer(servers=2),
+        "sharded",
+        "tensor",
+        weft.Pipeline(schedule="1f1b"),
+    ],
+    ids=str,
+)
+def test_equal_to_a_plain_loop(tmp_path: Path, truth: Truth, pattern: Any) -> None:
+    check_equal(weft.run(Plateau(), pattern=pattern, run_dir=tmp_path, **JOB), truth)
+
+
+@pytest.mark.parametrize(
+    "pattern", [weft.LocalSGD(every=EVERY), weft.Gossip(), weft.Federated(clients=4, local_steps=2)], ids=str
+)
+def test_workers_that_train_apart(tmp_path: Path, pattern: Any) -> None:
+    job = QUICK | {"pattern": pattern, "steps": 5000, "save_every": 2 * EVERY}
+    whole = weft.run(Plateau(), run_dir=tmp_path / "whole", **job)
+    check_consistent(whole)
+    with pytest.raises(weft.MemberFailed):
+        weft.run(Plateau(), run_dir=tmp_path / "run", faults=[raise_error(1, whole.steps - 2)], **job)
+    resumed = weft.resume(tmp_path / "run", task=Plateau())
+    assert (resumed.steps, resumed.best_metrics) == (whole.steps, whole.best_metrics)
+    assert distance(resumed.model().state_dict(), whole.model().state_dict()) == 0
+
+
+def broken_off(run_dir: Path, step: int) -> Path:
+    with pytest.raises(weft.MemberFailed):
+        weft.run(Plateau(), run_dir=run_dir, faults=[raise_error(1, step)], **QUICK)
+    return run_dir
+
+
+@pytest.mark.parametrize(("after_best", "pattern"), [(0, "allreduce"), (2, "ps"), (7, "allreduce"), (11, "ps")])
+def test_a_resume_goes_on_counting(tmp_path: Path, truth: Truth, after_best: int, pattern: str) -> None:
+    broken_off(tmp_path, truth.best_step + after_best)
+    check_equal(weft.resume(tmp_path, task=Plateau(), pattern=pattern, workers=3), truth)
+
+
+def test_a_pause_does_not_count(tmp_path: Path, truth: Truth) -> None:
+    """As those of `weft tune`."""
+    pause = Interrupts()
+    pause.pause_at = (truth.best_step + 1) / STEPS
+    with pytest.raises(Paused):
+        weft.resume(broken_off(tmp_path, 2), task=Plateau(), interrupts=pause)
+    check_equal(weft.resume(tmp_path, task=Plateau()), truth)
+
+
+def test_another_metric_begins_anew(tmp_path: Path, truth: Truth) -> None:
+    result = weft.resume(
+        broken_off(tmp_path, truth.steps - 1), task=Plateau(), keep_best="loss:max", stop_early="loss:max:patience=4"
+    )
+    assert result.resumed_at < result.best_step == result.steps - PATIENCE * EVERY
+    assert "--keep-best was loss" in (tmp_path / "plan.json").read_text()
+
+
+class DiesSaving(Plateau):
+    """Whoever first commits the checkpoint of ``step`` is killed, before or after that."""
+
+    def __init__(self, step: int, when: str, mark: Path) -> None:
+        super().__init__()
+        self.step, self.when, self.mark, self.launcher = step, when, mark, os.getpid()
+
+    def data(self) -> Any:
+        commit = checkpoint.store.commit
+
+        def dying(*args: Any, **known: Any) -> Any:
+            if known["step"] == self.step and not self.mark.exists():
+                self.mark.touch()
+                if self.when == "after":
+                    commit(*args, **known)
+                os.kill(os.getpid(), signal.SIGKILL)
+            return commit(*args, **known)
+
+        if os.getpid() != self.launcher:
+            checkpoint.commit = checkpoint.store.commit = dying
+        return super().data()
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("step", ["best_step", "steps"])
+@pytest.mark.parametrize(
+    "job",
+    [{"restarts": 1}, {"pattern": "ps"}, {"pattern": REPLICATED, "restarts": 0}],
+    ids=["restart", "server", "new lead"],
+)
+def test_killed_while_saving(tmp_path: Path, truth: Truth, job: dict[str, Any], step: str, when: str) -> None:
+    task = DiesSaving(getattr(truth, step), when, tmp_path / "died")
+    check_equal(weft.run(task, run_dir=tmp_path / "run", **JOB | job), truth)
+    assert task.mark.exists()
+
+
+@pytest.mark.multiprocess
+def test_servers_that_return_go_on_counting(tmp_path: Path, truth: Truth) -> None:
+    faults = [kill(2, truth.best_step + 5)]
+    check_equal(weft.run(Plateau(), pattern=REPLICATED, faults=faults, run_dir=tmp_path, **JOB), truth)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("when", "restarts"), [("before", None), ("after", 0)])
+def test_peers_lose_the_one_that_saves(tmp_path: Path, when: str, restarts: int | None) -> None:
+    task = DiesSaving(4 * EVERY, when, tmp_path / "died")
+    job = JOB | {"workers": 3, "steps": 5000, "link": "tcp", "restarts": restarts}
+    check_consistent(weft.run(task, pattern="gossip", run_dir=tmp_path / "run", **job), rates=False)
+    assert task.mark.exists()
+
+
+class Scripted(Regression):
+    """Its metric "score" is, after each step, the next of ``values``."""
+
+    def __init__(self, *values: float) -> None:
+        super().__init__()
+        self.values = values
+
+    def model(self) -> nn.Module:
+        model = super().model()
+        model.register_buffer("steps", torch.zeros((), dtype=torch.int64))
+        return model
+
+    def loss(self, model: Any, batch: Any) -> Tensor:
+        model.steps += model.training
+        return super().loss(model, batch)
+
+    def evaluate(self, model: Any, batch: Any) -> Any:
+        return {"score": (self.values[(int(model.steps) - 1) % len(self.values)], 1)}
+
+
+@pytest.mark.parametrize(
+    ("values", "options", "best", "end"),
+    [
+        ((1, 2, 2, 2, 3, 4), "", 2, 4),
+        ((math.nan, 1, math.inf, math.nan, 5, 6), "", 2, 4),
+        ((math.nan,), "", 0, 2),
+        ((1, 1.25, 1.5, 9, 9, 9), ":min_delta=0.5", 3, 3),
+        ((1, 0, 2, 3, 0, 0), "", 4, 6),
+    ],
+)
+def test_what_is_better(tmp_path: Path, values: tuple[float, ...], options: str, best: int, end: int) -> None:
+    watched = {"keep_best": "score:max", "stop_early": f"score:patience=2{options}"}
+    result = weft.run(Scripted(*values), steps=6, cluster="inprocess", run_dir=tmp_path, **watched)
+    assert (result.best_step, result.steps, bool(result.ended_early)) == (best, end, end < 6)
+    if best:
+        assert result.model(best=True).steps == best
+    else:
+        with pytest.raises(CheckpointError, match="finite score"):
+            result.model(best=True)
+
+
+@pytest.mark.parametrize(
+    ("asked", "words"),
+    [
+        ({"keep_best": "auc"}, "Possible: loss, score"),
+        ({"stop_early": "score"}, "score:max or score:min"),
+        ({"keep_best": "loss:patience=2"}, "rmse:min"),
+        *(
+            ({"stop_early": text}, "patience=N")
+            for text in ("loss:patience=0", "loss:5", "loss:min:max", "loss:min_delta=nan")
+        ),
+    ],
+)
+def test_refusals(tmp_path: Path, asked: dict[str, Any], words: str) -> None:
+    with pytest.raises(weft.ConfigError, match=words):
+        weft.run(Scripted(1), cluster="inprocess", run_dir=tmp_path, **asked)
+
+
+def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> None:
+    class Named(Scripted):
+        schedule_metric = "score"
+
+        def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
+            return ReduceLROnPlateau(optimizer, "max", factor=0.5, patience=0)
+
+    weft.run(Named(1, 0, 0, 0, 2), steps=5, cluster="inprocess", check_equivalence=2, run_dir=tmp_path / "run")
+    state = checkpoint.load(tmp_path / "run/checkpoints/step-00000005").parts[FIRST_PART]
+    assert state["optimizer"]["param_groups"][0]["lr"] == 0.05 / 8
+    for Named.schedule_metric, words in (("loss", "mode='min'"), ("auc", "Possible: loss, score")):
+        with pytest.raises(weft.TaskError, match=words):
+            weft.run(Named(1), cluster="inprocess", run_dir=tmp_path / "refused")
+
+
+def test_the_command_line(tmp_path: Path) -> None:
+    def said(line: str) -> str:
+        done = CliRunner().invoke(app, line.replace("RUN", str(tmp_path)).split())
+        assert done.exit_code == 0, done.output
+        return " ".join(done.output.split())
+
+    told = said(
+        "run digits-mlp --cluster inprocess --stop-early accuracy:patience=2 --keep-best accuracy --run-dir RUN"
+    )
+    result = weft.RunResult.from_json(json.loads((tmp_path / "result.json").read_text()))
+    assert all(words in told for words in ("--eval-every", f"ended early at step {result.steps} of", "--best"))
+    listed = said("ckpt list RUN")
+    assert listed.partition("(best accuracy)")[0].rpartition(" step ")[2].startswith(f"{result.best_step} ")
+    assert listed.endswith(result.ended_early)
+    assert f"step {result.best_step} " in said("export RUN --best --to torch")
+    before = torch.get_rng_state()
+    assert distance(result.model(best=True).state_dict(), torch.load(tmp_path / "model.pt")) == 0
+    assert torch.equal(before, torch.get_rng_state())
