@@ -38,6 +38,7 @@ from weft.patterns.training.collected_gradients import collect, dense, put_back
 from weft.patterns.training.data_feed import SPARE, make_feed, readable
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.liars import Liars
+from weft.patterns.training.metric_schedule import follow_scores, make_schedule
 from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ModelParameters
 from weft.patterns.training.pictures import show
@@ -243,7 +244,7 @@ class Replica(WorkerModel):
         return Liars.among_workers(self.ctx.config).taught(train, self.ctx.rank)
 
     def _make_schedule(self) -> Any:
-        return self.task.schedule(self.optimizer, self.ctx.total_steps)
+        return make_schedule(self.task, self.optimizer, self.ctx.total_steps, self.ctx.facts.schedule_metric)
 
     def _make_model(self) -> nn.Module:
         model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
@@ -549,12 +550,13 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.check_task("evaluate")
         return metrics
 
-    at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate)
-    if replica.step == ctx.total_steps:  # it died after its last update, before its result
-        yield SafePoint(replica.step, False, True, StepReport(), *at_safe_point)
-    meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.carried_aside)
+    at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(follow_scores, replica.schedule))
     memory, watched = replica.memory, min(ctx.total_steps, replica.step + WATCHED_STEPS)
     with contextlib.closing(exchange):
+        ended = replica.step == ctx.total_steps
+        if ended or ctx.scoreboard.is_due(replica.step):  # it broke off after this update, before what follows from it
+            yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point)
+        meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.carried_aside)
         while replica.step < ctx.total_steps:
             meter.begin()
             report = replica.report = StepReport()
