@@ -429,8 +429,8 @@ def keep_score(
     if is_unsaved and (is_best or why_end or is_saved(point, job)):
         with span("save"):
             save(point, reporter, job, link, scores, before.best if regroups else None)
-            if regroups:  # peers that lose the one who commits go on with the best before
-                link.barrier()
+    if regroups:  # no peer counts it before it is told and saved: else they go on with the best before
+        link.barrier()
     board.scores = scores
     if reporter.leads:
         is_last = point.ended or why_end
