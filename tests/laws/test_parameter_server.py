@@ -390,17 +390,20 @@ def test_corrections_learn(tmp_path: Path, correction: Any) -> None:
 
 
 class Uneven(DigitsMLP):
-    """A quarter of all shares, drawn by their numbers, takes ten times as long."""
+    """A quarter of all shares, drawn by their numbers, takes ten times as long, and a few so long that no patience lasts."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if torch.is_grad_enabled():
-            time.sleep(0.02 if random.Random(str(float(batch[0].sum()))).random() < 0.25 else 0.002)
+            drawn = random.Random(str(float(batch[0].sum()))).random()
+            time.sleep(0.4 if drawn < 0.01 else 0.02 if drawn < 0.25 else 0.002)
         return super().loss(model, batch)
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("staleness", [4, "none"])
 def test_by_default_late_gradients_and_momentum_learn(tmp_path: Path, staleness: Any) -> None:
-    settings: dict[str, Any] = {"cluster": "inprocess", "workers": 4, "steps": 200, "seed": 3}
+    """In processes: of threads one computes at a time, so that a slow one holds up all."""
+    settings: dict[str, Any] = {"cluster": "local", "workers": 4, "steps": 200, "seed": 3}
     result = weft.run(Uneven(), ParameterServer(staleness=staleness), run_dir=tmp_path / "run", **settings)
     assert max(lateness(tmp_path / "run")) > 0
     assert result.metrics["accuracy"] > 0.9
