@@ -16,7 +16,6 @@ from tests.report.runs import event, make_folder
 
 import weft
 from weft.comparison.entries import parse_entries
-from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.events import Event, read_events
 from weft.report.audience import Audience
 from weft.tasks.digits import DigitsMLP
@@ -126,7 +125,7 @@ def test_an_unknown_keyword_says_what_to_write(
 
 def test_the_advice_for_a_comparison_can_be_followed() -> None:
     with pytest.raises(TypeError, match="among the patterns") as caught:
-        explains_unknown_arguments(weft.compare)("digits", "allreduce,localsgd", every=5, start=2)
+        weft.compare("digits", "allreduce,localsgd", every=5, start=2)
     (entry,) = parse_entries(str(caught.value).split("'")[-2], 2)
     assert (entry.pattern, entry.options) == ("localsgd", {"every": "5", "start": "2"})
 

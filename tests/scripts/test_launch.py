@@ -14,7 +14,9 @@ import pytest
 import weft
 from weft.errors import ConfigError
 from weft.events import read_events
+from weft.finished_run.difference import diff_runs
 from weft.report.html import write_report
+from weft.testing.hosts import hosts
 
 pytestmark = pytest.mark.multiprocess
 
@@ -103,3 +105,31 @@ def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: in
         assert launcher.wait(100) == status
     assert workers
     assert all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(workers, 10)[1])
+
+
+@pytest.mark.slow
+@pytest.mark.hosts
+def test_two_hosts_with_unequal_numbers_of_workers(tmp_path: Path) -> None:
+    script = TRAINS.replace("attach()", "attach(insecure=True); torch.manual_seed(0)").replace(
+        "not run.load()", "False"
+    )
+    assert start(tmp_path, [sys.executable, "train.py"], script, WEFT_RUN_DIR="alone").returncode == 0
+    with hosts(2) as both:
+        torchrun = f"-m torch.distributed.run --nnodes 2 --master-addr {both[0].address} --master-port 7000".split()
+        agents = [
+            host.popen(
+                [
+                    "env",
+                    "WEFT_RUN_DIR=run",
+                    sys.executable,
+                    *torchrun,
+                    f"--node-rank={k}",
+                    f"--nproc-per-node={2 - k}",
+                    "train.py",
+                ],
+                cwd=tmp_path,
+            )
+            for k, host in enumerate(both)
+        ]
+        assert [agent.wait(250) for agent in agents] == [0, 0]
+    assert diff_runs(tmp_path / "run", tmp_path / "alone").relative_to_norm < 1e-5

@@ -17,6 +17,7 @@ from weft.comparison.shaped_network import ShapedNetwork, place_for
 from weft.comparison.trials import Request, Trials, Watcher
 from weft.config import COMPARED
 from weft.driver import Interrupts
+from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted
 from weft.machine.resource_limits import usable_cores
 from weft.run_settings import DEFAULTS
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 WORKERS = 2
 
 
+@explains_unknown_arguments
 def compare(
     task: Task | str,
     patterns: str | Sequence[str] = ALL,

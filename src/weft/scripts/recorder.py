@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import shlex
 import sys
 import time
 from typing import Any
@@ -28,6 +27,8 @@ class Warnings(Silent):
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":
             say(f"warning: {event.values['text']}")
+        elif event.kind == "tracker":
+            say(event.values["text"])
 
 
 def say(text: str) -> None:
@@ -62,9 +63,7 @@ class Recorder:
         """``batch``: the global one; 0: no loader tells."""
         if not self.writes or self._plan is not None:
             return
-        config = self.config
-        task = msgspec.structs.replace(config.task, options={"script": shlex.quote(sys.argv[0])})
-        self.config = config = msgspec.structs.replace(config, batch=batch, task=task)
+        self.config = config = msgspec.structs.replace(self.config, batch=batch)
         self._plan = plan_of(config, facts, transport)
         if config.workers > 1:
             options = "".join(f" {name}={value}" for name, value in changed_options(config).items())

@@ -112,7 +112,10 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
         )
     check_options(registry.build(name, request.options))
     config = Config(
-        task=TaskRef(name=Path(command[0]).stem.strip("-_") or SCRIPT),
+        task=TaskRef(
+            name=Path(command[0]).stem.strip("-_") or SCRIPT,
+            options={"script": command[0], "args": shlex.join(command[1:])},
+        ),
         pattern=name,
         pattern_options=request.options,
         workers=workers,
