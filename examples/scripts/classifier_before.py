@@ -23,15 +23,18 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
 
 for epoch in range(args.epochs):
     model.train()
+    total = 0.0
     for x, y in loader:
         optimizer.zero_grad()
-        nn.functional.cross_entropy(model(x), y).backward()
+        loss = nn.functional.cross_entropy(model(x), y)
+        loss.backward()
         optimizer.step()
+        total += loss.item() * len(y)
     scheduler.step()
 
     model.eval()
     with torch.no_grad():
         correct = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
-    print(f"epoch {epoch + 1}: accuracy {correct / len(test):.4f}")
+    print(f"epoch {epoch + 1}: loss {total / len(train):.4f}, accuracy {correct / len(test):.4f}")
 
 torch.save(model.state_dict(), "classifier.pt")

@@ -34,7 +34,7 @@ while run.step < 6:
     run.log(error=run.mean(loss))
     run.save(saved=True)
     if is_new and run.rank == 1 and run.step == 3:
-        raise ValueError("bad file")
+        raise EOFError("bad file")
 run.print("done", *sys.argv[1:])
 """
 
@@ -52,7 +52,8 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     command = [*LAUNCH, "-p", "localsgd", "-o", "every=2", "--track", "tensorboard", "train.py", "--workers", "7", "-o"]
     failed = start(tmp_path, command, TRAINS)
     assert failed.returncode == 1
-    assert "worker 1 failed: ValueError: bad file" in failed.stderr
+    assert "worker 1 failed: EOFError: bad file" in failed.stderr
+    assert "run.barrier()" in failed.stderr
     assert 'train.py", line 14' in failed.stderr
     with pytest.raises(ConfigError, match="weft launch"):
         weft.resume(tmp_path / "run")

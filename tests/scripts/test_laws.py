@@ -41,6 +41,9 @@ class Plain:
     def mean(self, value: Any) -> Any:
         return value
 
+    def split(self, batch: Any, dim: int) -> Any:
+        return batch
+
     sum = gather = weigh = mean
 
 
@@ -116,7 +119,8 @@ def train(attach: Any, kind: str) -> dict[str, Tensor]:
             scaler.unscale_(optimizer)
             if kind not in ("sparse", "sum", "sgd"):
                 norm = nn.utils.clip_grad_norm_(model.parameters(), 0.5).item()
-                told += [norm, run.mean(loss.item())] if kind in ("plain", "tokens") else []
+                by_hand = model.layers[2].weight.grad.norm().item()
+                told += [norm, by_hand, run.mean(loss.item())] if kind in ("plain", "tokens") else []
             scaler.step(optimizer)
             scaler.update()
             scheduler.step()
@@ -220,6 +224,17 @@ def own_checkpoints(attach: Any) -> Any:
     return model.state_dict()
 
 
+def time_first_with_a_penalty(attach: Any) -> Any:
+    run, model = attach(), nn.RNN(2, 3)
+    model, optimizer = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    for _ in range(3):
+        optimizer.zero_grad()
+        loss = model(run.split(torch.randn(6, 5, 2), dim=1))[0].square().mean()
+        (loss + sum(getattr(p, "full_tensor", p.clone)().abs().sum() for p in model.parameters()) / 10).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
 def evaluation(attach: Any) -> Any:
     run, model = attach(), Net()
     model, loader = run.prepare(model, DataLoader(examples(), batch_size=10))
@@ -233,7 +248,10 @@ def evaluation(attach: Any) -> Any:
 @pytest.mark.parametrize(
     ("pattern", "script"),
     [
-        *itertools.product(("allreduce", "sharded"), (two_models, one_after_the_other, own_checkpoints, evaluation)),
+        *itertools.product(
+            ("allreduce", "sharded"),
+            (two_models, one_after_the_other, own_checkpoints, time_first_with_a_penalty, evaluation),
+        ),
         ("allreduce", line_search),
     ],
 )

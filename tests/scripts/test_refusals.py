@@ -58,6 +58,17 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
         ({"within": "run.is_main and run.mean(loss)"}, r"rank 0 calls run.mean \(train.py:14\); rank 1 calls backward"),
         ({"within": "if run.rank: break"}, "rank 1 has come to the end"),
         ({"within": "if run.rank: break", "pattern": "localsgd every=2"}, "rank 1 has come to the end"),
+        *(
+            (
+                {
+                    "after": "model[0].bias.data += 0; model.load_state_dict({'1.bias': early[0, :1]}, False)",
+                    "pattern": pattern,
+                },
+                "run.barrier",
+            )
+            for pattern in POSSIBLE
+        ),
+        ({"end": "model[0].bias.data = model[0].bias.data.clamp(0)", "pattern": "sharded"}, "write in place"),
         ({"end": "run.is_main and run.save()"}, "rank 0 calls run.save"),
         ({"within": "optimizer.param_groups[0]['lr'] = 1e-7 * (1 + run.rank)"}, "learning rates"),
         ({"within": "model[0].bias.data += torch.randn(2)"}, "models differ"),
@@ -95,10 +106,26 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-def test_the_model_of_one_worker_is_not_saved_without_a_word(tmp_path: Path) -> None:
-    start(tmp_path, "localsgd every=3", within="model.state_dict()")
-    (warning,) = (event for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning")
-    assert "run.sync()" in warning.values["text"]
+@pytest.mark.parametrize(
+    ("lines", "said"),
+    [
+        ({"within": "model.state_dict()", "pattern": "localsgd every=3"}, "run.sync()"),
+        ({"after": "model.state_dict()['0.bias'].zero_()", "pattern": "sharded"}, "is a copy"),
+        ({"within": "loss += nn.MSELoss(reduction='sum')(model[0](x), x)"}, "reduction='sum'"),
+        (
+            {"within": "loss = nn.CrossEntropyLoss(torch.rand(2))(model[0](x), torch.tensor([0, 1])) / 2"},
+            "class weights",
+        ),
+        ({"within": "loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100]))"}, "leaves out"),
+        ({"within": "loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100])); run.weigh(1)"}, ""),
+        ({"within": "loss = nn.MSELoss(reduction='sum')(model[0](x), x) / len(x)"}, ""),
+        ({"within": "torch.rand(3)", "end": "run.prepare(DataLoader(random_split(rows, [6, 6])[0], 2))"}, ""),
+    ],
+)
+def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: str) -> None:
+    start(tmp_path, **lines)
+    told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]
+    assert [said in text for text in told] == [True] * bool(said)
 
 
 @pytest.mark.parametrize(

@@ -11,16 +11,14 @@ from torch.autograd import Variable
 from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
-from weft.errors import Incompatible, Mismatch
+from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.base import Resume
 from weft.patterns.gossip.membership import give
 from weft.patterns.training.collected_gradients import put_back
-from weft.patterns.training.equal_copies import SAMPLES
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import all_finite
-from weft.scripts.local_batches import are_alike, checksum
 from weft.scripts.lockstep import Call
 from weft.scripts.script_model import GradientWeight, ScriptModel
 from weft.scripts.synchronous import Synchronous
@@ -94,20 +92,17 @@ class AllReduceTraining(Synchronous):
 
     def after_step(self) -> None:
         if (steps := self.lockstep.steps) & (steps - 1) == 0:
-            self._check_equal()
+            self.check_equal()
+
+    def begin_pass(self) -> int:
+        steps = super().begin_pass()
+        self.check_equal()
+        return steps
 
     def end_pass(self, steps_before: int) -> None:
+        super().end_pass(steps_before)
         if self.lockstep.steps > steps_before:
-            self._check_equal()
-
-    def _check_equal(self) -> None:
-        stepped = (p.detach() for each in self.stepping for group in each.param_groups for p in group["params"])
-        some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)] for p in stepped]
-        if not are_alike(self.lockstep.agree(Call.SYNC, checksum(some))):
-            raise Mismatch(
-                f"after step {self.lockstep.steps} the workers' models differ. Weft averages what loss.backward() gives to the parameters that run.prepare has seen; "
-                "the script also changes them by something that each worker has for itself: torch.autograd.grad, random numbers, a new layer, or a file that only one loads."
-            )
+            self.check_equal()
 
     def take_gradients_of(self, skipper: int) -> None:
         params = self.replica.params

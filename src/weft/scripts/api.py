@@ -22,6 +22,7 @@ from weft.driver.request import name_pattern
 from weft.errors import ConfigError, Mismatch, WeftError, to_wire
 from weft.patterns.base import Pattern
 from weft.scripts.attached_run import AttachedRun
+from weft.scripts.hints import hint_for
 from weft.scripts.lockstep import DECIDE_TOGETHER, Lockstep, line_of_script
 from weft.scripts.random_numbers import set_state, state_of_first
 from weft.scripts.recorder import Recorder, say
@@ -114,6 +115,8 @@ class Process:
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child, or a prompt at which the user goes on
             self.print_error(kind, error, stack)
             return
+        if self.run is not None and self.run.workers > 1 and (hint := hint_for(error)):
+            error.add_note(f"weft: {hint}")
         wire = to_wire(error, "".join(traceback.format_exception(error)))
         if isinstance(error, WeftError):
             if isinstance(error, Mismatch) and error.ranks:  # a link's, which knows nothing of scripts

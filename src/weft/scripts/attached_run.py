@@ -128,14 +128,17 @@ class AttachedRun:
 
     # -- batches
 
-    def split(self, *batch: Any) -> Any:
-        """This worker's rows of worker 0's batch, for a script without a DataLoader: ``x, y = run.split(*get_batch())``. Tensors, or dicts and lists of them."""
+    def split(self, *batch: Any, dim: int = 0) -> Any:
+        """This worker's rows of worker 0's batch, for a script without a DataLoader: ``x, y = run.split(*get_batch())``.
+
+        Tensors, or dicts and lists of them, whose examples lie along ``dim``: 1 where time comes first.
+        """
         training = self._training()
         training.end_batch()
         self._lockstep.agree(Call.SPLIT)
-        whole, total = of_first_worker(batch[0] if len(batch) == 1 else batch, training.link)
+        whole, total = of_first_worker(batch[0] if len(batch) == 1 else batch, training.link, dim)
         share = training.share_rule(total)(total)
-        return training.begin_batch(cut(whole, share), share)
+        return training.begin_batch(cut(whole, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
         """Before backward: over how many this worker's loss is the mean, where that is not its examples: ``run.weigh((labels != -100).sum())``."""

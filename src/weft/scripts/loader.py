@@ -122,7 +122,7 @@ class PreparedLoader:
                 seeds.manual_seed(seed + link.rank)
         batches = global_batches(own.batch_sampler, common)
         if training.evaluates:
-            batches = with_full_end(batches, link.world)
+            batches = with_full_end(batches, link.world * (2 if (own.batch_size or 0) >= 4 * link.world else 1))
         loader = self._like_original(batch_sampler=LocalIndices(), collate_fn=own.collate_fn, generator=seeds)
         assert isinstance(loader.batch_sampler, LocalIndices)
         asked = loader.batch_sampler.begin(itertools.islice(batches, done, None), share_of)

@@ -11,11 +11,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_flatten, tree_map, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
 from weft.comm.link import Link, tell_all
 from weft.errors import DataError
 from weft.patterns.training.batch_placement import tensors_in
+from weft.patterns.training.equal_copies import SAMPLES
 from weft.task import parts_of
 
 MARK = "_weft_share"  # an attribute of a batch's tensors
@@ -74,31 +75,34 @@ def moved(batch: Any, device: torch.device) -> Any:
     return tree_map(lambda part: part.to(device) if callable(getattr(part, "to", None)) else part, batch)
 
 
-def cut(batch: Any, share: Share) -> Any:
-    """Of each tensor that has a row for each example, those of ``share``."""
-    return tree_map(lambda part: part[share.start : share.stop] if rows_of(part) == share.total else part, batch)
+def cut(batch: Any, share: Share, dim: int) -> Any:
+    return tree_map_only(
+        Tensor, lambda part: part.narrow(dim, share.start, share.stop - share.start).contiguous(), batch
+    )
 
 
-def rows_of(part: Any) -> int:
-    return len(part) if isinstance(part, Tensor) and part.dim() else 0
+def rows_of(part: Any, dim: int) -> int:
+    return part.size(dim) if isinstance(part, Tensor) and -part.dim() <= dim < part.dim() else 0
 
 
-def of_first_worker(batch: Any, link: Link) -> tuple[Any, int]:
+def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
     """Rank 0's batch, and how many examples it has. Each rank gives one of the same form."""
     parts, form = tree_flatten(batch)
     if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
         raise DataError(
             f"run.split takes tensors, in tuples, lists and dicts, and was given a {type(strange[0]).__name__}."
         )
-    if len(rows := {rows_of(part) for part in parts if part is not None}) != 1 or 0 in rows:
-        raise DataError(f"run.split takes tensors with a row for each example, and these have {sorted(rows)} rows.")
+    if len(rows := {rows_of(part, dim) for part in parts if part is not None}) != 1 or 0 in rows:
+        raise DataError(
+            f"run.split takes tensors whose examples lie along dim={dim}, and these have {sorted(rows)} there."
+        )
     if link.world > 1:
         shapes = tell_all(link, [None if part is None else [*part.shape] for part in parts])[0]
         parts = [
             part if part is None or link.rank == 0 else part.new_empty(shape) for part, shape in zip(parts, shapes)
         ]
         link.broadcast([part.detach().contiguous() for part in parts if part is not None])
-    return tree_unflatten(parts, form), max(map(rows_of, parts))
+    return tree_unflatten(parts, form), max(rows_of(part, dim) for part in parts)
 
 
 def checksum(value: Any) -> float:
@@ -114,6 +118,10 @@ def checksum(value: Any) -> float:
     if isinstance(value, Mapping):
         return math.fsum(map(checksum, value.values()))
     return math.fsum(math.sqrt(k) * checksum(part) for k, part in zip(itertools.count(1), parts_of(value) or ()))
+
+
+def checksum_of_samples(tensors: Iterable[Tensor]) -> float:
+    return checksum([each.detach().reshape(-1)[:: max(1, each.numel() // SAMPLES)] for each in tensors])
 
 
 def are_alike(numbers: Iterable[float]) -> bool:

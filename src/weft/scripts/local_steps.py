@@ -96,8 +96,13 @@ class LocalTraining(Training):
         super().leave_pass(steps_before)
         self._has_left |= self.lockstep.steps > steps_before
 
+    def begin_pass(self) -> int:
+        if (steps := super().begin_pass()) == self._equal_at:
+            self.check_equal()
+        return steps
+
     def end_pass(self, steps_before: int) -> None:
-        self.lockstep.agree(Call.SYNC)
+        super().end_pass(steps_before)
         if self.lockstep.steps > steps_before:
             every, steps = self.exchange.every, self.lockstep.steps - steps_before
             if isinstance(every, int) and every > steps and not steps_before:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
@@ -17,19 +18,20 @@ from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.replica.dtensors import distributed_like, local, whole
 from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS
-from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, shard, whole_norms
+from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, parts_as_wholes, shard
 from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.gradient_mean import Running, learn_late
+from weft.scripts.local_batches import are_alike, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep, Position
 from weft.scripts.request import WRITE_A_TASK
 from weft.scripts.script_model import ScriptModel
 from weft.scripts.synchronous import Synchronous
-from weft.scripts.training import Hook, parameters_of
+from weft.scripts.training import LOAD_TOGETHER, Hook, parameters_of
 
 TOGETHER = (
-    "Under `sharded` all workers call the model together: evaluate outside of `if run.is_main:`, and leave out a batch by "
+    "Under `sharded` all workers call the model, and read its parameters, together: evaluate outside of `if run.is_main:`, and leave out a batch by "
     "`if run.any(condition): continue`."
 )
 
@@ -74,8 +76,10 @@ class ShardedTraining(Synchronous):
         super().start()
         self.log = WeighingLog()
         self.at_end = contextlib.ExitStack()
+        on_error = sys.excepthook
         self.at_end.enter_context(process_groups(AgreeingLink(self.lockstep)))
-        self.at_end.enter_context(whole_norms())
+        sys.excepthook = on_error  # torch's would put the rank before each line
+        self.at_end.enter_context(parts_as_wholes())
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = Running(self.replica, self.link)
         self.successors = shard(
@@ -84,12 +88,17 @@ class ShardedTraining(Synchronous):
         #: What one worker may ask for alone; the others do their part of gathering it when they next hear of it.
         self.state_dicts: list[Callable[[], Any]] = []
         self._helps = False
+        self._loaded = 0.0  # the checksum of what load_state_dict was given last
+        self._stepped_at = -1  # batches until the last step
+        self._handed_out: list[
+            tuple[Tensor, int]
+        ] = []  # of the last state_dict: tensors that count its writes, and their counts
         self._before_skip: dict[str, Tensor] | None = None  # gradients
         for module in self.modules:
             gather = partial(self._make_whole, len(self.state_dicts))
             self.state_dicts.append(module.state_dict)
             self.handles.append(module.register_state_dict_post_hook(Hook(gather)))
-            self.handles.append(module.register_load_state_dict_pre_hook(Hook(cut_model_state)))
+            self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._before_load)))
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if type(optimizer) not in ELEMENTWISE:
@@ -115,12 +124,28 @@ class ShardedTraining(Synchronous):
 
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False
-        self.lockstep.agree(Call.FORWARD)
+        if not are_alike(self.lockstep.agree(Call.FORWARD, self._loaded)):
+            raise Mismatch(f"the workers have loaded their parts from different models. {LOAD_TOGETHER}")
+        if any(counter._version != before for counter, before in self._handed_out):
+            self.recorder.warn(
+                "the script writes to a state_dict, which under `sharded` is a copy: the model changes only by model.load_state_dict(...)."
+            )
+        self._handed_out = []
+
+    def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *unused: Any) -> None:
+        given = (state.get(prefix + name) for name, _ in module.named_parameters())
+        self._loaded = checksum_of_samples(each for each in given if type(each) is Tensor)
+        self._handed_out = []
+        cut_model_state(module, state, prefix)
+
+    def after_step(self) -> None:
+        self._stepped_at = self.lockstep.batches
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
         asked = [int(each.detail) for each in positions if each.call is Call.WHOLE]
         if not asked:
-            if any(each.call is Call.FORWARD for each in positions):
+            calls = {each.call for each in positions}
+            if Call.FORWARD in calls or (Call.PARTS in calls and self._stepped_at == self.lockstep.batches):
                 return self.lockstep.insist(positions, TOGETHER)
             goes_ahead = super().reconcile(positions)
             if self.lockstep.skipping:
@@ -159,6 +184,7 @@ class ShardedTraining(Synchronous):
             for name, p in owner.named_parameters(remove_duplicate=False):  # tied ones stay one tensor
                 if prefix + name in state:
                     state[prefix + name] = gather(p)
+        self._handed_out = [counter_of(each) for each in gathered.values() if keeps and not each.is_inference()]
 
     def before_step(self, optimizer: Optimizer) -> None:
         super().before_step(optimizer)
@@ -197,7 +223,14 @@ class ShardedTraining(Synchronous):
         self.at_end.close()
 
 
-def cut_model_state(module: nn.Module, state: dict[str, Any], prefix: str, *unused: Any) -> None:
+def counter_of(tensor: Tensor) -> tuple[Tensor, int]:
+    """A tensor without memory whose version goes up with each write to ``tensor``, and that version."""
+    counter = tensor.detach()
+    counter.data = tensor.new_empty(0)
+    return counter, counter._version
+
+
+def cut_model_state(module: nn.Module, state: dict[str, Any], prefix: str) -> None:
     forget_forward(module)
     for name, p in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if type(state.get(name)) in (Tensor, nn.Parameter) and state[name].shape == p.shape:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -19,14 +18,17 @@ from torch.utils.hooks import RemovableHandle
 
 from weft.comm.link import WORLD, Link
 from weft.data.seeding import key_int
-from weft.errors import Incompatible
+from weft.errors import Incompatible, Mismatch
 from weft.patterns.base import Facts, Resume, StepReport
 from weft.patterns.training.loop import Meter
 from weft.patterns.training.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
-from weft.scripts.local_batches import Share, mark, marked_in, moved
+from weft.scripts.local_batches import Share, are_alike, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position
+from weft.scripts.loss_check import BackwardWatch, about_loss
 from weft.scripts.recorder import Recorder
+
+LOAD_TOGETHER = "Load a model on all workers, and call run.barrier() before, if worker 0 has just written it."
 
 
 class Hook:
@@ -57,7 +59,7 @@ class Training:
         self.lockstep, self.recorder, self.model, self.modules, self.sums = lockstep, recorder, model, modules, sums
         self.device = next((p.device for p in model.parameters()), torch.device("cpu"))
         self.config, self.facts = recorder.config, facts
-        self.handles: list[RemovableHandle] = []
+        self.handles: list[RemovableHandle | BackwardWatch] = []
         self.optimizers: list[Optimizer] = []
         self.stepping: list[Optimizer] = []  # the same, or those that they wrap
         self._stepped: set[Optimizer] = set()
@@ -70,11 +72,11 @@ class Training:
         self.seen_twice = 0  # in that pass, by all workers
         self.syncs = True  # False within run.no_sync()
         self.draws_apart = self.link.rank == 0  # with other random numbers than worker 0
-        self._normalises = any(isinstance(each, _BatchNorm) for each in model.modules())
         self._meter, self._report = Meter({WORLD: self.link}), StepReport()
         self._step_began = self._asked = time.perf_counter()
         self.start()
         if self.link.world > 1:
+            self.handles.append(BackwardWatch(self._see_loss))
             self.handles.append(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
         self.params = dict(model.named_parameters())
         lockstep.reconcile = self.reconcile
@@ -108,9 +110,9 @@ class Training:
     # -- batches
 
     def share_rule(self, batch_size: int | None) -> Callable[[int], Share]:
-        """BatchNorm needs two examples, which the short last batch of an epoch may not have for each worker."""
+        """BatchNorm and `.squeeze()` need two examples, which the short last batch of an epoch may not have for each worker."""
         world = self.link.world
-        needs_two = self._normalises and not self.evaluates and (batch_size or 2 * world) >= 2 * world
+        needs_two = not self.evaluates and (batch_size or 2 * world) >= 2 * world
         return partial(Share.of, rank=self.link.rank, world=world, least=1 + needs_two)
 
     def begin_pass(self) -> int:
@@ -144,7 +146,11 @@ class Training:
         self.share = self._counted = None
 
     def end_pass(self, steps_before: int) -> None:
-        """The loader has no batch left."""
+        """The loader has no batch left. Until the next one all workers draw alike, as for a new split of the data."""
+        self.lockstep.agree(Call.SYNC)
+        self.link.broadcast([state := torch.get_rng_state()])
+        torch.set_rng_state(state)
+        self.draws_apart = self.link.rank == 0
 
     def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.before_forward(module)
@@ -171,6 +177,10 @@ class Training:
             seed_torch(key_int(int(torch.randint(2**62, ())), "worker", self.link.rank))
             self.draws_apart = True
         self.factor = factor
+
+    def _see_loss(self, loss: torch.Tensor) -> None:
+        if text := about_loss(loss, self.sums, self._counted is not None):
+            self.recorder.warn(text)
 
     def check_ready(self) -> None:
         """At a backward."""
@@ -252,6 +262,13 @@ class Training:
 
     def sync(self) -> None:
         """All workers have one model afterwards."""
+
+    def check_equal(self) -> None:
+        if not are_alike(self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))):
+            raise Mismatch(
+                f"after step {self.lockstep.steps} the workers' models differ. Beside loss.backward() and the optimizer, the script changes them by something that each "
+                f"worker has for itself: torch.autograd.grad, random numbers, a new layer, or a file. {LOAD_TOGETHER}"
+            )
 
     def schedulers_and_scalers(self) -> dict[str, list[Any]]:
         """Those of the script, by names that are the same in each of its processes. They are looked for, so that no checkpoint lacks one."""

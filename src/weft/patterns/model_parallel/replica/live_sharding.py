@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any, cast
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.blocks import outermost, with_own_parameters
-from weft.patterns.model_parallel.replica.dtensors import whole
+from weft.patterns.model_parallel.replica.dtensors import local, whole
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
 from weft.patterns.training.exchanged_parameters import keeping_attributes
 
@@ -106,11 +108,28 @@ def check(model: nn.Module) -> None:
 
 
 @contextlib.contextmanager
-def whole_norms() -> Iterator[None]:
-    """Meanwhile clip_grad_norm_ returns a plain tensor. Of its DTensor a script would read the norm of this worker's part."""
-    of_parts: Callable[..., Tensor] = clip_grad._get_total_norm
-    clip_grad._get_total_norm = lambda *args, **kwargs: whole(of_parts(*args, **kwargs))
-    try:
+def parts_as_wholes() -> Iterator[None]:
+    """Meanwhile DTensors are safe in a script that does not know of them.
+
+    torch by itself reads the number of this worker's part where that of the whole is meant (``p.grad.norm().item()``), and drops what is assigned to ``p.data``.
+    """
+    norm = clip_grad._get_total_norm
+    reading = {name: partialmethod(read_whole, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
+    with (
+        patch.object(clip_grad, "_get_total_norm", lambda *args, **kwargs: whole(norm(*args, **kwargs))),
+        patch.multiple(DTensor, data=property(cast(Any, Tensor).data.__get__, refuse_assignment), **cast(Any, reading)),
+    ):
         yield
-    finally:
-        clip_grad._get_total_norm = of_parts
+
+
+def read_whole(tensor: DTensor, method: str) -> Any:
+    return getattr(whole(tensor.detach()), method)()
+
+
+def refuse_assignment(tensor: DTensor, value: Tensor) -> None:
+    if (
+        value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
+    ):  # `p.data += x` assigns it to itself
+        raise Incompatible(
+            "under `sharded` what is assigned to p.data would be lost: write in place (p.data.copy_(...), p.data.clamp_(...)), or use --pattern allreduce."
+        )
