@@ -194,6 +194,19 @@ def test_others_join_and_stay_to_the_end(tmp_path: Path, helpers: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.multiprocess
+def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, helpers: Any) -> None:
+    def end(event: Event) -> None:
+        raise ZeroDivisionError
+
+    endless: dict[str, Any] = {"workers": 2, "max_workers": 3, "steps": 10**8, "save_every": 0, "deadline_s": 20}
+    watcher = Watcher(open=Joiners(helpers, lambda: None, 1), view=end, left=end)
+    with pytest.raises(ZeroDivisionError):
+        weft.run("digits-mlp", Gossip(every=10**7), run_dir=tmp_path / "run", observer=watcher, **endless)
+    assert groups(tmp_path / "run") == [[0, 1, 2]]
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
 @pytest.mark.hosts
 @pytest.mark.parametrize("pattern", ["gossip", "ps"])
 def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, pattern: str) -> None:

@@ -72,6 +72,8 @@ class Membership:
                     yield point
                     if self.asked_to_leave():
                         return
+                    if self.ctx.config.max_workers and not point.ended:
+                        self.endpoint.serve(0.0)  # a newcomer cannot wait until this peer next has a partner
                 if link.error is None:
                     return
                 raise link.error  # somebody was lost while the last step was evaluated and saved
