@@ -56,6 +56,8 @@ class Block(NamedTuple):
 
 def blocks() -> Iterator[Block]:
     for page in PAGES:
+        if page.name == "pretrained.md":  # test_pretrained.py runs its blocks, with a model that needs no download
+            continue
         for indent, kind, text in BLOCK.findall(page.read_text()):
             yield Block(page.name, kind, textwrap.dedent(text) if indent else text)
 

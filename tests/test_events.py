@@ -7,6 +7,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
+from weft.driver.supervision.results import Totals
 from weft.events import Event, EventLog, read_events
 
 
@@ -31,3 +32,15 @@ def test_a_long_torn_line_too(tmp_path: Path) -> None:
     path.write_bytes(b"x" * 300_000)
     EventLog(path).close()
     assert path.read_bytes() == b""
+
+
+def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:
+    def tick(member: int, step: int) -> Event:
+        values = {"first": step, "last": step, "examples": 8, "bytes_sent": 0}
+        return Event(kind="ticks", member=member, step=step, time=step, values=values)
+
+    totals = Totals(3)
+    totals.take_up([tick(1, 1), tick(0, 1)], 1)
+    for step in (2, 3):
+        totals.add(tick(0, step))
+    assert totals.speed.examples_per_s == 8

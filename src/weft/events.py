@@ -29,6 +29,8 @@ Kinds and their ``values``:
   mixed     of each peer, when all take the mean of their models: at (the step), digest (of that mean), taken (since the last time, for each
             contributor: its number, exchanges, sum of its weights)
   agreed    the same moment, once: at, peers, digest, distance (of the peers from the mean, as a part of its norm)
+  log       what a script gave to run.log, by name
+  tracker   text; shown, not kept
   saved     path, seconds, bytes
   resumed   path, step; pattern, world: what saved it
   open      address, most, key: others may join there, with that key file if any, until there are so many workers

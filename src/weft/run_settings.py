@@ -85,7 +85,9 @@ SETTINGS: dict[str, Setting] = {
     "attackers": Setting("with --attack: how many lie, the last ones", resumes=False),
     "trace": Setting("record what each worker does when: trace.json, for Perfetto"),
     "tensorboard": Setting("short for --track tensorboard"),
-    "track": Setting("show the run in wandb, mlflow or tensorboard; several with commas between them", metavar="NAMES"),
+    "track": Setting(
+        "show the run in wandb, mlflow or tensorboard; several with commas between them, or none", metavar="NAMES"
+    ),
     "metrics_port": Setting("serve Prometheus metrics on this port of the loopback address (0: any free; -1: none)"),
     "insecure": Setting("under torchrun, or with --join-at: let several hosts talk unencrypted and unauthenticated"),
     "check_equivalence": Setting(

@@ -271,6 +271,8 @@ class Trials:
 
 def eval_every(plan: Plan) -> int:
     """At moments at which all copies of the model are equal, where evaluating takes no exchange of its own."""
+    if every := plan.config.get("eval_every"):  # a schedule that watches a metric counts them
+        return int(every)
     paid = PART * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
     number = min(EVALUATIONS, max(LEAST_EVALUATIONS, paid))
     return max(1, round(plan.steps / number / plan.period)) * plan.period

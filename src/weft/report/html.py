@@ -131,6 +131,8 @@ class Page:
         go_on = "" if own_loop else f" Go on with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
+                if why := self.result.get("ended_early"):
+                    return f"It ended early at step {h.step:,}{of}: {why}."
                 return f"It did all {h.step:,} steps in {format_seconds(h.seconds)}."
             case "going":
                 return f"Process {self.writer} is at step {h.step:,}{of}; this page shows the run as it was at {self.made}."

@@ -33,7 +33,6 @@ from weft.patterns import registry
 from weft.patterns.base import Context, Deposed, Pattern, Resume, SafePoint, StepReport, left_behind
 from weft.patterns.checkpoint_conversion import without
 from weft.patterns.preflight.data_samples import check_same
-from weft.patterns.preflight.optimizer import PLATEAU_MODE, watched_metric
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import own_device
 from weft.resilience import checkpoint
@@ -69,12 +68,6 @@ def learn_facts(seat: Seat) -> None:
     validation.check(config)
     pattern = pattern_of(config)
     facts = preflight(task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus)
-    watched = watched_metric(task, PLATEAU_MODE.get(), pattern.metric_goals(facts))
-    facts = msgspec.structs.replace(facts, schedule_metric=watched)
-    if task.schedule_metric and not watched:
-        facts.warnings.append(
-            f"schedule_metric={task.schedule_metric!r} has no effect, for the task's schedule() returns no ReduceLROnPlateau"
-        )
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     if job.run_dir:

@@ -154,6 +154,7 @@ class Totals:
                 self.add(event)
         self.bytes_sent, self.saving_s = 0, 0.0
         self.spent.clear()
+        self.speed = Speed()  # the worker whose examples it counted may be no more
         self.go_back(step)
 
     def go_back(self, step: int) -> None:

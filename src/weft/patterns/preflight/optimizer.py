@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
-from contextvars import ContextVar
 from typing import Any
 
 import torch
@@ -20,9 +19,6 @@ from weft.patterns.training.exchanged_parameters import not_given
 from weft.patterns.training.optimizer_state import told_beside
 from weft.patterns.training.parameters import whose
 from weft.task import Parameters, Task
-
-#: Of the schedule that was checked last: "min" or "max" if it watches a metric.
-PLATEAU_MODE = ContextVar("PLATEAU_MODE", default="")
 
 
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
@@ -43,9 +39,6 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
 
 
 def check_schedule(schedule: Any, name: str) -> None:
-    PLATEAU_MODE.set("")
-    if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
-        PLATEAU_MODE.set(schedule.mode)
     if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
         raise TaskError(f"{name}.schedule returned {type(schedule).__name__}: return a torch LRScheduler, or None.")
 

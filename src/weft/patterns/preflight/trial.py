@@ -37,6 +37,7 @@ from weft.patterns.preflight.optimizer import (
     has_momentum,
     momentum_before,
     rate_drop,
+    watched_metric,
 )
 from weft.patterns.preflight.step_cost import measure_step_cost
 from weft.patterns.preflight.trial_step import moved, trial_step
@@ -195,6 +196,12 @@ def preflight(
         **of_pattern,
     )
     pattern.check(facts, config)
+    mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
+    facts = msgspec.structs.replace(facts, schedule_metric=watched_metric(task, mode, pattern.metric_goals(facts)))
+    if task.schedule_metric and not mode:
+        facts.warnings.append(
+            f"schedule_metric={task.schedule_metric!r} has no effect, for the task's schedule() returns no ReduceLROnPlateau"
+        )
     if unsettled:
         raise Incompatible(unsettled)
     if pattern.splits or getattr(pattern, "compress", None) == AUTO:
