@@ -14,9 +14,9 @@ from torch.optim import Optimizer
 
 from weft.comm.link import name_ranks
 from weft.errors import Mismatch
-from weft.patterns.gossip.membership import give
 from weft.patterns.training.equal_copies import numbers_in
 from weft.patterns.training.optimizer_state import options_of
+from weft.resilience.state_broadcast import give
 from weft.scripts.local_batches import are_alike
 from weft.scripts.lockstep import Call, Position
 from weft.scripts.training import Training, parameters_of

@@ -8,27 +8,23 @@ another, and the model; it had no part in it. Two halves of a network that was c
 from __future__ import annotations
 
 import dataclasses
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
 import msgspec
-import torch
-from torch import Tensor
 
-from weft.comm.collectives import as_bytes
 from weft.comm.link import Link, SoloLink, tell_all
 from weft.comm.regroup import PeerGroup, regroup
 from weft.config import FIRST_PART
-from weft.errors import CommError, DamagedCheckpoint, Incompatible, Mismatch, PeerFailed
+from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
 from weft.patterns.base import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica
 from weft.patterns.training.loop import own_state, run, set_up
 from weft.patterns.training.metric_schedule import MetricSchedule
-from weft.resilience.checkpoint.state import decode, encode
 from weft.resilience.scoreboard import Scoreboard, Scores
+from weft.resilience.state_broadcast import give
 
 WAIT_S = 0.2
 FRUITLESS = 10  # times in a row that all are called together and nobody gets a step further
@@ -210,37 +206,3 @@ def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:
                 f"cannot join with another model than the run's: {name} is {here} here, and {there} in the run. "
                 "Use the same code of the task on each machine."
             )
-
-
-def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
-    """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
-
-    Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
-    """
-    tree, tensors = encode("the state for a new peer", state) if link.rank == root else (None, {})
-    flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
-    kinds = {name: (str(t.dtype).removeprefix("torch."), list(t.shape)) for name, t in flat.items()}
-    tree, kinds, sent = tell_all(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
-    if link.rank != root:
-        flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
-    link.broadcast([as_numbers(tensor) for tensor in flat.values()], root)
-    if state is not None:
-        return state
-    if (found := checksum([tree, kinds], flat)) != sent:
-        raise DamagedCheckpoint(
-            f"the state that this peer was given is damaged: its checksum is {found:08x}, and was {sent:08x} when it was sent. "
-            "Join again; if that fails too, check this machine's memory and network."
-        )
-    return cast(dict[str, Any], decode(tree, flat))
-
-
-def checksum(description: object, tensors: Mapping[str, Tensor]) -> int:
-    crc = zlib.crc32(msgspec.json.encode(description))
-    for tensor in tensors.values():
-        crc = zlib.crc32(as_bytes(as_numbers(tensor)), crc)
-    return crc
-
-
-def as_numbers(tensor: Tensor) -> Tensor:
-    """The same memory, as bytes."""
-    return tensor.view(-1).view(torch.uint8)

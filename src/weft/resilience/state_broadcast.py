@@ -1,0 +1,50 @@
+"""A state_dict from one rank to the others, in the form that checkpoints have."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from typing import Any, cast
+
+import msgspec
+import torch
+from torch import Tensor
+
+from weft.comm.collectives import as_bytes
+from weft.comm.link import Link, tell_all
+from weft.errors import DamagedCheckpoint
+from weft.resilience.checkpoint.state import decode, encode
+
+
+def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
+    """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
+
+    Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
+    """
+    tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
+    flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
+    kinds = {name: (str(t.dtype).removeprefix("torch."), list(t.shape)) for name, t in flat.items()}
+    tree, kinds, sent = tell_all(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
+    if link.rank != root:
+        flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
+    link.broadcast([as_numbers(tensor) for tensor in flat.values()], root)
+    if state is not None:
+        return state
+    if (found := checksum([tree, kinds], flat)) != sent:
+        raise DamagedCheckpoint(
+            f"the state that this peer was given is damaged: its checksum is {found:08x}, and was {sent:08x} when it was sent. "
+            "Join again; if that fails too, check this machine's memory and network."
+        )
+    return cast(dict[str, Any], decode(tree, flat))
+
+
+def checksum(description: object, tensors: Mapping[str, Tensor]) -> int:
+    crc = zlib.crc32(msgspec.json.encode(description))
+    for tensor in tensors.values():
+        crc = zlib.crc32(as_bytes(as_numbers(tensor)), crc)
+    return crc
+
+
+def as_numbers(tensor: Tensor) -> Tensor:
+    """The same memory, as bytes."""
+    return tensor.view(-1).view(torch.uint8)
