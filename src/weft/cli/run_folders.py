@@ -105,7 +105,7 @@ def trace(
 
 
 def ckpt_list(run_dir: RunArgument) -> None:
-    """The checkpoints of a run, oldest first, with their held-out metrics."""
+    """The checkpoints of a run, oldest first. With their held-out metrics, and which is the best."""
     folder = RunFolder.open(run_dir)
     from weft.finished_run.checkpoint_list import describe_checkpoints
 
