@@ -82,6 +82,13 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
         raise ConfigError(f"{what}({', '.join(f'{k}={v!r}' for k, v in values.items())}): {error}") from error
 
 
+def load_validator() -> None:
+    """Do now what pydantic does at its first use: import most of itself, and search every installed package for plugins."""
+    import pydantic
+
+    pydantic.create_model("Empty")
+
+
 def _nested(annotation: Any, value: Any, what: str) -> Any:
     """An option that is a dataclass: the name of one of its presets, or {"kind": name, what differs}."""
     if not (dataclasses.is_dataclass(annotation) and isinstance(annotation, type)):

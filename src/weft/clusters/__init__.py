@@ -8,7 +8,7 @@ from weft.clusters.base import Cluster
 from weft.clusters.launchers import torchrun_variables
 from weft.errors import ConfigError, UnknownName
 
-PRELOAD = ("weft.runtime.main", "pydantic.main")  # what members import, as every session is told
+PRELOAD = ("weft.runtime.main", "cloudpickle", "encodings.idna")  # what members import, as every session is told
 SCRIPT = "script"  # in the place of a cluster, of a run that a script makes itself (weft.attach)
 CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 

@@ -38,6 +38,7 @@ from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import die_with_parent
 from weft.machine.resource_limits import memory_left
+from weft.options import load_validator
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
@@ -273,6 +274,7 @@ class ForkServer:
         What is imported is frozen out of the members' garbage collections, and stays shared memory.
         """
         self._import("torch._dynamo")
+        load_validator()
         self.serve_once(0)  # a preflight may have been asked for meanwhile
         self._import(*self.preload)
 

@@ -87,7 +87,8 @@ class PeakMemory:
             peak = torch.cuda.max_memory_allocated(self._device)
             self.held_bytes = self._now() - self._before
         else:
-            now, shared = _own_memory(), _shared_memory()
+            now = _own_memory()
+            shared = _shared_memory(now)
             peak = now["VmHWM"] - now["RssFile"] - now["RssShmem"] + shared
             self.held_bytes = now["RssAnon"] + shared - self._before
         self.peak_bytes = max(self.peak_bytes, self.held_bytes, peak - self._before)
@@ -97,7 +98,8 @@ class PeakMemory:
             import torch
 
             return torch.cuda.memory_allocated(self._device)
-        return _own_memory()["RssAnon"] + _shared_memory()
+        now = _own_memory()
+        return now["RssAnon"] + _shared_memory(now)
 
     @classmethod
     def of(cls, device: torch.device) -> PeakMemory | None:
@@ -119,7 +121,9 @@ def _own_memory() -> dict[str, int]:
     }
 
 
-def _shared_memory() -> int:
+def _shared_memory(own: dict[str, int]) -> int:
+    if not own["RssShmem"]:  # asking makes the kernel walk through all pages of the process
+        return 0
     for line in Path("/proc/self/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss_Shmem:"):
             return int(line.split()[1]) * 1024
