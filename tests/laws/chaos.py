@@ -34,7 +34,7 @@ from weft.patterns.preflight.trial import preflight
 from weft.resilience.scoreboard import Scoreboard
 from weft.runtime import main
 
-MODULES = ("serving.server", "coordination.coordinator", "coordination.election", "worker")
+MODULES = ("server_role", "serving.server", "coordination.coordinator", "coordination.election", "worker")
 DEADLINE_S = 20.0
 SAVE_EVERY = 4
 GIVE_UP_S = 120.0  # virtual seconds
@@ -452,10 +452,9 @@ class Told:
 
 def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
     serving = importlib.import_module("weft.patterns.parameter_server.serving.server")
-    leading = importlib.import_module("weft.patterns.parameter_server.coordination.coordinator")
     replication = importlib.import_module("weft.patterns.parameter_server.coordination.replication")
-    step, bring, close = serving.Server.step, replication.Replicated.bring, serving.Server.on_close
-    count, join, activate = leading.Coordinator.count, serving.Server.join, replication.Replicated.activate_if_known
+    step, bring, close = serving.Server.step, replication.Replication.bring, serving.Server.on_close
+    count, join, activate = serving.Server.count, serving.Server.join, replication.Replication.activate_if_known
 
     def counted(server: Any, done: Any) -> None:
         count(server, done)
@@ -464,10 +463,10 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
                 course.wrong.append(f"server {server.rank} applies {server.version} after {course.newest}")
             course.newest = max(course.newest, server.version)
 
-    def activated(server: Any) -> None:
-        was = server.is_active
-        activate(server)
-        if server.is_active and not was:
+    def activated(replicated: Any) -> None:
+        was, server = replicated.is_active, replicated.server
+        activate(replicated)
+        if replicated.is_active and not was:
             if server.version < course.newest:
                 course.wrong.append(f"epoch {server.epoch} goes on from {server.version}, after {course.newest}")
             course.newest = max(course.newest, server.version)
@@ -489,11 +488,11 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
         step(server, shard, scale)
         note(server, shard)
 
-    def brought(server: Any, shard: Any, install: Any) -> None:
+    def brought(replicated: Any, shard: Any, install: Any) -> None:
         before = shard.holding.version
-        bring(server, shard, install)
+        bring(replicated, shard, install)
         if shard.holding.version > before:
-            note(server, shard)
+            note(replicated.server, shard)
 
     def note(server: Any, shard: Any) -> None:
         tensors = [*shard.holding.values, *shard.holding.tables]
@@ -502,10 +501,10 @@ def watch_holdings(monkeypatch: pytest.MonkeyPatch, course: Course) -> None:
 
     monkeypatch.setattr(serving.Server, "on_close", closed)
     monkeypatch.setattr(serving.Server, "step", stepped)
-    monkeypatch.setattr(replication.Replicated, "bring", brought)
-    monkeypatch.setattr(leading.Coordinator, "count", counted)
+    monkeypatch.setattr(replication.Replication, "bring", brought)
+    monkeypatch.setattr(serving.Server, "count", counted)
     monkeypatch.setattr(serving.Server, "join", joined)
-    monkeypatch.setattr(replication.Replicated, "activate_if_known", activated)
+    monkeypatch.setattr(replication.Replication, "activate_if_known", activated)
 
 
 def check(course: Course, pattern: ParameterServer, steps: int, text: str = "") -> None:

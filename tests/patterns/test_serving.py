@@ -16,8 +16,8 @@ import weft
 from weft.comm.framing import Head, Kind
 from weft.errors import CommError, Incompatible, TaskError
 from weft.patterns.parameter_server import messages as m
-from weft.patterns.parameter_server.coordination import coordinator, replication
 from weft.patterns.parameter_server.membership import Told, View
+from weft.patterns.parameter_server.server_role import ServerProcess
 
 NUMBERS = (-(2**62), -1, 0, 1, 2, 3, 7, 100, 2**31, 2**62)
 FLOATS = (0.0, 1.0, -1.0, float("nan"), float("inf"), 1e308)
@@ -75,9 +75,10 @@ def mutated(dice: random.Random, data: bytes) -> bytes:
     return bytes(changed[: dice.choice((len(changed), len(changed), dice.randrange(len(changed) + 1)))])
 
 
-def attack(server: coordinator.Coordinator, frames: int, senders: tuple[int, ...]) -> dict[str, int]:
+def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dict[str, int]:
     """How many were refused, taken, or ended the run by name."""
     seen = {"refused": 0, "taken": 0, "ended": 0}
+    server = process.server
     server.outbox.send = lambda *_: None  # type: ignore[method-assign,assignment]
     server.ctx.tell = lambda *_, **__: None
     largest = max(64 * (max(flat.nbytes for flat in server.flats) + 4096), server.validator.most_state_bytes)
@@ -93,7 +94,7 @@ def attack(server: coordinator.Coordinator, frames: int, senders: tuple[int, ...
         size = dice.choice((expected, expected, expected, 0, 1, expected + 8, 2**40))
         head = Head(Kind.DATA, dice.choice(senders), 0, k, meta, size)
         try:
-            views = server.place(head)
+            views = process.place(head)
         except CommError:
             seen["refused"] += 1
             continue
@@ -101,7 +102,7 @@ def attack(server: coordinator.Coordinator, frames: int, senders: tuple[int, ...
         for view in views:
             view[:] = dice.randbytes(len(view)) if dice.random() < 0.3 else bytes(len(view))
         try:
-            server.take(head.sender, m.decode(meta), views)
+            process.take(head.sender, m.decode(meta), views)
             seen["taken"] += 1
         except (CommError, Incompatible, TaskError):
             seen["ended"] += 1
@@ -112,18 +113,18 @@ def attack(server: coordinator.Coordinator, frames: int, senders: tuple[int, ...
 @pytest.mark.parametrize("frames", rest_slow([4000, 50_000]))
 def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int, replicas: int) -> None:
     """Of another server everything, of workers and strangers; servers of a run with replicas believe each other about who leads."""
-    kind = coordinator.Coordinator if replicas == 1 else replication.Replicated
     seen: list[dict[str, int]] = []
     model: list[bool] = []
 
-    def run(server: coordinator.Coordinator) -> Any:
+    def run(process: ServerProcess) -> Any:
+        server = process.server
         if server.rank == 3:
             before = {n: shard.holding.memory.copy() for n, shard in server.shards.items()}
-            seen.append(attack(server, frames, (0, 1, 2, 2, 99) if replicas > 1 else (0, 1, 2, 2, 4, 99)))
+            seen.append(attack(process, frames, (0, 1, 2, 2, 99) if replicas > 1 else (0, 1, 2, 2, 4, 99)))
             model.append(all(bool((before[n] == server.shards[n].holding.memory).all()) for n in before))
         return iter(())
 
-    monkeypatch.setattr(kind, "run", run)
+    monkeypatch.setattr(ServerProcess, "run", run)
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 5, "batch": 17, "dtype": "float64"}
     pattern = weft.ParameterServer(servers=2, replicas=replicas)
     with pytest.raises(weft.WeftError):  # it never began
@@ -137,12 +138,12 @@ def test_another_server_may_say_anything(tmp_path: Path, monkeypatch: pytest.Mon
     """Then it is wrong about who leads, or what is held; no other error than that comes of it."""
     seen: list[dict[str, int]] = []
 
-    def run(server: replication.Replicated) -> Any:
-        if server.rank == 3:
-            seen.append(attack(server, 20_000, (0, 1, 2, 4, 4, 4)))
+    def run(process: ServerProcess) -> Any:
+        if process.server.rank == 3:
+            seen.append(attack(process, 20_000, (0, 1, 2, 4, 4, 4)))
         return iter(())
 
-    monkeypatch.setattr(replication.Replicated, "run", run)
+    monkeypatch.setattr(ServerProcess, "run", run)
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 5, "batch": 17, "dtype": "float64"}
     with pytest.raises(weft.WeftError):
         weft.run(Odd(), weft.ParameterServer(servers=2, replicas=2), run_dir=tmp_path / "run", **settings)

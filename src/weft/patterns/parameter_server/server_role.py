@@ -1,20 +1,210 @@
-"""Which part a server process plays: the first one coordinates; with replicas any may come to."""
+"""A server process: one thread that waits for whatever comes, and gives it to the part that it is for.
+
+Every process has a ``Server`` with its shards. The first also has a ``Coordinator``. With replicas any may come to lead, so
+each has one, and a ``Replication`` that says when. What comes with a frame is checked before any memory is given for it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import cast
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, cast
 
+import numpy as np
+
+from weft.comm.endpoint import Arrival, Joined, Lost, Silent
+from weft.comm.framing import Head
+from weft.comm.send_buffers import Bytes
+from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns.base import Context, SafePoint
+from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
-from weft.patterns.parameter_server.coordination.replication import Replicated
+from weft.patterns.parameter_server.coordination.replication import Replication
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.serving.server import Server
+from weft.patterns.parameter_server.serving.message_validation import GRADIENTS
+from weft.patterns.parameter_server.serving.server import Handlers, Server
 from weft.patterns.parameter_server.tensor_layout import flats
+
+TICK_S = 0.5  # after which one that hears nothing looks whether it shall stop
+UNSETTLED_TICK_S = 0.02  # the same while a server is missed
+FOLLOWED = 8  # batches at a time by which one who comes back catches up with the data: it answers in between
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
-    pattern = cast(ParameterServer, ctx.pattern)
-    own = flats(pattern, ctx.facts)
-    kind = Replicated if pattern.replicas > 1 else Coordinator if ctx.rank == ctx.world else Server
-    yield from kind(ctx, own).run()
+    yield from ServerProcess(ctx).run()
+
+
+class ServerProcess:
+    """Takes messages one by one: from workers, from other servers, and from itself."""
+
+    def __init__(self, ctx: Context) -> None:
+        pattern = cast(ParameterServer, ctx.pattern)
+        self.server = Server(ctx, flats(pattern, ctx.facts))
+        self.coordinator: Coordinator | None = None
+        self.replication: Replication | None = None
+        self.handlers: Handlers = {m.Push: self.on_push, **self.server.handlers}
+        if pattern.replicas > 1 or ctx.rank == ctx.world:
+            self.coordinator = Coordinator(self.server, self.turn, self.may_lead)
+            self.handlers |= {m.Join: self.on_join, **self.coordinator.handlers}
+            if pattern.replicas > 1:
+                self.replication = Replication(self.server, self.coordinator, self.take)
+                self.handlers |= self.replication.handlers
+
+    def run(self) -> Iterator[SafePoint]:
+        server, coordinator = self.server, self.coordinator
+        if coordinator is None:
+            server.built.let_go()  # only who leads makes a whole
+        if self.replication is not None and self.replication.is_blank:
+            self.replication.come_back()
+        try:
+            while not server.left:
+                if coordinator is None or not coordinator.leads:
+                    yield from self.follow()
+                    continue
+                yield from coordinator.lead()
+                if coordinator.leads and not server.left:  # else another leads now
+                    coordinator.finish()
+                    return
+        except GeneratorExit:
+            if coordinator is not None and coordinator.leads:
+                coordinator.finish()
+            raise
+
+    def follow(self) -> Iterator[SafePoint]:
+        """One turn of a server that does not lead."""
+        version = self.server.version
+        self.turn()
+        if self.server.version > version:
+            if self.coordinator is not None:
+                checkpoint = self.coordinator.checkpoint
+                checkpoint.follow(min(self.server.version, checkpoint.position + FOLLOWED))
+            yield self.server.point()
+
+    def may_lead(self) -> bool:
+        return self.replication is None or self.replication.is_in_force
+
+    # -- messages
+
+    def turn(self) -> None:
+        """Serve what comes next, if anything does in time."""
+        coordinator, replication = self.coordinator, self.replication
+        waits_s = [TICK_S if replication is None or replication.succession.is_settled else UNSETTLED_TICK_S]
+        if coordinator is not None:
+            waits_s += coordinator.presence.waits(time.monotonic())
+        self.receive(min(waits_s))
+        if coordinator is not None:
+            coordinator.hand_out()  # also to one who has come back, or has waited long enough
+            coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
+        if replication is not None:
+            replication.succession.tend()
+            self.take_own_messages()
+
+    def receive(self, timeout_s: float) -> None:
+        self.take_own_messages()
+        try:
+            event = self.server.endpoint.recv_any(timeout_s, self.place)
+        except DeadlineExceeded:
+            return
+        if isinstance(event, Arrival):
+            self.take(event.peer, m.decode(event.head.meta), event.payload)
+        elif isinstance(event, Lost):
+            self.on_lost(event)
+        elif isinstance(event, Joined):
+            self.on_come(event.peer)
+        elif isinstance(event, Silent):
+            self.on_silent(event)
+        self.take_own_messages()
+
+    def take_own_messages(self) -> None:
+        while self.server.outbox.to_self:
+            self.take(self.server.rank, self.server.outbox.to_self.popleft(), ())
+
+    def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
+        if self.replication is not None and self.replication.puts_aside(peer, message, payload):
+            return
+        if isinstance(message, GRADIENTS):
+            memory, rows = self.server.gradients.arrived(peer)
+            if self.is_current(message):
+                self.handlers[type(message)](peer, message, memory, rows)
+            else:
+                self.server.gradients.discard(message, memory)
+        elif self.is_current(message):
+            self.handlers[type(message)](peer, message, payload)
+
+    def is_current(self, message: m.Any) -> bool:
+        return (self.replication or self.server).is_current(message)
+
+    def place(self, head: Head) -> Sequence[memoryview]:
+        """Memory for a payload. CommError, which ends the connection, if the frame is not what it should be."""
+        message = m.decode(head.meta)
+        if why := self.refusal(message, head):
+            raise CommError(f"{why}; it was a {type(message).__name__}", (head.sender,))
+        if isinstance(message, GRADIENTS):
+            return self.server.gradients.place(message, head)
+        return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
+
+    def refusal(self, message: m.Any, head: Head) -> str:
+        """Why it cannot be taken; empty if it can."""
+        if type(message) not in self.handlers:
+            return f"member {head.sender} said what is not for this server"
+        if why := self.server.validator.problem(message, head.sender, head.payload_bytes):
+            return why
+        if not self.is_current(message):
+            return ""  # it is not looked at
+        if self.coordinator is not None and (why := self.coordinator.refusal(message, head.sender)):
+            return why
+        return self.server.refusal(message, head.sender)
+
+    def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
+        """The push that goes to the coordinator asks for more work, too."""
+        if not self.server.hold(peer, push, memory, row_memory):
+            return
+        if self.coordinator is not None and push.done is not None:
+            self.handlers[m.Ask](peer, m.Ask(push.epoch, push.done), ())
+        else:
+            self.server.outbox.send(peer, m.Ack(self.server.epoch, push.shard, push.batch, push.share))
+
+    # -- who comes and goes
+
+    @property
+    def receives_workers(self) -> bool:
+        """Whether this server leads, or will once a majority has heard of it."""
+        is_elected = self.replication is not None and bool(self.replication.adopted)
+        return is_elected or (self.coordinator is not None and self.coordinator.leads)
+
+    def on_join(self, peer: int, join: m.Join, _: Any) -> None:
+        if self.coordinator is not None and self.receives_workers:
+            self.coordinator.welcome_worker(peer, join)
+
+    def on_come(self, peer: int) -> None:
+        if self.replication is not None:
+            self.replication.succession.on_come(peer)
+        if peer not in self.server.servers and self.receives_workers:
+            self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # another may have led at the start
+
+    def on_lost(self, lost: Lost) -> None:
+        if self.replication is not None and self.replication.has_missed_the_end(lost):
+            self.server.left = True
+            return
+        self.server.forget(lost)
+        if lost.peer not in self.server.servers:
+            if self.coordinator is not None:
+                self.coordinator.on_lost_worker(lost)
+        elif self.replication is not None:
+            self.replication.on_lost_server(lost)
+        elif self.is_ours_to_miss(lost.peer):
+            raise lost.error or PeerLost(f"server {lost.peer} is gone ({lost.reason})", (lost.peer,))
+
+    def on_silent(self, silent: Silent) -> None:
+        if silent.peer not in self.server.servers:
+            if self.coordinator is not None:
+                self.coordinator.on_silent_worker(silent)
+        elif self.replication is not None:
+            self.replication.on_silent_server(silent)
+        elif self.is_ours_to_miss(silent.peer):
+            text = f"server {silent.peer} gave no sign of life for {silent.seconds:.0f} s"
+            raise DeadlineExceeded(text, (silent.peer,))
+
+    def is_ours_to_miss(self, server: int) -> bool:
+        """The coordinator tells of any other server that is gone, and the others only of the coordinator."""
+        return self.server.voter.view.lead in (server, self.server.rank)

@@ -1,1 +1,1 @@
-"""The server that leads: it hands out work and closes batches; and how another comes to lead."""
+"""The parts of a server that hand out work and close batches, and by which another comes to lead."""

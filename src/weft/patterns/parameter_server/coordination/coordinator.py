@@ -1,37 +1,42 @@
-"""The server that leads: hands out shares, closes batches, and has the run evaluated, saved and stopped where nothing is half done."""
+"""The part of a server that leads: hands out shares, closes batches, and has the run evaluated, saved and stopped where nothing is half done."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
 import msgspec
 
 from weft.comm.endpoint import Lost, Silent
 from weft.errors import Incompatible, PeerLost
-from weft.patterns.base import Context, Deposed, SafePoint, StepReport
+from weft.patterns.base import Deposed, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
 from weft.patterns.parameter_server.coordination.checkpoint_builder import CheckpointBuilder
 from weft.patterns.parameter_server.coordination.distributed_evaluation import DistributedEvaluation
 from weft.patterns.parameter_server.coordination.worker_presence import WorkerPresence
 from weft.patterns.parameter_server.serving.message_validation import problem_of_model
-from weft.patterns.parameter_server.serving.served_shard import Step
-from weft.patterns.parameter_server.serving.server import TICK_S, Server
+from weft.patterns.parameter_server.serving.server import Handlers, Server
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import describe, untrained
-from weft.patterns.parameter_server.tensor_layout import Flat, bytes_of
+from weft.patterns.parameter_server.tensor_layout import bytes_of
 from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
 from weft.patterns.training.evaluation import Totals
 
 
-class Coordinator(Server):
-    """The server that decides what workers do, and when a batch is an update."""
+class Coordinator:
+    """Decides what workers do, and when a batch is an update.
 
-    def __init__(self, ctx: Context, all_flats: Sequence[Flat]) -> None:
-        super().__init__(ctx, all_flats)
+    ``turn``: serves the next message of the process. ``may_lead``: False while an election leaves open who leads.
+    """
+
+    def __init__(self, server: Server, turn: Callable[[], None], may_lead: Callable[[], bool]) -> None:
+        self.server, self.turn, self.may_lead = server, turn, may_lead
+        self.ctx = ctx = server.ctx
+        self.rank, self.pattern, self.voter = server.rank, server.pattern, server.voter
+        self.endpoint, self.outbox = server.endpoint, server.outbox
         config = ctx.config
         is_open, patience = config.max_workers > 0, Patience(self.pattern.patience)
         self.presence = WorkerPresence(ctx.world, config.min_workers, is_open, patience, self.endpoint.deadline_s)
@@ -39,53 +44,51 @@ class Coordinator(Server):
         self.evaluation = DistributedEvaluation(Totals(ctx.task, ctx.facts.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.stopping = False
-        self.announced = self.version  # the last update that was told of
-        self.description = describe(self.built.model)
-        self.welcome = [bytes_of(t) for t in untrained(self.built.model, ctx.facts)]
-        self.checkpoint = CheckpointBuilder(ctx, self.built, self.flats)
+        self.announced = server.version  # the last update that was told of
+        self.description = describe(server.built.model)
+        self.untrained = [bytes_of(t) for t in untrained(server.built.model, ctx.facts)]
+        self.checkpoint = CheckpointBuilder(ctx, server.built, server.flats)
+        self.handlers: Handlers = {m.Ask: self.on_ask, m.Joined: self.on_joined, m.State: self.on_state}
         self.take_up()
 
     def take_up(self) -> None:
         """The work, where nothing is under way."""
         pattern, shares = self.pattern, self.pattern.shares(self.ctx.world)
         self.queue = WorkQueue(
-            shares, self.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.closed
+            shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
         )
         self.presence.idle = []
-        self.closing = BatchClosing(self.version, len(self.flats), pattern.bound is not None, pattern.waits)
+        self.closing = BatchClosing(
+            self.server.version, len(self.server.flats), pattern.bound is not None, pattern.waits
+        )
 
     @property
     def leads(self) -> bool:
-        return self.voter.view.lead == self.rank
+        return self.voter.view.lead == self.rank and self.may_lead()
 
     @property
     def others(self) -> list[int]:
         return [server for server in sorted(self.voter.view.servers) if server != self.rank]
 
-    def run(self) -> Iterator[SafePoint]:
-        try:
-            yield from self.lead()
-        except GeneratorExit:
-            self.finish()
-            raise
-        self.finish()
-
     def lead(self) -> Iterator[SafePoint]:
         """Until the run has ended, or another leads."""
-        total, epoch = self.ctx.total_steps, self.epoch
+        total, epoch = self.ctx.total_steps, self.server.epoch
+        self.checkpoint.follow(self.server.version)
         self.count_workers()
-        if self.is_due(self.version):  # who led before was lost after its last update, before all that is done here was
-            self.queue.limit = self.version
-            yield from self.at_pause(self.version, self.applied.pop()[1] if self.applied else StepReport())
+        if self.is_due(
+            self.server.version
+        ):  # who led before was lost after its last update, before all that is done here was
+            self.queue.limit = self.server.version
+            yield from self.at_pause(self.server.version, self.applied.pop()[1] if self.applied else StepReport())
         self.go_on()
-        while self.version < total and self.leads and self.epoch == epoch and not self.left:
-            self.turn(TICK_S)
-            while self.applied and self.leads and self.epoch == epoch:
+        while self.server.version < total and self.leads and self.server.epoch == epoch and not self.server.left:
+            self.turn()
+            while self.applied and self.leads and self.server.epoch == epoch:
                 version, report = self.applied.popleft()
                 self.checkpoint.follow(version)
                 if version == self.queue.limit:
                     yield from self.at_pause(version, report)
-                    if not self.stopping and self.leads and self.epoch == epoch:
+                    if not self.stopping and self.leads and self.server.epoch == epoch:
                         self.go_on()
                 else:
                     self.announced = version
@@ -96,23 +99,33 @@ class Coordinator(Server):
 
     def go_on(self) -> None:
         """To the next pause, or to where the run stops."""
-        if self.version < self.ctx.total_steps:
+        if self.server.version < self.ctx.total_steps:
             if self.stopping:
                 begun = self.queue.begun  # one more where nothing is under way: what is not new is not saved
                 self.queue.limit = min(self.ctx.total_steps, max(begun, self.queue.closed + 1))
             else:
-                self.queue.pause(self.next_pause(self.version))
+                self.queue.pause(self.next_pause(self.server.version))
             self.hand_out()
 
     def at_pause(self, version: int, report: StepReport) -> Iterator[SafePoint]:
-        epoch = self.epoch
+        epoch = self.server.epoch
+        self.tell_busy(True)
         yield self.safe_point(version, report)
-        if self.leads and self.epoch == epoch:  # else who leads now does it again
+        if self.leads and self.server.epoch == epoch:  # else who leads now does it again
             self.announced = version
+        self.tell_busy(False)
+
+    def tell_busy(self, busy: bool) -> None:
+        """While the run is saved nobody hears from this server: where another could take over, none should."""
+        if self.pattern.replicas > 1:
+            for member in self.endpoint.peers:
+                self.outbox.send(member, m.Busy(self.server.epoch, busy))
 
     def is_due(self, version: int) -> bool:
         """It was a pause, and nobody is known to have saved and evaluated there."""
-        return version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version)
+        if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version):
+            return True
+        return version > max(self.server.built.version, self.announced) and self.next_pause(version - 1) == version
 
     def next_pause(self, version: int) -> int:
         """The next version at which the run is saved or evaluated."""
@@ -123,35 +136,26 @@ class Coordinator(Server):
         self.outbox.count_into(report)
         stop = self.stopping and version == self.queue.limit
         ended = version == self.ctx.total_steps
-        at_safe_point = (self.parts, False, self.checkpoint.meta, self.evaluate, self.share_scores)
+        at_safe_point = (self.parts, False, self.checkpoint.meta, self.evaluate, self.server.share_scores)
         return SafePoint(version, stop, ended, report, *at_safe_point, leads=True)
 
     def finish(self) -> None:
         for worker in self.presence.idle:
             self.outbox.send(worker, m.Finish())
-        for other in self.servers:
+        for other in self.server.servers:
             if other != self.rank:
                 self.outbox.send(other, m.Leave())
 
     # -- work
 
-    def turn(self, timeout_s: float) -> None:
-        super().turn(min([timeout_s, *self.presence.waits(time.monotonic())]))
-        self.hand_out()  # also to one who has come back, or has waited long enough
-        self.presence.check(self.endpoint.silent, time.monotonic())
-
-    def on_join(self, peer: int, join: m.Join, _: Any) -> None:
+    def welcome_worker(self, peer: int, join: m.Join) -> None:
         why = problem_of_model(peer, join.model, self.description)
         if not why:
-            self.outbox.send(peer, m.Welcome(self.voter.view), self.welcome)
+            self.outbox.send(peer, m.Welcome(self.voter.view), self.untrained)
         elif peer < self.ctx.world:
             raise Incompatible(why)
         else:
             self.outbox.send(peer, m.Refused(why))  # who comes later does not end the run
-
-    def on_come(self, peer: int) -> None:
-        if peer not in self.servers and self.leads:
-            self.outbox.send(peer, m.Moved(self.voter.view))  # it may be another than at the start
 
     def count_workers(self) -> None:
         """Whether there are enough."""
@@ -164,26 +168,22 @@ class Coordinator(Server):
         if self.presence.ask(peer, time.monotonic()):
             self.count_workers()
         if ask.done is not None:
-            if not ask.done.has and 0 in self.shards:
-                self.shards[0].reading.pop(peer, None)
+            if not ask.done.has and 0 in self.server.shards:
+                self.server.shards[0].reading.pop(peer, None)
             self.on_done(peer, ask.done)
         if ask.part is not None:
             self.evaluation.add(ask.number, ask.part, payload)
         self.hand_out()
 
-    def acknowledge(self, peer: int, push: m.Push) -> None:
-        if push.done is None:
-            super().acknowledge(peer, push)
-        else:
-            self.on_ask(peer, m.Ask(push.epoch, push.done), ())
-
-    def refusal_now(self, message: m.Any, sender: int) -> str:
-        newest = self.closing.version
-        return self.validator.problem_of_done(message, sender, newest) or super().refusal_now(message, sender)
+    def refusal(self, message: m.Any, sender: int) -> str:
+        """Why a message of this epoch cannot be taken; empty if it can."""
+        if isinstance(message, m.Ask | m.Joined) and self.voter.view.lead != self.rank:
+            return f"member {sender} asked of this server what only the coordinator does"
+        return self.server.validator.problem_of_done(message, sender, self.closing.version)
 
     def hand_out(self) -> None:
         """Something to do for everybody who asks, as long as there is."""
-        if self.presence.are_too_few and not self.stopping:
+        if not self.leads or (self.presence.are_too_few and not self.stopping):
             return
         silent = self.endpoint.silent  # who does not answer is not waited for
         keep_own = self.presence.idle and not self.presence.is_open  # each of them computes its own shares
@@ -198,24 +198,25 @@ class Coordinator(Server):
 
     def give(self, worker: int, order: m.Train | m.Evaluate) -> None:
         """With shard 0 as it is now, if that will do."""
-        first = self.shards[0] if self.voter.view.chains[0][0] == self.rank else None
+        first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
         if first is None or isinstance(order, m.Evaluate) or order.version > first.holding.version:
             self.outbox.send(worker, order)
             return
         given = msgspec.structs.replace(order, given=first.holding.version)
-        self.reads.send_values(worker, first, given, first.reading.get(worker, -1))
+        self.server.reads.send_values(worker, first, given, first.reading.get(worker, -1))
 
     def work_for(self, worker: int, there: Collection[int]) -> m.Train | m.Evaluate | None:
-        if (part := self.evaluation.take(worker)) is not None:
-            return m.Evaluate(self.epoch, self.evaluation.number, part, self.evaluation.parts, self.version)
+        server, evaluation = self.server, self.evaluation
+        if (part := evaluation.take(worker)) is not None:
+            return m.Evaluate(server.epoch, evaluation.number, part, evaluation.parts, server.version)
         share = self.queue.take(worker, not self.presence.patience.left(worker, time.monotonic()), there)
         # what is closed may not be applied yet: then its reading waits
         version = self.closing.version if self.queue.bound is None else self.queue.lowest
-        return None if share is None else m.Train(self.epoch, share.batch, share.share, version)
+        return None if share is None else m.Train(server.epoch, share.batch, share.share, version)
 
     def on_done(self, peer: int, done: m.Done) -> None:
         share = Share(done.batch, done.share)
-        if not self.is_closed(done.batch) and self.has_all_of(share):
+        if not self.server.is_closed(done.batch) and self.has_all_of(share):
             self.closing.add(share, done)
             if shares := self.queue.done(share, done.weight):
                 self.closing.complete(done.batch, shares)
@@ -223,40 +224,40 @@ class Coordinator(Server):
 
     def has_all_of(self, share: Share) -> bool:
         """As far as it can be seen here."""
-        return all(share in self.shards[number].held for number in self.voter.view.served_by(self.rank))
+        return all(share in self.server.shards[number].held for number in self.voter.view.served_by(self.rank))
 
     def close_next(self) -> None:
         """Have all servers apply the batches whose turn it is."""
-        while (closed := self.closing.next()) is not None:
-            self.report.losses, self.report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
-            self.report.examples = closed.done[0].drawn
-            self.report.staleness = [closed.version - 1 - done.version for done in closed.done]
+        while self.leads and (closed := self.closing.next()) is not None:
+            report = self.server.report
+            report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
+            report.examples = closed.done[0].drawn
+            report.staleness = [closed.version - 1 - done.version for done in closed.done]
             waits = self.pattern.waits
-            close = m.Close(self.epoch, closed.version, closed.batch, closed.shares, closed.factor, waits)
+            close = m.Close(self.server.epoch, closed.version, closed.batch, closed.shares, closed.factor, waits)
             for other in self.others:
                 self.outbox.send(other, close)
-            self.on_close(self.rank, close, ())
+            self.server.on_close(self.rank, close, ())
+            if not waits:
+                self.note_update()
 
     def on_joined(self, peer: int, joined: m.Joined, _: Any) -> None:
         if (norm := self.closing.joined(peer, joined)) is not None:
-            apply = m.Apply(self.epoch, joined.version, norm)
+            apply = m.Apply(self.server.epoch, joined.version, norm)
             for other in self.others:
                 self.outbox.send(other, apply)
-            self.on_apply(self.rank, apply, ())
+            self.server.on_apply(self.rank, apply, ())
+            self.note_update()
             self.close_next()
 
-    def count(self, step: Step) -> None:
-        super().count(step)
+    def note_update(self) -> None:
         if self.leads:
-            self.applied.append((self.version, self.report))
-            self.report = StepReport()
+            self.applied.append((self.server.version, self.server.report))
+            self.server.report = StepReport()
 
     # -- who goes
 
-    def on_lost(self, lost: Lost) -> None:
-        super().on_lost(lost)
-        if lost.peer in self.servers:
-            return
+    def on_lost_worker(self, lost: Lost) -> None:
         self.presence.leave(lost.peer)
         self.count_workers()
         if not self.presence.workers and not self.presence.is_open:
@@ -265,15 +266,7 @@ class Coordinator(Server):
             raise PeerLost(text, blamed or (lost.peer,))
         self.free(lost.peer)
 
-    def on_lost_server(self, lost: Lost) -> None:
-        if lost.error is not None:
-            raise lost.error
-        raise PeerLost(f"server {lost.peer} is gone ({lost.reason})", (lost.peer,))
-
-    def on_silent(self, silent: Silent) -> None:
-        if silent.peer in self.servers:
-            self.on_silent_server(silent)
-            return
+    def on_silent_worker(self, silent: Silent) -> None:
         text = f"worker {silent.peer} gave no sign of life for {silent.seconds:.0f} s: others do what it was at"
         self.ctx.tell("warning", text=text)
         self.free(silent.peer)
@@ -295,20 +288,20 @@ class Coordinator(Server):
         return self.evaluation.metrics()
 
     def turn_as_lead(self) -> None:
-        epoch = self.epoch
-        self.turn(TICK_S)
-        if not self.leads or self.epoch != epoch:
+        epoch = self.server.epoch
+        self.turn()
+        if not self.leads or self.server.epoch != epoch:
             raise Deposed(f"server {self.rank} does not lead any more, or not as it did")
 
     def collect(self) -> list[dict[str, Any]]:
         """All shards' states, in order."""
-        self.states, asked = {n: shard.holding.state() for n, shard in self.shards.items()}, -1
-        while len(self.states) < len(self.flats):
-            if asked != self.epoch:
-                asked = self.epoch
+        self.states, asked = {n: shard.holding.state() for n, shard in self.server.shards.items()}, -1
+        while len(self.states) < len(self.server.flats):
+            if asked != self.server.epoch:
+                asked = self.server.epoch
                 for shard, chain in enumerate(self.voter.view.chains):
                     if shard not in self.states:
-                        self.outbox.send(chain[0], m.Collect(self.epoch, shard, self.version))
+                        self.outbox.send(chain[0], m.Collect(self.server.epoch, shard, self.server.version))
             self.turn_as_lead()
         return [self.states[shard] for shard in sorted(self.states)]
 
@@ -317,4 +310,4 @@ class Coordinator(Server):
 
     def parts(self) -> dict[str, Any]:
         """A checkpoint as one process would write it."""
-        return self.checkpoint.parts(self.collect(), self.version)
+        return self.checkpoint.parts(self.collect(), self.server.version)

@@ -12,13 +12,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from weft.comm.endpoint import Endpoint
 from weft.errors import PeerLost
-from weft.patterns.base import Context
 from weft.patterns.parameter_server import messages as m
-from weft.patterns.parameter_server.membership import Told, View, Voter, decide, majority
-from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.serving.outbox import Outbox
+from weft.patterns.parameter_server.membership import Told, View, decide, majority
+from weft.patterns.parameter_server.serving.server import Handlers, Server
 
 STAGGER_S = 0.15  # between those that may propose: the first one should be enough
 AGAIN_S = 0.1  # after which one that denied is asked again: it may have learned meanwhile what the others know
@@ -39,26 +36,19 @@ class Election:
 
 
 class Candidate(Protocol):
-    """What an election needs to know and to ask of the server that it is held for."""
+    """What an election needs to know and to ask of ``Replication``."""
 
-    ctx: Context
-    pattern: ParameterServer
-    endpoint: Endpoint
-    outbox: Outbox
-    voter: Voter
-    rank: int
-    servers: range
     is_blank: bool
     is_active: bool
     adopted: set[int]
 
-    def told(self) -> Told: ...
     def install(self, install: m.Install) -> None: ...
     def announce(self) -> None: ...
 
 
 class Succession:
-    def __init__(self, server: Candidate, members: int) -> None:
+    def __init__(self, server: Server, candidate: Candidate, members: int) -> None:
+        self.candidate = candidate
         self.server, self.endpoint, self.voter = server, server.endpoint, server.voter
         self.members, self.needed = members, majority(members)
         self.election: Election | None = None
@@ -72,6 +62,15 @@ class Succession:
         self.unsettled_since = self.tended = time.monotonic()
         self.newest = 0  # epoch that we have heard of
         self.reasons: dict[int, str] = {}
+        self.handlers: Handlers = {
+            m.Propose: self.on_propose,
+            m.Grant: self.on_grant,
+            m.Deny: self.on_deny,
+            m.Install: self.on_install,
+            m.Ready: self.on_ready,
+            m.Busy: self.on_busy,
+            m.Misses: self.on_misses,
+        }
 
     # -- who is there
 
@@ -101,7 +100,7 @@ class Succession:
     def on_come(self, peer: int) -> None:
         """A process that was not there before. A server that takes another's place has none of its copies."""
         self.busy.discard(peer)
-        if peer in self.server.servers and not self.server.is_blank:  # else it may have been there before us
+        if peer in self.server.servers and not self.candidate.is_blank:  # else it may have been there before us
             self.voter.replaced.add(peer)
             self.took_part.discard(peer)
             self.not_back_before = 0.0
@@ -125,7 +124,7 @@ class Succession:
             else:
                 self.gone_since.setdefault(server, now)
         others = set(self.server.servers) - {self.server.rank}
-        if self.server.is_blank and now >= self.not_before and not others & self.within_reach:
+        if self.candidate.is_blank and now >= self.not_before and not others & self.within_reach:
             raise PeerLost("no copy of the parameters is left: all that held one are gone", tuple(sorted(others)))
         self.give_up_in_time(now)
         if self.election is not None:
@@ -137,7 +136,7 @@ class Succession:
 
     def give_up_in_time(self, now: float) -> None:
         """Nobody waits longer than the deadline for a view that he is in."""
-        is_inactive = self.voter.view.lead == self.server.rank and not self.server.is_active
+        is_inactive = self.voter.view.lead == self.server.rank and not self.candidate.is_active
         if self.is_settled and not self.is_behind and not self.awaited and not is_inactive:
             self.unsettled_since = now
         elif now - self.unsettled_since > self.endpoint.deadline_s:
@@ -146,7 +145,7 @@ class Succession:
             agree = (
                 f"; of {self.members} members {len(self.election.grants)} agree who follows, {self.needed} must"
                 if self.election
-                else f"; of {self.members} members {len(self.server.adopted)} have heard who follows, {self.needed} must"
+                else f"; of {self.members} members {len(self.candidate.adopted)} have heard who follows, {self.needed} must"
                 if is_inactive
                 else ""
             )
@@ -269,7 +268,7 @@ class Succession:
     def on_install(self, peer: int, install: m.Install, _: Any = None) -> None:
         if self.voter.adopts(install.view):
             self.election, self.newest = None, max(self.newest, install.view.epoch)
-            self.server.install(install)
+            self.candidate.install(install)
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
 
@@ -277,4 +276,4 @@ class Succession:
         if ready.epoch == self.voter.view.epoch and peer in self.awaited:
             self.awaited.discard(peer)
             if not self.awaited:
-                self.server.announce()
+                self.candidate.announce()

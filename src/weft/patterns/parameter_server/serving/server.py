@@ -1,21 +1,14 @@
-"""The role of a server: hold pushes, apply a batch when it is closed, give out values. One of them also leads (coordinator.py).
-
-A server is one thread that waits for whatever comes. What comes with a frame is checked before any memory is given for it.
-"""
+"""The shards of one server: hold pushes, apply a batch when it is closed, give out values."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-import numpy as np
-
-from weft.comm.endpoint import Arrival, Joined, Lost, Silent
-from weft.comm.framing import Head
+from weft.comm.endpoint import Lost
 from weft.comm.send_buffers import Bytes
-from weft.errors import CommError, DeadlineExceeded, PeerLost
+from weft.errors import CommError
 from weft.patterns.base import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
@@ -23,7 +16,7 @@ from weft.patterns.parameter_server.membership import Told, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.chain_replication import ChainReplication
 from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuffers
-from weft.patterns.parameter_server.serving.message_validation import GRADIENTS, MessageValidator
+from weft.patterns.parameter_server.serving.message_validation import MessageValidator
 from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.parameter_reads import ParameterReads
 from weft.patterns.parameter_server.serving.served_shard import ServedShard, Step
@@ -35,13 +28,11 @@ from weft.patterns.training.metric_schedule import follow_scores
 from weft.resilience.scoreboard import Scores
 from weft.update import EPSILON
 
-TICK_S = 0.5  # after which one that hears nothing looks whether it shall stop
-
-BETWEEN_EPOCHS = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready)
+Handlers = dict[type, Callable[..., None]]
 
 
 class Server:
-    """Takes messages one by one: from workers, from other servers, and from itself."""
+    """What every server does. ``handlers`` has the method for each kind of message but pushes, which ``hold`` takes."""
 
     def __init__(self, ctx: Context, all_flats: Sequence[Flat]) -> None:
         assert ctx.endpoint is not None
@@ -69,90 +60,28 @@ class Server:
         self.chains = ChainReplication(self.rank, self.voter, self.outbox, self.gradients)
         self.reads = ParameterReads(self.outbox, self.voter, reads, self.pattern.predicts)
         self.report = StepReport()
+        self.handlers: Handlers = {
+            m.Pull: self.on_pull,
+            m.Look: self.on_look,
+            m.Close: self.on_close,
+            m.Copy: self.on_copy,
+            m.Apply: self.on_apply,
+            m.Scored: self.on_scored,
+            m.Collect: self.on_collect,
+            m.Leave: self.on_leave,
+        }
 
-    def run(self) -> Iterator[SafePoint]:
-        self.built.let_go()  # only who leads makes a whole
-        while not self.left:
-            version = self.version
-            self.turn(TICK_S)
-            if self.version > version:
-                yield self.point(self.version)
-
-    def point(self, version: int) -> SafePoint:
-        report = self.reported()
-        return SafePoint(version, False, False, report, dict, False, dict, dict, follows=True)
-
-    def reported(self) -> StepReport:
+    def point(self) -> SafePoint:
+        """The safe point of a server that does not lead."""
         report, self.report = self.report, StepReport()
         self.outbox.count_into(report)
-        return report
+        return SafePoint(self.version, False, False, report, dict, False, dict, dict, follows=True)
 
-    # -- frames
+    def is_current(self, message: m.Any) -> bool:
+        return getattr(message, "epoch", None) in (None, self.epoch)
 
-    def turn(self, timeout_s: float) -> None:
-        """Serve what comes next, if anything does in time."""
-        self.settle()
-        try:
-            event = self.endpoint.recv_any(timeout_s, self.place)
-        except DeadlineExceeded:
-            return
-        if isinstance(event, Arrival):
-            self.take(event.peer, m.decode(event.head.meta), event.payload)
-        elif isinstance(event, Lost):
-            self.on_lost(event)
-        elif isinstance(event, Joined):
-            self.on_come(event.peer)
-        elif isinstance(event, Silent):
-            self.on_silent(event)
-        self.settle()
-
-    def settle(self) -> None:
-        while self.outbox.to_self:
-            self.take(self.rank, self.outbox.to_self.popleft(), ())
-
-    def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
-        if isinstance(message, GRADIENTS):
-            memory, rows = self.gradients.arrived(peer)
-            if self.is_current(peer, message):
-                self.handler(message)(peer, message, memory, rows)
-            else:
-                self.gradients.discard(message, memory)
-        elif self.is_current(peer, message):
-            self.handler(message)(peer, message, payload)
-
-    def handler(self, message: m.Any) -> Callable[..., None]:
-        found: Callable[..., None] = getattr(self, handler_name(type(message)))
-        return found
-
-    def hears(self, message: m.Any) -> bool:
-        return hasattr(self, handler_name(type(message)))
-
-    def is_current(self, peer: int, message: m.Any) -> bool:
-        """Of this server's epoch, as far as it may still take part in that."""
-        epoch = getattr(message, "epoch", None)
-        return epoch is None or epoch == self.epoch
-
-    def place(self, head: Head) -> Sequence[memoryview]:
-        """Memory for a payload. CommError, which ends the connection, if the frame is not what it should be."""
-        message = m.decode(head.meta)
-        if why := self.refusal(message, head):
-            raise CommError(f"{why}; it was a {type(message).__name__}", (head.sender,))
-        if isinstance(message, GRADIENTS):
-            return self.gradients.place(message, head)
-        return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
-
-    def refusal(self, message: m.Any, head: Head) -> str:
-        """Why it cannot be taken; empty if it can."""
-        if not self.hears(message):
-            return f"member {head.sender} said what is not for this server"
-        if why := self.validator.problem(message, head.sender, head.payload_bytes):
-            return why
-        if not self.is_current(head.sender, message):
-            return ""  # it is not looked at
-        return self.refusal_now(message, head.sender)
-
-    def refusal_now(self, message: m.Any, sender: int) -> str:
-        """Of what is of this epoch."""
+    def refusal(self, message: m.Any, sender: int) -> str:
+        """Why a message of this epoch cannot be taken; empty if it can."""
         if why := self.validator.problem_in_view(message, sender, self.rank, self.voter.view):
             return why
         if isinstance(message, m.Push):
@@ -171,7 +100,8 @@ class Server:
     def on_look(self, peer: int, look: m.Look, payload: Sequence[memoryview]) -> None:
         self.reads.answer(peer, look, payload, self.shards[look.shard])
 
-    def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
+    def hold(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
+        """Keep a gradient until its batch is closed. False if it is refused."""
         shard, share = self.shards[push.shard], Share(push.batch, push.share)
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.flat.tables, push.rows)
@@ -179,17 +109,14 @@ class Server:
             if not are_places(some.places, len(table)):
                 self.gradients.give_back(push.shard, memory)
                 self.outbox.refuse(peer, f"worker {peer} pushed beyond the {len(table)} rows of a table")
-                return
+                return False
         if share in shard.held or self.is_closed(push.batch):  # another has done it meanwhile, or this is said again
             self.gradients.give_back(push.shard, memory)
         else:
             pushed = Pushed(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
             check_finite(shard.flat, pushed, push.batch)
             shard.held[share] = pushed
-        self.acknowledge(peer, push)
-
-    def acknowledge(self, peer: int, push: m.Push) -> None:
-        self.outbox.send(peer, m.Ack(self.epoch, push.shard, push.batch, push.share))
+        return True
 
     def is_closed(self, batch: int) -> bool:
         return (
@@ -293,36 +220,11 @@ class Server:
     def on_leave(self, peer: int, leave: m.Leave, _: Any) -> None:
         self.left = True
 
-    # -- who comes and goes
-
-    def on_come(self, peer: int) -> None:
-        """It says what it wants when it wants something."""
-
-    def on_lost(self, lost: Lost) -> None:
+    def forget(self, lost: Lost) -> None:
+        """Drop what was under way with a process that is gone."""
         self.gradients.forget(lost.peer)
         if lost.peer not in self.servers:
             if not lost.left:
                 self.ctx.tell("warning", text=f"worker {lost.peer} is gone: {lost.reason}")
             for shard in self.shards.values():
                 shard.forget_worker(lost.peer)
-        else:
-            self.on_lost_server(lost)
-
-    def on_lost_server(self, lost: Lost) -> None:
-        if self.voter.view.lead not in (lost.peer, self.rank):
-            return  # the coordinator misses it, and says so
-        if lost.error is not None:
-            raise lost.error
-        raise PeerLost(f"server {lost.peer} is gone ({lost.reason})", (lost.peer,))
-
-    def on_silent(self, silent: Silent) -> None:
-        if silent.peer == self.voter.view.lead:
-            self.on_silent_server(silent)
-
-    def on_silent_server(self, silent: Silent) -> None:
-        raise DeadlineExceeded(f"server {silent.peer} gave no sign of life for {silent.seconds:.0f} s", (silent.peer,))
-
-
-@cache
-def handler_name(kind: type) -> str:
-    return f"on_{kind.__name__.lower()}"
