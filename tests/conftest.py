@@ -31,6 +31,8 @@ IMPORTS = (
     "weft.report.html",
     "weft.testing.conformance",
 )
+#: Variables that change from test to test, and that no worker reads: they need no new fork server.
+NOT_FOR_WORKERS = ("PYTEST_CURRENT_TEST", "COLUMNS", "TERM", "FORCE_COLOR")
 #: A child that has been told to end gets this long; it is not a measure of speed.
 GRACE_S = 5.0
 #: multiprocessing keeps these for the life of the whole test session.
@@ -52,12 +54,11 @@ settings.load_profile("weft")
 
 @pytest.fixture(scope="session", autouse=True)
 def warm() -> Iterator[None]:
-    """Importing torch would be most of what the tests take. Those of the command line begin cold, as users do."""
+    """Importing torch would be most of what the tests take. Those that start the command as a process begin cold, as users do."""
     of_a_process = local.surroundings
 
     def of_a_test() -> dict[str, str]:
-        """pytest keeps the name of what runs in the environment."""
-        return {name: value for name, value in of_a_process().items() if name != "PYTEST_CURRENT_TEST"}
+        return {name: value for name, value in of_a_process().items() if name not in NOT_FOR_WORKERS}
 
     with pytest.MonkeyPatch.context() as patch, weft.warm(IMPORTS):
         patch.setattr(local, "surroundings", of_a_test)

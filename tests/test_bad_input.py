@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from tests.command_line import weft_command
 from tests.laws.reference import Regression
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -277,12 +278,6 @@ def test_an_exception_of_the_task_shows_its_own_traceback() -> None:
 
 
 # -- from the command line
-
-
-def weft_command(*arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "weft.cli", *arguments], capture_output=True, text=True, timeout=110, cwd=cwd
-    )
 
 
 @pytest.mark.multiprocess

@@ -85,7 +85,9 @@ def shortened(args: list[str]) -> list[str]:
         del args[args.index("--epochs") : args.index("--epochs") + 2]
     is_counted = "rounds=1" in args or any(arg.startswith("--check-equivalence") for arg in args)
     length = [] if "rounds=1" in args else ["--steps", "3" if is_counted else "2"]
-    return [*args, *length, *(["--batch", "16"] if "codelm" in args and "--batch" not in args else [])]
+    if "codelm" in args or "text" in args:
+        args += ["-t", "seq_len=16", "-t", "test_windows=4"]
+    return [*args, *length]
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +111,7 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     (place / "books").mkdir()
     for name in ("book.txt", "books/one.txt"):
         (place / name).write_text("It is a truth universally acknowledged. " * 200)
-    with pytest.MonkeyPatch.context() as patch, weft.warm():
+    with pytest.MonkeyPatch.context() as patch:
         patch.chdir(place)
         patch.syspath_prepend(place)
         job = {"workers": 2, "steps": 4, "save_every": 2, "restarts": 0}
@@ -136,8 +138,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "run":
         args = shortened(args)
     if verb == "compare":
-        quick = ["-t", "test_windows=4"] if "codelm" in args else []
-        args = [*shortened(args), *quick, "--rounds", "1", "--no-checks"]
+        args = [*shortened(args), "--rounds", "1", "--no-checks"]
     if verb == "tune":
         study = workplace / "study"
         shutil.rmtree(study, ignore_errors=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import subprocess
-import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ import torch
 import torch.nn.functional as F
 import typer
 from tests.clusters.test_torchrun import TORCHRUN
+from tests.command_line import weft_command
 from tests.laws.reference import Augmented, Odd, Ragged, Regression, seed
 from tests.laws.test_wavefront import Plain, Sequences
 from tests.patterns.predicted import facts_of
@@ -465,9 +465,9 @@ def test_the_number_of_steps_may_be_left_out(args: list[str], steps: int, task_l
 
 @pytest.mark.multiprocess
 def test_the_command_ends_with_3_and_says_why(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "weft", "run", "tests.test_equivalence:Scaling", "--workers", "2", "--steps", "4"]
+    command = ["run", "tests.test_equivalence:Scaling", "--workers", "2", "--steps", "4"]
     command += ["--check-equivalence", "--json", "--run-dir", str(tmp_path / "run")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    done = weft_command(*command)
     assert done.returncode == 3
     told = json.loads(done.stdout.strip().splitlines()[-1])
     assert told["kind"] == "NotEquivalent"

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +10,7 @@ import pytest
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model
+from tests.command_line import weft_command
 from tests.laws.reference import Regression
 from torch import Tensor, nn
 
@@ -158,19 +157,14 @@ def test_from_the_command_line_under_another_pattern(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed):
         weft.run("digits-mlp", run_dir=run_dir, faults=[raise_error(rank=0, step=6)], **job)
     command = ["resume", str(run_dir), "--pattern", "sharded", "-o", "replicas=2", "--workers", "2", "--json"]
-    done = weft_command(*command)
+    done = weft_command(*command, check=True)
     assert json.loads(done.stdout.splitlines()[-1])["world"] == 2
     assert "goes on from step 4 of allreduce with 1 worker" in done.stderr
     newest = run_dir / "checkpoints" / "step-00000008" / "worker-0.safetensors"
     newest.write_bytes(newest.read_bytes()[:-1])
-    done = weft_command("export", str(run_dir), "--output", str(tmp_path / "m"), "--json")
+    done = weft_command("export", str(run_dir), "--output", str(tmp_path / "m"), "--json", check=True)
     assert json.loads(done.stdout)["step"] == 6
     assert "skipped a damaged checkpoint" in done.stderr
-    assert weft_command("export", str(run_dir), "--to", "torch", "--step", "6").stdout.startswith(
+    assert weft_command("export", str(run_dir), "--to", "torch", "--step", "6", check=True).stdout.startswith(
         str(run_dir / "model.pt")
     )
-
-
-def weft_command(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "weft.cli", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=110, check=True)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +12,7 @@ import pytest
 import torch
 from rich.console import Console
 from tests.clusters.test_torchrun import finished, on_two_hosts
+from tests.command_line import weft_command
 from tests.laws.reference import Regression
 from tests.test_payoff import BF16, TOPK, WHOLE, probe_of
 
@@ -128,8 +127,7 @@ def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: P
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("link", ["tcp", pytest.param("shm", marks=pytest.mark.slow)])
 def test_the_command_prints_one_object(link: str) -> None:
-    command = [sys.executable, "-m", "weft", "probe", "--link", link, "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    done = weft_command("probe", "--link", link, "--json")
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
     advice = told.pop("advice")

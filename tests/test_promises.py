@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from tests.command_line import weft_command
 
 pytestmark = pytest.mark.multiprocess
 
 
-def weft(*arguments: str, timeout_s: float = 110) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "weft.cli", *arguments], capture_output=True, text=True, timeout=timeout_s
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def weft(*arguments: str) -> str:
+    return weft_command(*arguments, check=True).stdout
 
 
 def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
@@ -65,7 +60,7 @@ def test_patterns_and_tasks_tell_options_and_defaults() -> None:
 def test_a_language_model_learns_the_standard_library(tmp_path: Path) -> None:
     out = weft(
         "run", "codelm", "-t", "size=small", "--pattern", "allreduce", "--workers", "2", "--steps", "120",
-        "--run-dir", str(tmp_path / "run"), timeout_s=890,
+        "--run-dir", str(tmp_path / "run"),
     )  # fmt: skip
     result = json.loads((tmp_path / "run" / "result.json").read_text())
     assert result["loss"] < 2.6

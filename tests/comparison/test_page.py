@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import math
-import os
 import re
 import shlex
-import subprocess
-import sys
 from html.parser import HTMLParser
 from itertools import permutations
 from pathlib import Path
@@ -15,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.command_line import weft_command
 from tests.comparison.test_comparison import evaluation, row, trial
 from tests.laws.reference import Regression
 from tests.report.browser import CHROMIUM, browser
@@ -292,9 +290,4 @@ def test_a_task_that_was_given_as_an_object_has_no_command(tmp_path: Path) -> No
 
 
 def weft_says(*words: str) -> str:
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    done = subprocess.run(
-        [sys.executable, "-m", "weft", *words], capture_output=True, text=True, timeout=120, env=environment
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return weft_command(*words, check=True).stdout

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.command_line import weft_command
 from tests.laws.reference import Regression
 from torch import Tensor, nn
 
@@ -129,9 +130,9 @@ def test_what_is_done_is_not_done_again(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "weft", "compare", "diabetes", "-p", "allreduce,localsgd:every=5", "--steps", "20"]
+    command = ["compare", "diabetes", "-p", "allreduce,localsgd:every=5", "--steps", "20"]
     more = ["--rounds", "1", "--target", "r2=0.99", "--json", "--run-dir", str(tmp_path / "all")]
-    done = subprocess.run([*command, *more], capture_output=True, text=True, timeout=200)
+    done = weft_command(*command, *more)
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout.splitlines()[-1])
     assert [row["entry"] for row in told["rows"]] == ["allreduce", "localsgd:every=5"]

@@ -14,6 +14,13 @@ from weft.patterns.registry import PATTERNS
 
 ROOT = Path(__file__).parents[2]
 TOLD = {"mesh": ["-o", "tensor=2"], "federated": ["-o", "clients=4"]}  # what these cannot do without
+IN_TURN = """
+import json, sys, weft, weft.cli
+
+with weft.warm():
+    for command in json.loads(sys.argv[1]):
+        weft.cli.app(command, standalone_mode=False)
+"""
 
 
 @pytest.mark.slow
@@ -49,7 +56,8 @@ def test_the_built_wheel_runs_every_pattern(tmp_path: Path) -> None:
     where = python("-c", "import weft; print(weft.__file__)").strip()
     assert where.startswith(str(site)), "not the wheel's"
     assert (site / "weft" / "py.typed").exists()
-    for name in PATTERNS:
-        run = ["run", "digits-mlp", "--pattern", name, *TOLD.get(name, []), "--workers", "2", "--steps", "1", "--json"]
-        out = python("-m", "weft.cli", *run)
-        assert json.loads(out.splitlines()[-1])["steps"] == 1
+    run = ["run", "digits-mlp", "--workers", "2", "--steps", "1", "--json"]
+    assert json.loads(python("-m", "weft.cli", *run).splitlines()[-1])["steps"] == 1
+    commands = [[*run, "--pattern", name, *TOLD.get(name, [])] for name in PATTERNS]
+    results = python("-c", IN_TURN, json.dumps(commands)).splitlines()
+    assert [json.loads(line)["steps"] for line in results] == [1] * len(PATTERNS)

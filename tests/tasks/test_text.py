@@ -2,14 +2,13 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
-import sys
 import sysconfig
 from collections import Counter
 from pathlib import Path
 
 import numpy as np
 import pytest
+from tests.command_line import weft_command
 
 from weft.data.shards import Reader
 from weft.errors import DataError
@@ -68,12 +67,6 @@ def test_too_little_text_is_refused(books: list[Path]) -> None:
         Text(str(books[2])).data()
     with pytest.raises(DataError, match="no file matches"):
         Text(str(books[0].parent / "*.md")).data()
-
-
-def weft_command(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "weft.cli", *arguments], capture_output=True, text=True, timeout=110, cwd=cwd
-    )
 
 
 @pytest.mark.slow

@@ -1,0 +1,28 @@
+"""The command `weft` in the test's own process, whose fork server has imported torch already."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+from weft.cli import app
+from weft.cli.exit_status import exit_status_of
+
+
+def weft_command(*arguments: str, cwd: Path | None = None, check: bool = False) -> subprocess.CompletedProcess[str]:
+    """Exit status and output, as ``subprocess.run`` gives them. Tests of signals, pipes or the environment need a real process."""
+    out, err = io.StringIO(), io.StringIO()
+    with (
+        mock.patch.object(sys, "argv", ["weft", *arguments]),
+        mock.patch.object(sys, "path", list(sys.path)),
+        contextlib.chdir(cwd or Path.cwd()),
+        contextlib.redirect_stdout(out),
+        contextlib.redirect_stderr(err),
+    ):
+        status = exit_status_of(app)
+    assert status == 0 or not check, err.getvalue()
+    return subprocess.CompletedProcess(["weft", *arguments], status, out.getvalue(), err.getvalue())
