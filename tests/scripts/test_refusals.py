@@ -6,11 +6,14 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
+from tests.command_line import weft_command
 from tests.scripts.workers import on_workers
 
+from weft.config import RunFolder
 from weft.errors import ConfigError, WeftError
 from weft.events import read_events
 from weft.patterns.registry import PATTERNS
+from weft.report.trackers.settings import settings_of
 from weft.scripts.request import NEED_A_TASK, PATTERN, POSSIBLE, Request, make_config, of_environment
 
 SCRIPT = """
@@ -149,3 +152,29 @@ def test_command_and_script_must_not_contradict_each_other() -> None:
     assert command.merged(Request(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
     with pytest.raises(ConfigError, match="every=5.* by the command.*every=6"):
         command.merged(Request(pattern="localsgd", options={"every": 6}), "the script")
+
+
+def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
+    run_dir = str(tmp_path / "run")
+    first = make_config(Request(run_dir=run_dir, track="tensorboard", keep=7), ["train.py"], 2)
+    RunFolder.create(tmp_path / "run").write_config(first)
+    again = make_config(Request(run_dir=run_dir), ["train.py"], 2)
+    assert (again.track, again.keep) == ("tensorboard", 7)
+    assert make_config(Request(run_dir=run_dir, track="none"), ["train.py"], 2).track == "none"
+    assert "calls run.save()" in weft_command("export", run_dir).stderr
+
+
+def test_what_is_for_tasks_and_what_is_for_scripts_is_told(tmp_path: Path) -> None:
+    (tmp_path / "train.py").touch()
+    done = weft_command("launch", "--keep-best", "loss", "train.py", cwd=tmp_path)
+    assert (done.returncode, "--keep-best is for Weft's own loop" in done.stderr) == (2, True)
+    assert "weft launch train.py" in weft_command("run", "train.py", cwd=tmp_path).stderr
+
+
+def test_trackers_get_each_argument_of_a_script_but_its_secrets() -> None:
+    command = ["train.py", "--lr", "0.1", "--shift", "-2", "--amp", "--hf-token", "abcdefgh", "--batch-size=8"]
+    settings = settings_of(make_config(Request(), command, 2), None)
+    options = [settings[f"task_options.{name}"] for name in ("lr", "shift", "amp", "hf_token", "batch_size")]
+    assert options == [0.1, -2, True, "***", 8]
+    assert "abcdefgh" not in str(settings)
+    assert "epochs" not in settings

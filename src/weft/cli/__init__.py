@@ -19,7 +19,7 @@ app = typer.Typer(
 app.callback()(listings.common)
 app.command("run", cls=training.TrainingCommand)(training.run)
 app.command("explain", cls=training.TrainingCommand)(training.explain)
-app.command(context_settings={"allow_interspersed_args": False})(scripts.launch)
+app.command(cls=scripts.LaunchCommand, context_settings={"allow_interspersed_args": False})(scripts.launch)
 for command in (
     many_runs.compare,
     many_runs.tune,

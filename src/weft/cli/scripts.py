@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from weft.cli.arguments import PatternSettings
+from weft.errors import Incompatible
 from weft.run_settings import SETTINGS
+
+
+class LaunchCommand(TyperCommand):
+    """An option of `weft run` is no typing mistake here."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except typer.TyperException as error:
+            flag = getattr(error, "option_name", "")
+            if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
+                raise Incompatible(
+                    f"{flag} is for Weft's own loop, in `weft run` of a task. A script decides that itself; its own options stand after its name."
+                ) from None
+            raise
 
 
 def launch(

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from weft.clusters import SCRIPT
 from weft.config import FIRST_PART, RunFolder, TaskRef
 from weft.data.seeding import key_int
 from weft.errors import CheckpointError, Incompatible, RunFolderError
@@ -90,10 +91,10 @@ def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
     """The newest good checkpoint, or the newest of ``step``, with what all workers hold alike; why newer ones were passed over."""
     paths = checkpoint.list_checkpoints(folder.checkpoints)
     if not paths:
-        raise CheckpointError(
-            f"the run {str(folder.path)!r} has no checkpoint yet: it saves one every --save-every steps, when it is stopped, and at the "
-            "end."
-        )
+        when = "every --save-every steps, when it is stopped, and at the end"
+        if folder.config().cluster == SCRIPT:
+            when = "where its script calls run.save()"
+        raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint yet: it saves one {when}.")
     if step is not None:
         steps = {checkpoint.step_of(path): path for path in paths}  # the later of two of a step
         if step not in steps:

@@ -201,8 +201,8 @@ class AttachedRun:
     def _warn_of_copies(self) -> None:
         if self._current is not None and self._current.seen_twice:
             self._recorder.warn(
-                f"a batch of {self._current.seen_twice} example(s) was too small to share, so each worker has counted it. Evaluate under torch.no_grad(), where "
-                "each example comes once; train with drop_last=True.",
+                f"a batch of {self._current.seen_twice} example(s) was too small to share, so each worker has taken all of it. Training is right; a sum "
+                "over workers counts it once for each. Use run.mean, or evaluate under torch.no_grad(), where each example comes once.",
                 about="copies",
             )
 

@@ -105,6 +105,7 @@ def of_environment(environ: Mapping[str, str]) -> Request:
 
 def make_config(request: Request, command: Sequence[str], workers: int) -> Config:
     """``command``: the script and its arguments."""
+    request = as_before(request)
     name = request.pattern or "allreduce"
     if name in NEED_A_TASK:
         raise Incompatible(
@@ -127,6 +128,15 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
         config = msgspec.structs.replace(config, keep=request.keep)
     validation.check(config)
     return config
+
+
+def as_before(request: Request) -> Request:
+    """A run that goes on keeps its trackers and its number of checkpoints, unless others are asked for."""
+    if request.run_dir is None or not RunFolder.holds_run(Path(request.run_dir)):
+        return request
+    earlier = RunFolder.open(request.run_dir).config()
+    kept = {name: getattr(earlier, name) for name in ("track", "keep") if getattr(request, name) is None}
+    return msgspec.structs.replace(request, **kept)
 
 
 def check_options(pattern: Pattern) -> None:

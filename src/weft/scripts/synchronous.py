@@ -77,7 +77,7 @@ class Synchronous(Training):
         elif not are_alike(rates):
             raise Mismatch(
                 f"at step {steps + 1} the workers' learning rates, or other options of their optimizers, differ. Let them go by what all have alike: "
-                "scheduler.step(run.mean(loss)), not a worker's own loss."
+                "scheduler.step(run.mean(loss)), not a worker's own loss; a total over a prepared loader needs run.sum."
             )
 
     def loss_of_closure(self, loss: Any) -> Any:

@@ -82,7 +82,8 @@ def find_class(task: str) -> str:
         return ""
     if not names:
         raise TaskError(
-            f"{place!r} defines no task: write a class in it that derives from weft.Task, class Mine(weft.Task)."
+            f"{place!r} defines no task: write a class in it that derives from weft.Task, class Mine(weft.Task). A script with a "
+            f"loop of its own is started by {weft_command('launch', place)} (docs/scripts.md)."
         )
     if len(names) > 1:
         example = weft_command("run", f"{place}:{names[0]}")

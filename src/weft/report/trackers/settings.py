@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
 
+from weft.clusters import SCRIPT
 from weft.config import SETTING_NAMES, Config
 from weft.patterns import registry
 from weft.plan import Plan
@@ -25,9 +28,23 @@ def settings_of(config: Config, plan: Plan | None) -> dict[str, Any]:
         **{name: settled.get(name, getattr(config, name)) for name in SETTING_NAMES},
         "weft_version": __version__,
     }
+    if config.cluster == SCRIPT:
+        settings["task_options"] = _script_options(config.task.options.get("args", "")) | config.task.options
     if plan:
         settings |= {name: getattr(plan, name) or None for name in ("steps", "batch", "dtype", "num_parameters")}
-    return dict(_flat(Redaction(msgspec.to_builtins(settings, enc_hook=str)).settings))
+    flat = _flat(Redaction(msgspec.to_builtins(settings, enc_hook=str)).settings)
+    # Only a script knows its epochs, or whether it clips: None would say that it does not.
+    return {name: value for name, value in flat if value is not None or config.cluster != SCRIPT}
+
+
+def _script_options(args: str) -> dict[str, Any]:
+    """ "--lr 0.1 --amp --seed=3" -> {"lr": "0.1", "amp": True, "seed": "3"}"""
+    words, options = shlex.split(args), dict[str, Any]()
+    for word, following in zip(words, [*words[1:], "--"]):
+        if option := re.fullmatch(r"--(\w[\w-]*)(=.*)?", word, re.DOTALL):
+            value = option[2][1:] if option[2] else True if following.startswith("--") else following
+            options[option[1].replace("-", "_")] = value
+    return options
 
 
 def _flat(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
