@@ -1,6 +1,6 @@
 """From Ctrl-C to the checkpoint: signals are counted, all processes are asked to stop and save, and ended if they do not.
 
-What the processes do then is in ``patterns/training/loop``, which ends at a safe point, and ``runtime/main``, which saves.
+The workers then agree on a step (``patterns/training/gradient_mean``), their loop ends at its safe point, and ``runtime/main`` saves.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Workers simulate the clients: each trains a part of them, on one model. A round goes through
 
-  client_selection   which clients take part
+  client_selection   which clients take part, as ``rounds`` has drawn them
   global_model       what they receive from the server
   local_training     what a client trains (sequential, vectorized: one client after the other, or many at once)
   upload             what it sends back
