@@ -35,11 +35,6 @@ STEPS_PER_EPOCH = 21
 TASK = f"{Path(__file__).parent / 'streaming_task.py'}:Watched"
 
 
-@pytest.fixture(autouse=True)
-def in_the_repository(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent.parent), prepend=":")
-
-
 def seeded(value: int) -> torch.Tensor:
     """The state of Python's and numpy's generators after such a seed."""
     seed_everything(value)
@@ -360,11 +355,11 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
     no(DataError, "3 workers", "2 shards", "split=2", task=Given(shards([20, 20])), workers=3)
     no(ConfigError, "batch 50", "40 examples", task=Given(shards([20, 20])), batch=50)
     no(Incompatible, "'by-key'", "shards", task=Given(shards([20, 20])), partition="by-key")
-    no(DataError, "hold no records", task=Given(shards([0])))
+    no(DataError, "holds no records", task=Given(shards([0])))
     both = Given(shards([20], batch_transform=torch.tensor), collate=torch.stack)
     no(TaskError, "collate", "batch_transform", task=both)
     no(DataError, "no file matches", task=Given(Shards(tmp_path / "*.npy")))
-    no(DataError, "hold no records", task=Given(shards([20]), shards([0])))
+    no(DataError, "holds no records", task=Given(shards([20]), shards([0])))
 
 
 # -- records to batches

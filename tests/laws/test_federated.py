@@ -721,7 +721,7 @@ def test_without_a_word_there_are_some_clients(
 @pytest.mark.parametrize(
     ("options", "settings", "error", "says"),
     [
-        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500"),
+        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500 clients: give -o"),
         ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both say how long"),
         ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both say how long"),
         ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "known of SGD"),

@@ -159,7 +159,7 @@ class Shards:
         assert schema is not None
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
-            raise DataError(f"{_these(paths)} hold no records: there is nothing to read.")
+            raise DataError(f"{_these(paths)} hold{'s' * (len(paths) == 1)} no records: there is nothing to read.")
         return index
 
     def same(self, known: Index) -> Index:

@@ -192,6 +192,7 @@ WRITE_IN_PLACE = (
 )
 
 
+OTHER_WRITES = "If it initialises a layer, run a batch through that in model(); what does not depend on the examples also works under --pattern allreduce."
 SET_BY_STEPS = "set it by steps in schedule(self, optimizer, total_steps), or use --pattern allreduce."
 
 

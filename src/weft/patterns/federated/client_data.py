@@ -11,7 +11,7 @@ import numpy as np
 from weft.config import Config
 from weft.data.partition import Indices, Random, alike, members
 from weft.data.partition import parse as parse_partitioner
-from weft.errors import TaskError
+from weft.errors import DataError, TaskError
 from weft.patterns.training.batches import groups_of, keys_of, labels_of, targets_of
 from weft.task import Task
 
@@ -26,6 +26,10 @@ def clients_of(train: Any, task: Task, config: Config, number: int, least: int =
 
 def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[Indices]:
     partitioner = parse_partitioner(config.partition)
+    if number > len(train):
+        raise DataError(
+            f"{len(train)} examples cannot be cut into {number} clients: give -o clients={len(train)} or fewer, or more data."
+        )
     if number:
         rule = partitioner if partitioner.fixed else Random()
         return rule.split(len(train), number, config.seed, *groups_of(train, task, rule))

@@ -220,8 +220,8 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
         raise TaskError(
             f"backward needs the parameters of block {missed[0]!r} of {who}'s model before a gradient has reached what that block returned, so they would not be "
             "gathered by then. That happens where a block returns an object of a class of its own, keeps a result aside (an auxiliary loss in an attribute), or returns a "
-            "view (.view, .transpose, a slice) that is then changed in place. Return all results, as tensors or in tuples, dicts or dataclasses, and write "
-            "x = x + y in place of x += y; or use -o reshard=false, or --pattern allreduce."
+            "view (.view, .transpose, a slice, a Linear's result of three dimensions) that is then changed in place, as by ReLU(inplace=True). Return all results, as "
+            "tensors or in tuples, dicts or dataclasses, leave out inplace=True, and write x = x + y in place of x += y; or use -o reshard=false, or --pattern allreduce."
         )
 
 
@@ -229,7 +229,10 @@ def outside(who: str, name: str, unit: str, func: Any) -> str:
     if func is Tensor.requires_grad_:
         return f"{who}.loss freezes parameter {name!r} in training, where each worker has only a part of it: freeze it in model(), for the whole run, or use --pattern allreduce."
     where = f"the forward of block {unit!r}" if unit else "the model's forward"
+    by = getattr(func, "__name__", str(func))
+    if by == "__get__":  # of a property, such as .data
+        by = f".{func.__self__.__name__}"
     return (
-        f"{who} uses parameter {name!r} outside {where} ({getattr(func, '__name__', func)}), where each worker has only a part of it. Use it inside (a penalty "
-        "can be made there and returned), let the optimizer do it (weight_decay for an L2 penalty), or use --pattern pipeline or allreduce."
+        f"{who} uses parameter {name!r} outside {where} ({by}), where each worker has only a part of it. Use it inside (a penalty "
+        "can be made there and returned), let the optimizer do it (weight_decay for an L2 penalty), or use --pattern allreduce."
     )

@@ -18,6 +18,7 @@ from weft.comm.link import WORLD
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.base import (
+    OTHER_WRITES,
     SET_BY_STEPS,
     WRITE_IN_PLACE,
     Facts,
@@ -49,8 +50,8 @@ ROWWISE = ("SparseAdam",)  # beside ELEMENTWISE: each number by itself, of spars
 
 #: Why a task must not write to parameters; ``changed_parameters`` looks whether it does.
 LOST_CHANGE = (
-    "and the servers, which hold the parameters, would not have that: let the optimizer do it (a class of your own whose step does), keep an average "
-    "in buffers (register_buffer), or use --pattern allreduce."
+    "and the servers, which hold the parameters, would not have that: let the optimizer do it (a class of your own whose step does), or keep an average "
+    f"in buffers (register_buffer). {OTHER_WRITES}"
 )
 
 

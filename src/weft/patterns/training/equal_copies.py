@@ -52,7 +52,8 @@ class EqualCopies:
         what = "models differ" if self.has_copy else "learning rates, or other options of their optimizers, differ"
         text = (
             f"after step {updates} the workers' {what}, though each worker had the same gradients: what steps them ({type(replica.optimizer).__name__}, its hooks, the "
-            "task's schedule or loss) goes by something else, which is not the same for all, such as the loss of a worker's own examples, a clock, or random numbers of its own"
+            "task's schedule or loss) goes by something else, which is not the same for all, such as the loss of a worker's own examples, a clock, or random numbers of its own; or the model "
+            "writes to its parameters by those examples (max_norm, a layer that its first batch initialises)"
         )
         if updates - self.begun <= EARLY:
             raise TaskError(f"{text}. Let it go by gradients and steps only, or use --workers 1.")

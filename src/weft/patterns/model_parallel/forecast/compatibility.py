@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weft.config import Config
 from weft.errors import Incompatible
-from weft.patterns.base import SET_BY_STEPS, WRITE_IN_PLACE, check_accumulate, check_autocast
+from weft.patterns.base import OTHER_WRITES, SET_BY_STEPS, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 
 
@@ -30,7 +30,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         )
     if facts.writes and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.writes}, of which a worker has a part here, or one copy of several: let the optimizer do it (a step of your own), or use --pattern allreduce."
+            f"{facts.writes}, of which a worker has a part here, or one copy of several: let the optimizer do it (a step of your own). {OTHER_WRITES}"
         )
     if facts.sets and layout.pipeline > 1:
         raise Incompatible(

@@ -19,19 +19,20 @@ from weft.patterns.model_parallel.device_mesh import Layout
 
 SAME_BLOCKS = (
     "All workers gather a block's parameters together, so all must run the same blocks at each step: let a block's forward decide what depends on chance or "
-    "on examples (return x + keep * f(x)), or use --pattern allreduce"
+    "on examples (return x + keep * f(x)), have the task's blocks(model) return the modules that hold experts in place of the experts, or use "
+    "--pattern allreduce"
 )
 
 
 @contextmanager
 def explain_mismatch(layout: Layout) -> Iterator[None]:
-    """Adds the likely cause to a Mismatch: workers that gather blocks together ran different ones."""
+    """Puts the likely cause before a Mismatch: workers that gather blocks together ran different ones."""
     try:
         yield
     except Mismatch as error:
         if layout.sharded == 1:
             raise
-        raise Mismatch(f"{error.message}. {SAME_BLOCKS}", error.ranks) from error
+        raise Mismatch(f"{SAME_BLOCKS}. Here {error.message}", error.ranks) from error
 
 
 class GatherLog:
