@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from weft.patterns.model_parallel.sharded import Sharded as Sharded
     from weft.patterns.model_parallel.tensor.pattern import Tensor as Tensor
     from weft.patterns.parameter_server.pattern import ParameterServer as ParameterServer
-    from weft.patterns.training.outer_optimizer import Outer as Outer
+    from weft.patterns.training.optimizers.outer_optimizer import Outer as Outer
     from weft.report.exporters import Observer as Observer
     from weft.scripts.api import attach as attach
     from weft.task import Defaults as Defaults
@@ -60,7 +60,7 @@ _HOMES = {
     "MemberFailed": "weft.errors",
     "Mesh": "weft.patterns.model_parallel.mesh",
     "Observer": "weft.report.exporters",
-    "Outer": "weft.patterns.training.outer_optimizer",
+    "Outer": "weft.patterns.training.optimizers.outer_optimizer",
     "ParameterServer": "weft.patterns.parameter_server.pattern",
     "Personal": "weft.patterns.federated.options",
     "Pipeline": "weft.patterns.model_parallel.pipeline.pattern",

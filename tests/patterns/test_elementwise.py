@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE, plain_step
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, plain_step
 
 
 def stepped(kind: Any, plain: bool) -> list[torch.Tensor]:

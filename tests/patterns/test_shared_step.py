@@ -29,8 +29,8 @@ from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.shared_optimizer import SharedMean, cut
 from weft.patterns.base import Context, Resume
 from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
 from weft.patterns.training.loop import set_up, train
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
 from weft.testing.conformance import in_processes
 
 multiprocess = pytest.mark.multiprocess

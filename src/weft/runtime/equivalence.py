@@ -33,7 +33,7 @@ from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed
 from weft.patterns.training.devices import own_device
 from weft.patterns.training.loop import AS_IS, Exchange, Replica, trainable
-from weft.patterns.training.metric_schedule import make_schedule
+from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.rng_state import (
     drawing_for_step,
     host_state,

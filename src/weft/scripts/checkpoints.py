@@ -18,7 +18,11 @@ from weft.errors import CheckpointError
 from weft.patterns import registry
 from weft.patterns.base import INNER, Resume, left_behind
 from weft.patterns.checkpoint_conversion import without
-from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, mean_state, optimizer_state_by_name
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    mean_state,
+    optimizer_state_by_name,
+)
 from weft.resilience import checkpoint
 from weft.runtime.main import save_jointly, saved_under
 from weft.scripts.lockstep import Call

@@ -18,7 +18,7 @@ from weft.patterns import registry
 from weft.patterns.base import BufferFact, Context, Facts, ParamFact, StepReport
 from weft.patterns.gossip.mixing import PeerModel
 from weft.patterns.training.collected_gradients import collect
-from weft.patterns.training.optimizer_state import dtype_name
+from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.running_buffers import saved_buffers
 from weft.update import Update
 

@@ -21,8 +21,8 @@ from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS
 from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, parts_as_wholes, shard
 from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.gradient_mean import Running, learn_late
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.scripts.local_batches import are_alike, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep, Position
 from weft.scripts.request import WRITE_A_TASK

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from weft.comm.link import name_ranks
 from weft.errors import Mismatch
 from weft.patterns.training.equal_copies import numbers_in
-from weft.patterns.training.optimizer_state import options_of
+from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.resilience.state_broadcast import give
 from weft.scripts.local_batches import are_alike
 from weft.scripts.lockstep import Call, Position

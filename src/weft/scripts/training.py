@@ -21,7 +21,7 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.base import Facts, Resume, StepReport
 from weft.patterns.training.loop import Meter
-from weft.patterns.training.optimizer_state import inner_optimizers
+from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
 from weft.scripts.local_batches import Share, are_alike, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position

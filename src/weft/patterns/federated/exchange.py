@@ -16,7 +16,11 @@ from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica
 from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name, options_of
+from weft.patterns.training.optimizers.optimizer_state import (
+    load_optimizer_state_by_name,
+    optimizer_state_by_name,
+    options_of,
+)
 from weft.update import Update
 
 if TYPE_CHECKING:

@@ -35,9 +35,9 @@ from weft.patterns.federated.device_simulation import HOUR_S
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server
-from weft.patterns.training.elementwise_optimizers import plain_step
 from weft.patterns.training.liars import LABEL_FLIP, Liars
 from weft.patterns.training.loop import Replica
+from weft.patterns.training.optimizers.elementwise_optimizers import plain_step
 from weft.update import Dense, Update
 
 

@@ -27,8 +27,8 @@ from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
 from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, WorkerModel, all_finite
-from weft.patterns.training.optimizer_state import load_optimizer_state_by_name
-from weft.patterns.training.outer_optimizer import Outer
+from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
+from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
 from weft.update import Update, multiply
 

@@ -52,7 +52,7 @@ from weft.patterns.gossip.graph import (
 )
 from weft.patterns.gossip.report import about_peers
 from weft.patterns.training.compression_plan import CompressionPlan
-from weft.patterns.training.outer_optimizer import Outer
+from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.base import HELD_BACK, INNER, OUTER, Facts, Group, Kept, Pattern, Role, own_rows_numel
 from weft.patterns.training.compression_plan import CompressionPlan
-from weft.patterns.training.outer_optimizer import Outer
+from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
 
 if TYPE_CHECKING:

@@ -15,12 +15,12 @@ from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
 from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
-from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.update import Update
 
 if TYPE_CHECKING:
     from weft.patterns.base import Resume
-    from weft.patterns.training.outer_optimizer import Outer
+    from weft.patterns.training.optimizers.outer_optimizer import Outer
 
 WEIGHT, STOP, LATE = range(3)
 

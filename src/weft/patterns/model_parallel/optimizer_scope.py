@@ -8,10 +8,10 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.equal_copies import numbers_in
 from weft.patterns.training.exchanged_parameters import exchanged, trained
-from weft.patterns.training.optimizer_state import options_of
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.rng_state import host_state_kept, random_state, seed_everything
 from weft.task import Task
 

@@ -19,9 +19,9 @@ from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.evaluation import evaluating
 from weft.patterns.training.exchanged_parameters import exchanged, trained
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.parameters import hooked_parameter
 from weft.task import Task
 

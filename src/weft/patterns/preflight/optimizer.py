@@ -16,7 +16,7 @@ from weft.patterns.training.attributes.attribute_state import AttributeState, ab
 from weft.patterns.training.compressed_buffers import momentum_of, set_momentum
 from weft.patterns.training.evaluation import has_modes
 from weft.patterns.training.exchanged_parameters import not_given
-from weft.patterns.training.optimizer_state import told_beside
+from weft.patterns.training.optimizers.optimizer_state import told_beside
 from weft.patterns.training.parameters import whose
 from weft.task import Parameters, Task
 

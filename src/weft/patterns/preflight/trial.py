@@ -46,7 +46,7 @@ from weft.patterns.training.attributes.attribute_state import some_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import Batches
 from weft.patterns.training.devices import choose_device
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameters import (
     about_hooks,
     about_joint_norm,

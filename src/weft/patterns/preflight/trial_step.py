@@ -22,8 +22,8 @@ from weft.patterns.preflight.step_inputs import StepInputs, check_read
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.attributes.attribute_state import AttributeState, Place
 from weft.patterns.training.batches import check_loss
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.patterns.training.optimizer_state import check_state, options_of
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.patterns.training.optimizers.optimizer_state import check_state, options_of
 from weft.patterns.training.parameters import (
     ModelParameters,
     check_beside,

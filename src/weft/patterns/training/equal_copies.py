@@ -10,7 +10,7 @@ import torch
 
 from weft.errors import TaskError
 from weft.patterns.training.loop import Replica
-from weft.patterns.training.optimizer_state import options_of
+from weft.patterns.training.optimizers.optimizer_state import options_of
 
 SAMPLES = 64  # numbers of each parameter that are looked at
 EARLY = 2  # updates: until then nothing is lost if the run ends

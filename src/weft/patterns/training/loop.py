@@ -38,8 +38,8 @@ from weft.patterns.training.collected_gradients import collect, dense, put_back
 from weft.patterns.training.data_feed import SPARE, make_feed, readable
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.liars import Liars
-from weft.patterns.training.metric_schedule import follow_scores, make_schedule
-from weft.patterns.training.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.patterns.training.optimizers.metric_schedule import follow_scores, make_schedule
+from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ModelParameters
 from weft.patterns.training.pictures import show
 from weft.patterns.training.rng_state import (

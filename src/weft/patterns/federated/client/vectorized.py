@@ -26,7 +26,7 @@ from weft.patterns.federated.client.vectorized_batches import Turn, Turns
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.elementwise_optimizers import is_large, plain_step
+from weft.patterns.training.optimizers.elementwise_optimizers import is_large, plain_step
 from weft.task import Task, count_examples
 
 #: Of a gradient that is taken example by example, relative to its largest number.

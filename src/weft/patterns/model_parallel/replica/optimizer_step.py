@@ -13,8 +13,8 @@ from torch.distributed.tensor import DTensor, Replicate
 
 from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distributed_like, local, num_copies
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
-from weft.patterns.training.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
 from weft.patterns.training.exchanged_parameters import exchanged, trained
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
 from weft.task import Task
 from weft.update import norm
 

@@ -18,7 +18,7 @@ from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distr
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import SteppedParts, own_part_of_state
 from weft.patterns.training.attributes.extra_state import load_extra_state, tensors_of
-from weft.patterns.training.optimizer_state import (
+from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
     scalar,

@@ -24,7 +24,7 @@ from weft.patterns.parameter_server.serving.state_transfer import encode_state
 from weft.patterns.parameter_server.shard import Built, Pushed, ShardCopy, check_finite
 from weft.patterns.parameter_server.tensor_layout import Flat, are_places, rows_in
 from weft.patterns.parameter_server.work_queue import Share
-from weft.patterns.training.metric_schedule import follow_scores
+from weft.patterns.training.optimizers.metric_schedule import follow_scores
 from weft.resilience.scoreboard import Scores
 from weft.update import EPSILON
 

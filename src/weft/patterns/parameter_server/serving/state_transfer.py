@@ -12,7 +12,7 @@ import torch
 from weft.errors import CommError, WeftError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.tensor_layout import bytes_of
-from weft.patterns.training.optimizer_state import dtype_name
+from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.resilience.checkpoint import state as tree
 
 

@@ -30,7 +30,7 @@ from weft.patterns.training.attributes.object_parts import (
     put,
     remove,
 )
-from weft.patterns.training.optimizer_state import inner_optimizers
+from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.patterns.training.running_buffers import saved_buffers
 from weft.resilience.checkpoint.state import encode

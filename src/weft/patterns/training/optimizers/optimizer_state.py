@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from weft.errors import CheckpointError, Incompatible
-from weft.patterns.training.elementwise_optimizers import PER_PARAMETER, is_large
+from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_large
 from weft.resilience.checkpoint.state import encode
 
 
