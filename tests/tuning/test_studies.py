@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import json
 import os
 import shlex
@@ -247,6 +249,42 @@ def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
 
     with pytest.raises(weft.MemberFailed, match="6 of the 6 that failed have one cause: ZeroDivisionError"):
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path, **SHORT)
+
+
+@pytest.mark.slow
+def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path: Path) -> None:
+    first, gate = tmp_path / "first", tmp_path / "gate"
+
+    @dataclass
+    class Breaks(DigitsMLP):
+        def schedule(self, optimizer: Any, total_steps: int) -> Any:
+            def rate(step: int) -> float:
+                until = time.monotonic() + 120
+                with contextlib.suppress(FileExistsError):
+                    if step == 3:
+                        first.mkdir()
+                        while not gate.exists() and time.monotonic() < until:
+                            time.sleep(0.05)
+                return 1 / (3 - step)
+
+            return torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+
+    class Opens(Watcher):
+        def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Any) -> None:
+            if sum(trial.state == "failed" for trial in trials) >= 6:
+                gate.touch()
+
+    with pytest.raises(weft.MemberFailed, match=r"(?s)7 of the 7 that failed.*go on with: weft tune --study"):
+        weft.tune(Breaks, SPACE, trials=50, study=tmp_path / "study", watcher=Opens(), **SHORT | {"parallel": 2})
+
+
+def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_room(*_: Any) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("weft.tuning.page.write_whole", no_room)
+    with pytest.warns(UserWarning, match="--show writes it again"):
+        assert weft.tune("digits-mlp", SPACE, trials=1, study=tmp_path, **SHORT).best is not None
 
 
 @pytest.mark.slow

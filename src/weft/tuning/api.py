@@ -108,12 +108,15 @@ def tune(
                 _work(Search(storage, task_class, resources, runners, watcher or Watcher()), signals)
         found = Study(definition, storage.trials(), {}, storage.folder)
         if found.best is None and not show:
-            raise common_failure(found.trials)
+            raise common_failure(found.trials, storage.shown, definition.trials)
         found.importance.update(importance(definition.space, found.ranking))
     from weft.tuning.page import write_page  # and with it jinja2, which nobody should wait for before
 
-    with storage.locked():  # launchers end together
-        write_page(found)
+    try:
+        with storage.locked():  # launchers end together
+            write_page(found)
+    except RunFolderError as error:  # the result is still to be told
+        (watcher or Watcher()).on_warning(error.message)
     return found
 
 

@@ -12,7 +12,7 @@ from markupsafe import Markup
 from weft.report.charts import NUM_COLOURS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import format_metric, format_share
 from weft.report_data import Chart, Line
-from weft.tuning.goals import Goal
+from weft.tuning.goals import BYTES, SECONDS, Goal
 from weft.tuning.results import Study, Trial
 from weft.tuning.space import Dimension, as_text
 from weft.tuning.table import format_goal, format_params
@@ -42,9 +42,13 @@ def _of_dimension(dimension: Dimension) -> Coordinate:
     return Coordinate(name, axis.ticks, lambda t: axis.place(float(t.params[name])) if name in t.params else UNSET)
 
 
+def _tick_text(metric: str) -> Callable[[float], str]:
+    return partial(format_goal, metric) if metric in (SECONDS, BYTES) else format_tick
+
+
 def _of_goal(goal: Goal, trials: Iterable[Trial]) -> Coordinate:
     values = [trial.metrics[goal.metric] for trial in trials if trial.results]
-    axis = make_axis(values, partial(format_goal, goal.metric), may_log=True, rounded=True)
+    axis = make_axis(values, _tick_text(goal.metric), may_log=True, rounded=True)
     return Coordinate(
         goal.metric, axis.ticks, lambda t: min(1.0, axis.place(t.metrics[goal.metric])) if t.results else UNSET
     )
@@ -85,7 +89,7 @@ def history(study: Study) -> Markup:
     best = list(itertools.accumulate(lines[0].ys, min if goal.direction == "min" else max))
     lines.insert(1, Line("best so far", lines[0].xs, best))
     return line_chart(
-        "history", Chart(goal.metric, "trial", [line for line in lines if line.xs]), partial(format_goal, goal.metric)
+        "history", Chart(goal.metric, "trial", [line for line in lines if line.xs]), _tick_text(goal.metric)
     )
 
 
@@ -115,6 +119,7 @@ def curves(study: Study) -> Markup:
         for t in study.ranking[:NUM_COLOURS]
         if t.curve
     ]
+    lines[:2] = reversed(lines[:2])  # the second colour is the best trial's in every picture
     chart = Chart("training loss of the best trials", "step", lines)
     return line_chart("curves", chart, format_metric, noisy=True) if lines else Markup("")
 

@@ -30,6 +30,7 @@ from weft.errors import (
     cause_of,
     kind_of,
 )
+from weft.shell_commands import weft_command
 from weft.tuning import halving
 from weft.tuning.definition import Definition
 from weft.tuning.resources import Allocation, Resources
@@ -200,13 +201,15 @@ class Search:
         candidates = self._candidates()
         while self.error is None and not self.resources.is_full(taken := [r.allocation for r in self.running.values()]):
             if self._is_hopeless():
-                self.error = common_failure(self.trials)
+                if self._one_trains():
+                    break  # its end decides
+                self.error = common_failure(self.trials, self.storage.shown, self.total)
             elif (trial := next(candidates, None)) is None or not self._start(trial, taken):
                 break
 
     def _is_hopeless(self) -> bool:
         failed = sum(trial.state == "failed" for trial in self.trials) - self._failed_before
-        return failed >= HOPELESS and not any(trial.results for trial in self.trials) and not self._one_trains()
+        return failed >= HOPELESS and not any(trial.results for trial in self.trials)
 
     def _one_trains(self) -> bool:
         """Trials that diverge end sooner than those that learn: is one still at work that began before the failed ones?"""
@@ -267,11 +270,14 @@ class Search:
         time.sleep(TURN_S)
 
 
-def common_failure(trials: Sequence[Trial]) -> MemberFailed:
+def common_failure(trials: Sequence[Trial], study: str, total: int) -> MemberFailed:
     """For a study of which no trial has come to a result."""
     failures = [trial.failure for trial in trials if trial.failure]
     ((kind, count),) = Counter(map(kind_of, failures)).most_common(1)
     cause = next(failure for failure in failures if kind_of(failure) == kind)
+    more = ("--trials", str(2 * total)) if len(trials) >= total else ()
     return MemberFailed(
-        f"no trial has finished, and {count} of the {len(failures)} that failed have one cause: {cause}", cause=cause
+        f"no trial has finished, and {count} of the {len(failures)} that failed have one cause: {cause}\nFailed trials are not tried again. If the task's "
+        f"file has to change, begin a new study; else go on with: {weft_command('tune', '--study', study, *more)}",
+        cause=cause,
     )

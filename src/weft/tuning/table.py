@@ -41,7 +41,7 @@ def rows(study: Study) -> list[list[str]]:
             str(trial.number),
             *(as_text(trial.params.get(each.name, "-")) for each in study.definition.space),
             *(_with_spread(study, trial, goal.metric) for goal in goals),
-            str(trial.steps),
+            str(trial.steps) if trial.results else "",
             (("front" if len(goals) > 1 else "best") if trial.number in front else trial.state)
             + ", resumed" * bool(trial.killed),
         ]

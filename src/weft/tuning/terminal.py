@@ -45,7 +45,9 @@ class Live(Watcher):
     def on_end(self, trial: Trial) -> None:
         what = table.format_params(trial) if trial.repeat_of is None else f"trial {trial.repeat_of} with another seed"
         how: str = trial.state
-        if not trial.failure:
+        if trial.failure:
+            how += f": {trial.failure.strip().splitlines()[0]}"
+        else:
             figures = ", ".join(f"{name} {table.format_goal(name, trial.metrics[name])}" for name in self.metrics)
             how += f" at step {trial.steps}, {figures}"
         self._say(f"trial {trial.number} ({what}): {how}")
@@ -67,8 +69,10 @@ class Live(Watcher):
             self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
         if study.importance:
             self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
-        for line in (*table.remarks(study), f"page  {study.folder / PAGE}"):
+        for line in table.remarks(study):
             self._say(line)
+        if (study.folder / PAGE).exists():
+            self._say(f"page  {study.folder / PAGE}")
         for words, command in table.winners(study):
             self._say(f"\n{words}\n{command}")
 
