@@ -85,6 +85,7 @@ def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
     assert asked_goal(parse_target("rmse:min=0.2"), known).direction == "min"
     for text, said in (
         ("rmse=0.2", "rmse:max=0.2 or rmse:min=0.2"),
+        ("loss:max=0.2", "by the task, loss:min is better"),
         ("auc=0.2", "does not measure 'auc'. Possible: accuracy, loss, rmse"),
     ):
         with pytest.raises(ConfigError, match=said):
@@ -200,7 +201,10 @@ def test_fewer_examples_are_a_reason_and_as_many_are_none() -> None:
 def test_who_passed_nearest_came_nearest() -> None:
     """Also if it went away again."""
     away = trial(evaluation(1, accuracy=0.79), evaluation(2, accuracy=0.6))
-    assert "a came nearest, to 0.7900" in advise([row("a", away), row("b", rising(1.0, 0.7))], GOAL).text
+    assert (
+        "a came nearest, to 0.7900 at its best, b to 0.7000"
+        in advise([row("a", away), row("b", rising(1.0, 0.7))], GOAL).text
+    )
 
 
 def test_a_goal_that_nobody_reaches_says_who_came_nearest() -> None:

@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from tests.command_line import weft_command
 from tests.comparison.test_comparison import evaluation, row, trial
 from tests.laws.reference import Regression
@@ -196,6 +198,12 @@ def test_no_words_of_flags_stand_on_others(places: list[float], widths: list[flo
             assert spans[i][1] <= spans[j][0] or spans[j][1] <= spans[i][0]
         assert spans[i][0] >= -1e-9
         assert spans[i][1] <= 1 + 1e-9
+
+
+@given(st.lists(st.tuples(st.floats(0, 1), st.floats(0.05, 0.5)), min_size=1, max_size=9))
+def test_flags_leave_no_lane_empty(flags: list[tuple[float, float]]) -> None:
+    lanes = {lane for lane, _ in lay_out(*zip(*flags))}
+    assert lanes == set(range(len(lanes)))
 
 
 def test_the_map_shows_who_is_first_and_how_far_off_predictions_were() -> None:

@@ -167,3 +167,12 @@ def test_what_fails_under_every_pattern_is_told_once(tmp_path: Path) -> None:
         )
     assert "the loss is" in told[0]
     assert told[1:] == ["it failed in the same way"]
+
+
+def test_a_race_that_shows_nothing_is_told(tmp_path: Path) -> None:
+    found = weft.compare(
+        Regression(), "allreduce:compress=topk:0.1", target="loss=100", checks=False, run_dir=tmp_path, **SETTINGS
+    )
+    said = " ".join(found.warnings)
+    assert "allreduce:compress=topk:0.1: no tensor of this model is large enough" in said
+    assert "set a harder --target" in said

@@ -60,8 +60,9 @@ def about_failure(rows: Sequence[Row], goal: Goal) -> str:
     known = {entry: end for entry, end in ends.items() if math.isfinite(end)}
     if not known:
         return f"No pattern came to {goal}: all diverged. Lower the learning rate."
-    nearest = (max if goal.direction == "max" else min)(known, key=lambda entry: known[entry])
-    return f"No pattern came to {goal} in this budget: {nearest} came nearest, to {format_metric(known[nearest])} at its best. Give more --epochs or --steps, or another --target."
+    nearest, *others = sorted(known, key=lambda entry: known[entry], reverse=goal.direction == "max")
+    rest = "".join(f", {entry} to {format_metric(known[entry])}" for entry in others)
+    return f"No pattern came to {goal} in this budget: {nearest} came nearest, to {format_metric(known[nearest])} at its best{rest}. Give more --epochs or --steps, or another --target."
 
 
 def reason(first: Racer, second: Racer) -> str:

@@ -41,6 +41,10 @@ def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal
             f"--target {metric}={value:g}: is more better, or less? Write {metric}:max={value:g} or {metric}:min={value:g}; a task says it "
             f"once for all with metric_goals = {{{metric!r}: 'max'}}."
         )
+    if direction and known[metric] not in ("", direction):
+        raise ConfigError(
+            f"--target {metric}:{direction}={value:g}: by the task, {metric}:{known[metric]} is better. Write {metric}={value:g}, or change its metric_goals."
+        )
     return Goal(metric=metric, direction=cast(Direction, direction or known[metric]), value=value, asked=True)
 
 
@@ -56,3 +60,15 @@ def implied_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
         return None
     best, worst = (max(ends), min(begins)) if direction == "max" else (min(ends), max(begins))
     return Goal(metric=metric, direction=direction, value=best - NEAR * (best - worst), asked=False)
+
+
+def about_easy_goal(rows: Sequence[Row], goal: Goal | None) -> list[str]:
+    """A warning if every run had reached what was asked for when it was first evaluated."""
+    firsts = [trial.evaluations[0].metrics for row in rows for trial in row.trials]
+    if goal is None or not goal.asked or not firsts:
+        return []
+    if not all(goal.is_reached(metrics.get(goal.metric, math.nan)) for metrics in firsts):
+        return []
+    return [
+        f"All had come to {goal} at their first evaluation, so the times say nothing of how well they learn: set a harder --target."
+    ]

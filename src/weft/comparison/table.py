@@ -17,7 +17,7 @@ from weft.comparison.results import Comparison, Goal, Row, Spread, Trial, errors
 from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 
-EXPLAINED = "ex/s: examples a second, of all workers. sent, memory: of one worker. c/e/w: parts of its time spent computing, exchanging, waiting."
+EXPLAINED = "ex/s: examples a second, of all workers. sent, memory: of one worker, without Python's and torch's own memory. c/e/w: parts of its time spent computing, exchanging, waiting."
 
 
 class Live(Watcher):

@@ -14,7 +14,7 @@ from weft.comparison.advice import advise
 from weft.comparison.entries import Entry
 from weft.comparison.folder import is_done, save
 from weft.comparison.forecast import forecast
-from weft.comparison.goal import asked_goal, implied_goal
+from weft.comparison.goal import about_easy_goal, asked_goal, implied_goal
 from weft.comparison.length import corrected, misses, steps_of, steps_within
 from weft.comparison.local import Progress, ThisMachine
 from weft.comparison.measure import trial_of
@@ -24,6 +24,7 @@ from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, kind_of
 from weft.patterns import registry
+from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
 
@@ -105,6 +106,8 @@ class Trials:
             raise ConfigError(" ".join(f"{text} cannot be tried: {why}." for text, why in self.failures.items()))
         for text, why in self.failures.items():
             self.watcher.on_failure(text, why)
+        for text, prepared in self.prepared.items():
+            self.warnings += [f"{text}: {TOO_SMALL}." for note in prepared.plan.notes if TOO_SMALL in note][:1]
         if self.asked.target is not None:
             asked_goal(self.asked.target, self.metrics)
 
@@ -236,7 +239,7 @@ class Trials:
             advice=advise(rows, goal),
             folder=str(self.folder),
             predictions=forecast(rows, self.prepared, goal) if goal is not None else [],
-            warnings=[*self.warnings, *self._missed(rows)],
+            warnings=[*self.warnings, *self._missed(rows), *about_easy_goal(rows, goal)],
             asked_network=self.asked.network,
             code=self.asked.code,
         )

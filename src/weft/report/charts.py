@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import permutations
 
 from markupsafe import Markup
 
@@ -357,20 +356,20 @@ def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int,
     flips = [place + width > 1 and place > 1 - place for place, width in zip(places, widths)]
     spans = [(at - width, at) if flip else (at, at + width) for at, width, flip in zip(places, widths, flips)]
     order = sorted(range(len(places)), key=lambda k: places[k])
-    lanes = [0] * len(places)
+
+    def overlap(i: int, j: int) -> bool:
+        return spans[i][1] > spans[j][0] and spans[j][1] > spans[i][0]
 
     def is_above(i: int, j: int) -> bool:
-        (low, high), (other_low, other_high) = spans[i], spans[j]
-        if high <= other_low or other_high <= low:
-            return False
-        covers, is_covered = low <= places[j] <= high, other_low <= places[i] <= other_high
-        return covers if covers != is_covered else order.index(i) < order.index(j)
+        covers, is_covered = spans[i][0] <= places[j] <= spans[i][1], spans[j][0] <= places[i] <= spans[j][1]
+        return overlap(i, j) and covers and not is_covered
 
-    for _ in places:
-        for i, j in permutations(range(len(places)), 2):
-            if is_above(i, j):
-                lanes[j] = max(lanes[j], lanes[i] + 1)
-    return list(zip(lanes, flips))
+    lanes: dict[int, int] = {}
+    while left := [k for k in order if k not in lanes]:
+        # where texts cover each other's poles in a circle, none is free, and the first gives way
+        k = next((j for j in left if not any(is_above(i, j) for i in left)), left[0])
+        lanes[k] = 1 + max((lane for i, lane in lanes.items() if overlap(i, k)), default=-1)
+    return [(lanes[k], flip) for k, flip in enumerate(flips)]
 
 
 def _level(level: tuple[float, str] | None, y_axis: Axis) -> Markup:

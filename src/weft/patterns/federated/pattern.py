@@ -46,7 +46,7 @@ from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import mean_stragglers, moved
 from weft.patterns.federated.settings import DEALT, FederatedOptions
-from weft.patterns.training.compression_plan import CompressionPlan
+from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.plan import LinkPlan
 from weft.report_data import Section
 
@@ -248,9 +248,7 @@ class Federated(FederatedOptions):
         result = [f"deployed, a client of a round would receive {received:,} bytes and send {sent:,}"]
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
-                result.append(
-                    f"{name}={by}: no tensor of this model is large enough to be compressed, so all travel whole"
-                )
+                result.append(f"{name}={by}: {TOO_SMALL}")
         if not facts.judged:
             result.append("results of single clients: not told, as the task has no held_out_client_of")
         if facts.running and self.personal.rule != "norms":

@@ -12,6 +12,8 @@ from weft.cost import all_gather_bytes
 if TYPE_CHECKING:
     from weft.patterns.base import Facts, ParamFact
 
+TOO_SMALL = "no tensor of this model is large enough to be compressed, so all travel whole"
+
 
 class CompressionPlan:
     """Of ``compress`` (not "none") for a task of these facts. ``of_gradients``: else of deltas, for which no optimizer gives up
@@ -56,7 +58,7 @@ class CompressionPlan:
         if workers == 1:
             return [f"{name}: one worker sends nothing, so nothing is compressed"]
         if not self.large:
-            return [f"{name}: no tensor of this model is large enough to be compressed, so all travel whole"]
+            return [f"{name}: {TOO_SMALL}"]
         result = []
         optimizer, momentum, stays = self.facts.optimizer, self.facts.momentum, self.facts.momentum_stays
         if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
