@@ -94,7 +94,7 @@ def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pat
     assert train == "all" or all(re.search("lora_|classifier|score", n) for n in trained)
     if pattern == "localsgd":
         assert distance(got, train_apart(task, workers=2, every=1, **LENGTH)) < 1e-9
-    elif pattern not in ("gossip", "federated"):
+    elif pattern in ("allreduce", "sharded", "tensor", "pipeline", "mesh", "ps"):
         assert distance(got, train_plainly(task, **LENGTH)) < 1e-9
     if model == "bert" and train != "all":
         frozen_bytes = sum(t.nbytes for n, t in first.items() if n not in trained)

@@ -14,7 +14,7 @@ from weft.errors import ConfigError, WeftError
 from weft.events import read_events
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
-from weft.scripts.request import NEED_A_TASK, PATTERN, POSSIBLE, Request, make_config, of_environment
+from weft.scripts.request import PATTERN, POSSIBLE, Request, make_config, of_environment
 
 SCRIPT = """
 import numpy as np, torch, weft
@@ -134,7 +134,7 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
 @pytest.mark.parametrize(
     ("pattern", "said"),
     [
-        *((name, r"Task\.") for name in NEED_A_TASK),
+        *((name, r"Task\.") for name in PATTERNS if name not in POSSIBLE),
         ("allreduce clip_norm=1", "clip_grad_norm_"),
         ("localsgd island=2", "can have every"),
         ("gossip rule=adpsgd", "Task.loss"),
@@ -142,7 +142,6 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
     ],
 )
 def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
-    assert {*POSSIBLE, *NEED_A_TASK} == {*PATTERNS}
     with pytest.raises(ConfigError, match=said):
         make_config(of_environment({PATTERN: pattern}), ["train.py"], 2)
 

@@ -107,9 +107,10 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
     """``command``: the script and its arguments."""
     request = as_before(request)
     name = request.pattern or "allreduce"
-    if name in NEED_A_TASK:
+    if name in registry.PATTERNS and name not in POSSIBLE:
+        why = NEED_A_TASK.get(name, "its workers train in Weft's loop (Task.loss)")
         raise Incompatible(
-            f"pattern {name!r} cannot run a script's own loop: {NEED_A_TASK[name]}. Take one of {', '.join(POSSIBLE)}, or {WRITE_A_TASK}."
+            f"pattern {name!r} cannot run a script's own loop: {why}. Take one of {', '.join(POSSIBLE)}, or {WRITE_A_TASK}."
         )
     check_options(registry.build(name, request.options))
     config = Config(
