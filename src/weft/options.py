@@ -58,6 +58,9 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
     for key in raw:
         if key not in fields:
             hint = "" if fields else "It takes no options."
+            outer, dot, inner = key.partition(".")
+            if dot and outer in fields:
+                hint = f"In Python write {{{outer!r}: {{'kind': ..., {inner!r}: ...}}}}."
             raise UnknownName.of(f"option of {what}:", key, fields, hint)
     raw = {key: _nested(fields[key][0], value, f"{key} of {what}") for key, value in raw.items()}
     definitions: dict[str, Any] = {

@@ -38,6 +38,13 @@ class Frozen(Regression):
         return model
 
 
+class Rectified(Regression):
+    def model(self) -> nn.Module:
+        model = super().model()
+        model[1] = nn.ReLU()
+        return model
+
+
 class Damaging(Regression):
     """In the process that trains it, one bit flips in what is broadcast."""
 
@@ -52,7 +59,7 @@ class Damaging(Regression):
         return super().data()
 
 
-Frozen.__name__ = Damaging.__name__ = "Regression"
+Frozen.__name__ = Rectified.__name__ = Damaging.__name__ = "Regression"
 
 
 @contextlib.contextmanager
@@ -108,6 +115,7 @@ def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: 
         (Damaging, DamagedCheckpoint, "is damaged: its checksum is"),
         (OtherModel, Incompatible, "another model than the run's: 0.weight is float32"),
         (Frozen, Incompatible, "0.weight is absent or frozen here"),
+        (Rectified, Incompatible, "module '1' is ReLU here, and Tanh in the run"),
         (OtherData, DataError, "gives other examples"),
     ]
     with run_that_lacks_one(tmp_path, "") as (_, address):
@@ -116,6 +124,23 @@ def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: 
                 weft.join(address, task=task())
     for left, (_, _, cause) in zip(events_of(tmp_path / "run", "left"), refused, strict=True):
         assert cause in left.values["cause"]
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+def test_a_key_file_is_found_from_where_one_joins(tmp_path: Path) -> None:
+    """The worker goes to the folder in which the run began."""
+    make_key(tmp_path / "swarm.key")
+    opened: Future[str] = Future()
+    observer = Watcher(open=lambda event: opened.set_result(event.values["address"]))
+    settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 3, "steps": 4, "observer": observer}
+    with ThreadPoolExecutor(1) as pool:
+        key = str(tmp_path / "swarm.key")
+        run = pool.submit(weft.run, "digits-mlp", "gossip", run_dir=tmp_path / "run", key=key, **settings)
+        address = opened.result(WAIT_S)
+        with contextlib.chdir(tmp_path):
+            assert weft.join(address, key="swarm.key").ended
+        assert run.result(WAIT_S).steps == 4
 
 
 def printed_by_signpost(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:

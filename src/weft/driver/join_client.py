@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import platform
 import time
 from collections.abc import Callable
@@ -203,7 +204,8 @@ class Visit:
             around = msgspec.structs.replace(around, folder="")
         for note in self.session.surround(around):
             self.say(note)
-        self.session.start([spec], [dataclasses.replace(place.link, key=self.key)])
+        key = self.key and os.path.abspath(self.key)  # the worker runs in the run's folder
+        self.session.start([spec], [dataclasses.replace(place.link, key=key)])
         while self.exited is None:
             self.hear(pipe)
             self.forward(pipe)

@@ -193,7 +193,7 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
     if not graph.is_connected:
         alone = ", ".join(map(str, _apart(graph)))
         raise ConfigError(
-            f"graph={text!r} is not connected: nothing of the other peers ever comes to, or from, {alone}. Add edges to them."
+            f"graph={text!r} is not connected: nothing of the other peers ever comes to, or from, {alone}. Add edges to them, or take a denser graph."
         )
     return graph
 

@@ -190,11 +190,12 @@ def make_alone(ctx: Context) -> Peer:
 
 
 def layout_of(peer: Peer) -> dict[str, str]:
-    """Type, shape and place of each tensor that it mixes, by name."""
-    return {
+    """By name: type, shape and place of each tensor that it mixes, and the class of each module."""
+    tensors = {
         name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at place {place}"
         for place, (name, tensor) in enumerate(peer.mixed().items())
     }
+    return tensors | {f"module {name!r}": kind for name, kind in peer.module_classes.items()}
 
 
 def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:

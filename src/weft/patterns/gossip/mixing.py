@@ -76,6 +76,11 @@ class Peer(PeerModel, Replica):
 
     buffers_settled = "by then peers have settled what they mix"
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        #: As the task has made them, whatever training replaces.
+        self.module_classes = {name: type(module).__name__ for name, module in self.model.named_modules()}
+
     def gradients(self) -> Update:
         self.go_on_from_own()
         return super().gradients()
