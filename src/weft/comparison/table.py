@@ -18,6 +18,7 @@ from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 
 EXPLAINED = "ex/s: examples a second, of all workers. sent, memory: of one worker, without Python's and torch's own memory. c/e/w: parts of its time spent computing, exchanging, waiting."
+ENTRY_WIDTH = 26  # what 80 columns leave: longer entries have their options in a line of their own
 
 
 class Live(Watcher):
@@ -68,7 +69,8 @@ def render(found: Comparison) -> RenderableType:
     for row in found:
         if row.trials:
             style = "bold green" if row.entry == found.advice.winner else ""
-            table.add_row(row.entry, *cells(row, goal), style=style)
+            entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
+            table.add_row(entry, *cells(row, goal), style=style)
     parts: list[RenderableType] = [title, table, Text(EXPLAINED), Text(fates(found))]
     parts += [Text(f"warning: {text}") for text in found.warnings]
     parts += [Text(line) for line in elsewhere(found)]

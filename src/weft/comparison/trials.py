@@ -282,4 +282,6 @@ def eval_every(plan: Plan) -> int:
 
 
 def in_words(plan: Plan) -> str:
-    return f"{plan.steps * plan.batch:,} examples" if plan.epochs is None else f"{plan.epochs:.3g} epochs"
+    if plan.epochs is None or plan.epochs < 1:
+        return f"{plan.steps * plan.batch:,} examples"
+    return f"{plan.epochs:.3g} epochs"

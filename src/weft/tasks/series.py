@@ -112,7 +112,7 @@ def _position(table: TableFormat, column: str) -> int:
     shown = shortened(", ".join(table.names), 200)
     if not column:
         raise ConfigError(
-            f"{table.path} has {width} columns: choose one with the option column=NAME or its number from 0. They are: {shown}."
+            f"{table.path} has {len(table.names)} columns: choose one with the option column=NAME or its number from 0. They are: {shown}."
         )
     if column.isdecimal() and int(column) < width:
         return int(column)
