@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
+import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -32,6 +34,13 @@ def test_a_long_torn_line_too(tmp_path: Path) -> None:
     path.write_bytes(b"x" * 300_000)
     EventLog(path).close()
     assert path.read_bytes() == b""
+
+
+def test_a_line_that_is_ended_while_the_log_is_read_is_not_read_in_halves() -> None:
+    line = msgspec.json.encode(Event(kind="a")) + b"\n"
+    growing = mock.MagicMock()
+    growing.open.return_value.__enter__.return_value = [line, line[:9], line[9:]]  # as a file yields them then
+    assert [event.kind for event in read_events(growing)] == ["a"]
 
 
 def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:

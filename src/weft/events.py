@@ -112,11 +112,12 @@ def cut_torn_line(file: FileIO) -> None:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Events in the order written; a torn last line (the writer was killed) is left out."""
+    """Events in the order written; a torn last line (the writer was killed, or is still at it) is left out."""
     with path.open("rb") as file:
         for line in file:
-            if line.endswith(b"\n"):
-                yield _decoder.decode(line)
+            if not line.endswith(b"\n"):
+                return  # its rest may come next, and is no event either
+            yield _decoder.decode(line)
 
 
 def losses_of(event: Event) -> Iterator[tuple[int, float]]:

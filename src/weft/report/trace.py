@@ -71,8 +71,9 @@ def read_spans(path: Path) -> Iterator[list[Span]]:
     with path.open("rb") as file:
         file.readline()
         for line in file:
-            if line.endswith(b"\n"):
-                yield _decode_spans(line)
+            if not line.endswith(b"\n"):
+                return  # its rest may come next
+            yield _decode_spans(line)
 
 
 def shifts(clocks: Iterable[Clock]) -> dict[str, float]:
