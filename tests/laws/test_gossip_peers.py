@@ -108,7 +108,8 @@ def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) ->
         )
     told = events_of(tmp_path / "run", "restarted", "failed", "back")
     assert {(event.kind, event.member) for event in told} == {("back", 0), ("back", 2), ("failed", 3)}
-    assert groups(tmp_path / "run")[0] == [1, 2, 3]
+    # A peer may be back before the others have gone on without it: either way it comes in as a new one.
+    assert {peer for event in events_of(tmp_path / "run", "view") for peer in event.values["new"]} == {0, 2}
     assert [0, 1, 2, 3] in groups(tmp_path / "run")  # and for a moment those whom the mistake leaves
     result = weft.resume(tmp_path / "run", workers=3)
     assert result.steps == 600
