@@ -20,7 +20,7 @@ demo: $(READY)
 
 # All tests but those marked slow (for these: make test TESTS="-m slow").
 test: $(READY)
-	$(BIN)/pytest -n 3 $(TESTS)
+	$(BIN)/pytest -n 3 --dist worksteal $(TESTS)
 
 # What to run before every commit: style, types, who imports whom, and the tests that start no processes.
 check: $(READY)
