@@ -22,7 +22,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
@@ -269,21 +269,19 @@ class ForkServer:
             key.data()
 
     def warm_up(self) -> None:
-        """Import what every member needs, a preflight too: the first optimizer imports torch._dynamo (a second).
-
-        What is imported is frozen out of the members' garbage collections, and stays shared memory.
-        """
-        self._import("torch._dynamo")
-        load_validator()
+        """Import what every member needs, a preflight too: the first optimizer imports torch._dynamo (a second)."""
+        with importing():
+            importlib.import_module("torch._dynamo")
+            load_validator()
         self.serve_once(0)  # a preflight may have been asked for meanwhile
         self._import(*self.preload)
 
     def _import(self, *modules: str) -> None:
         if new := [module for module in modules if module not in sys.modules]:
-            for module in new:
-                with contextlib.suppress(ImportError):  # a member that needs it tells the user
-                    importlib.import_module(module)
-            gc.freeze()
+            with importing():
+                for module in new:
+                    with contextlib.suppress(ImportError):  # a member that needs it tells the user
+                        importlib.import_module(module)
 
     def _on_launcher(self) -> None:
         for command in self.launcher.read():
@@ -472,6 +470,18 @@ class ForkServer:
         )
 
 
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Modules live for ever, so no garbage is looked for among them: not while they are made, which would take a fifth longer, and not by members
+    later, so that they stay shared memory."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
 def process_state(pid: int) -> str:
     """The kernel's letter; "?" where it does not tell."""
     try:
@@ -517,7 +527,8 @@ def main() -> None:
     die_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
     launcher = Pipe(socket.socket(fileno=fd))
-    import torch
+    with importing():
+        import torch
 
     torch.set_num_threads(1)
     fork_server = ForkServer(launcher)
@@ -529,6 +540,7 @@ def main() -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child.pid, signal.SIGKILL)
         fork_server._close_transports()
+        os._exit(0)  # the launcher waits for this, and Python is slow to take torch apart
 
 
 def encode_start(members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> dict[str, Any]:
