@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -28,7 +29,8 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, RunFolder, TaskRef
 from weft.driver.join_client import Stay, Visit
 from weft.driver.supervision.entrance import Hello, Refusal
-from weft.driver.supervision.join_server import JoinServer
+from weft.driver.supervision.job import Job
+from weft.driver.supervision.join_server import JoinServer, Offer
 from weft.driver.supervision.stopping import Interrupts
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event, read_events
@@ -345,6 +347,32 @@ def test_the_run_says_why_nobody_may_come() -> None:
             ask(server, {"who": "me"})
     finally:
         server.close()
+
+
+def test_those_that_come_and_go_at_the_same_moment_are_counted() -> None:
+    """There is room for one."""
+    server, present = JoinServer(("127.0.0.1", 0), False, 1), list[int]()
+    job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
+    server.open(Offer(job, {}, 2, "worker", "run", lambda: len(present), meet=False))
+    with contextlib.closing(server), contextlib.ExitStack() as at_end:
+
+        def come() -> Pipe:
+            pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
+            pipe.send(msgspec.to_builtins(Hello(weft.__version__, "here")))
+            return pipe
+
+        def answers(*pipes: Pipe) -> list[str]:
+            for _ in range(100):
+                server.poll()
+                if all(pipe.ready(0.05) for pipe in pipes):
+                    break
+            return [kind for pipe in pipes for kind in pipe.read()[0]]
+
+        first, second = come(), come()
+        assert answers(first, second) == ["place", "refused"]
+        present.append(2)
+        first.close()
+        assert answers(come()) == ["place"]
 
 
 def test_nothing_that_the_run_says_is_unpickled() -> None:

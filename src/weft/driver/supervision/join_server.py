@@ -109,17 +109,20 @@ class JoinServer:
 
     def poll(self) -> list[tuple[Hello, Joined] | SessionEvent]:
         """Who has come, and what those say who are there; without waiting."""
+        asking = self.entrance.poll()  # first: so whoever has left before they came is heard, and makes room
         events: list[tuple[Hello, Joined] | SessionEvent] = []
-        for pipe, hello in self.entrance.poll():
-            if (refusal := self._refusal(hello)) is not None:
+        for joined in list(self.joined.values()):
+            events += self._hear(joined)
+        change = -sum(isinstance(event, Exited) for event in events)
+        for pipe, hello in asking:
+            if (refusal := self._refusal(hello, change)) is not None:
                 send_away(pipe, refusal)
                 continue
             try:
                 events.append((hello, self._admit(pipe)))
+                change += 1
             except (Closed, OSError):  # it has gone again
                 pipe.close()
-        for joined in list(self.joined.values()):
-            events += self._hear(joined)
         return events
 
     def _admit(self, pipe: Pipe) -> Joined:
@@ -143,10 +146,11 @@ class JoinServer:
         self.joined[joined.member] = joined
         return joined
 
-    def _refusal(self, hello: Hello) -> Refusal | None:
+    def _refusal(self, hello: Hello, change: int) -> Refusal | None:
+        """``change``: how many more have come than gone, of whom the attempt has not heard yet."""
         if self.offer is None:
             return Refusal("the run is between two attempts, or about to end.", waits=True)
-        if self.offer.present() >= self.most:
+        if self.offer.present() + change >= self.most:
             return Refusal(f"the run has {self.most} workers, as many as it takes (--max-workers {self.most}).")
         config = self.offer.job.config
         if not (config.task.target or hello.task):
