@@ -100,9 +100,8 @@ def strays() -> set[psutil.Process]:
     me = psutil.Process()
     found = set(me.children(recursive=True))
     found |= {process for process in psutil.process_iter() if process.pid != me.pid and is_marked(process)}
-    kept = local.KEPT.get()
-    at_rest = kept.idle.pid if kept is not None and kept.idle is not None else None
-    return {process for process in found if process.pid != at_rest and is_running(process)}
+    at_rest = {session.pid for pool in local.POOLS for session in pool.idle}
+    return {process for process in found if process.pid not in at_rest and is_running(process)}
 
 
 def is_marked(process: psutil.Process) -> bool:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psutil
@@ -128,12 +129,10 @@ def test_a_name_is_not_taken_for_modules() -> None:
 
 
 @pytest.mark.slow
-def test_without_it_a_session_ends_its_fork_server() -> None:
-    token = local.KEPT.set(None)
-    try:
+def test_without_it_a_session_ends_its_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(local, "POOLS", [])
         assert is_gone(pid_of_one())
-    finally:
-        local.KEPT.reset(token)
 
 
 @pytest.mark.slow
@@ -189,15 +188,24 @@ def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_two_at_once_have_one_each_and_one_is_kept() -> None:
-    with Local().open([]) as one:
-        with Local().open([]) as other:
+def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local, "MOST_IDLE", 1)
+    with weft.warm():
+        with Local().open([]) as one, Local().open([]) as other:
             assert told(one)["directory"] == told(other)["directory"]
-            assert one.pid != other.pid
-        pids = {one.pid, other.pid}
-    kept = pid_of_one()
-    assert kept in pids
-    assert is_gone((pids - {kept}).pop())
+        assert pid_of_one() == other.pid != one.pid
+        assert is_gone(one.pid)
+
+
+def test_it_outlives_the_thread_that_needed_it_and_a_run_outlives_it() -> None:
+    with weft.warm():
+        with ThreadPoolExecutor(1) as thread:
+            first = thread.submit(pid_of_one).result(PATIENCE_S)
+        assert pid_of_one() == first
+        under_way = Local().open([])
+    with under_way:
+        assert told(under_way)
+    assert is_gone(first)
 
 
 def test_at_rest_it_holds_nothing_of_a_run() -> None:
@@ -231,16 +239,14 @@ def test_a_forked_process_has_its_own() -> None:
 
 
 @pytest.mark.slow
-def test_runs_in_it_are_those_outside(tmp_path: Path) -> None:
+def test_runs_in_it_are_those_outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(name: str) -> dict[str, torch.Tensor]:
         weft.run("digits-mlp", workers=2, steps=20, run_dir=tmp_path / name)
         return final_parameters(tmp_path / name)
 
-    token = local.KEPT.set(None)
-    try:
+    with monkeypatch.context() as patch:
+        patch.setattr(local, "POOLS", [])
         outside = run("outside")
-    finally:
-        local.KEPT.reset(token)
     for name in ("first", "second"):
         inside = run(name)
         assert all(torch.equal(inside[k], outside[k]) for k in outside)

@@ -75,11 +75,10 @@ def run_that_lacks_one(folder: Path, key: str) -> Iterator[tuple[str, str]]:
         while "weft join" not in (line := said.get(timeout=WAIT_S)):
             pass
         address, *options = shlex.split(line.partition("weft join")[2])
-        with weft.warm():
-            try:
-                yield opened.result(), address
-            finally:
-                assert weft.join(address, task=Regression(), key=key).ended
+        try:
+            yield opened.result(), address
+        finally:
+            assert weft.join(address, task=Regression(), key=key).ended
         assert run.result(WAIT_S).steps == 10
         assert stay.result(WAIT_S).ended
     assert options == (["--key", key] if key else [])

@@ -20,6 +20,7 @@ from tests.laws.reference import Regression, distance, train_plainly
 from tests.laws.test_allreduce import EQUAL
 from tests.laws.test_join import Joiners, Watcher, events_of, helpers
 from tests.variants import rest_slow
+from torch import Tensor, nn
 
 import weft
 from weft import Gossip
@@ -33,11 +34,35 @@ from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
 from weft.patterns.gossip.membership import Membership
+from weft.tasks.digits import DigitsMLP
 from weft.testing import freeze, kill, raise_error
 from weft.testing.hosts import hosts
 
 __all__ = ["helpers"]  # the fixture
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3}
+
+
+class Paced(DigitsMLP):
+    """Slow until all of ``peers`` are together, in a new group: the run outlasts whatever that takes, and costs few steps."""
+
+    def __init__(self, folder: Path, peers: int) -> None:
+        super().__init__()
+        self.gate, self.peers = folder / "together", peers
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        time.sleep(0 if self.gate.exists() else 0.25)
+        return super().loss(model, batch)
+
+
+class Paces(Watcher):
+    def __init__(self, task: Paced, **on: Callable[[Event], object]) -> None:
+        super().__init__(**on)
+        self.task = task
+
+    def on_event(self, event: Event) -> None:
+        super().on_event(event)
+        if event.kind == "view" and len(event.values["members"]) == self.task.peers:
+            self.task.gate.touch()
 
 
 def groups(run_dir: Path) -> list[list[int]]:
@@ -121,24 +146,17 @@ def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) ->
 def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> None:
     pids: dict[int, int] = {}
 
-    class Thaws(Watcher):
+    class Thaws(Paces):
         def on_event(self, event: Event) -> None:
+            super().on_event(event)
             if event.kind == "started":
                 pids[event.member] = event.values["pid"]
             if event.kind == "view" and len(event.values["members"]) == 2:
                 os.kill(pids[1], signal.SIGCONT)
 
-    run_dir = tmp_path / "run"
-    weft.run(
-        "digits-mlp",
-        Gossip(),
-        workers=3,
-        steps=2000,
-        deadline_s=2.0,
-        faults=[freeze(1, step=50)],
-        run_dir=run_dir,
-        observer=Thaws(),
-    )
+    run_dir, task = tmp_path / "run", Paced(tmp_path, 3)
+    settings: dict[str, Any] = {"workers": 3, "steps": 300, "deadline_s": 2.0, "run_dir": run_dir}
+    weft.run(task, Gossip(), faults=[freeze(1, step=5)], observer=Thaws(task), **settings)
     assert groups(run_dir)[0] == [0, 2]
     assert groups(run_dir)[-1] == [0, 1, 2]
 
@@ -148,7 +166,7 @@ def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> No
 @pytest.mark.hosts
 def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: Path) -> None:
     """Six peers on three hosts, the third of which is away for a while."""
-    run_dir = tmp_path / "run"
+    run_dir, task = tmp_path / "run", Paced(tmp_path, 6)
     with hosts(3) as three:
 
         class OnHosts(Local):
@@ -164,9 +182,9 @@ def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: P
             assert event.values["members"] == [0, 1, 3, 4]
             threading.Timer(2.0, plug, ["up"]).start()
 
-        observer = Watcher(ticks=lambda event: plug("down"), view=in_halves)
-        settings: dict[str, Any] = {"workers": 6, "steps": 3000, "deadline_s": 2.0, "run_dir": run_dir}
-        result = weft.run("digits-mlp", Gossip(), cluster=OnHosts(), observer=observer, **settings)
+        observer = Paces(task, ticks=lambda event: plug("down"), view=in_halves)
+        settings: dict[str, Any] = {"workers": 6, "steps": 400, "deadline_s": 2.0, "run_dir": run_dir}
+        result = weft.run(task, Gossip(), cluster=OnHosts(), observer=observer, **settings)
     assert groups(run_dir)[-1] == [0, 1, 2, 3, 4, 5]
     assert result.metrics["accuracy"] > 0.95
     assert not events_of(run_dir, "left", "failed", "restarted")
@@ -175,19 +193,10 @@ def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: P
 @pytest.mark.multiprocess
 def test_others_join_and_stay_to_the_end(tmp_path: Path, helpers: Any) -> None:
     """The run waits for a third; the two that come meet each other, too."""
-    joiners = Joiners(helpers, lambda: None, 2)
-    run_dir = tmp_path / "run"
-    result = weft.run(
-        "digits-mlp",
-        Gossip(),
-        workers=2,
-        min_workers=3,
-        max_workers=4,
-        steps=300,
-        seed=1,
-        run_dir=run_dir,
-        observer=Watcher(open=joiners),
-    )
+    run_dir, task = tmp_path / "run", Paced(tmp_path, 4)
+    joiners = Joiners(helpers, lambda: task, 2)
+    settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 4, "steps": 300, "seed": 1}
+    result = weft.run(task, Gossip(), run_dir=run_dir, observer=Paces(task, open=joiners), **settings)
     assert all(stay.ended for stay in joiners.ends())
     assert groups(run_dir)[-1] == [0, 1, 2, 3]
     assert result.metrics["accuracy"] > 0.9

@@ -6,8 +6,9 @@ import importlib.util
 import os
 import threading
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from contextvars import ContextVar
+from functools import cache
 
 from weft.clusters.base import Cluster
 from weft.clusters.fork_server_client import ProcessSession
@@ -19,8 +20,8 @@ class Local(Cluster):
     name = "local"
 
     def open(self, preload: Sequence[str]) -> ProcessSession:
-        kept = KEPT.get()
-        return ProcessSession(preload) if kept is None or kept.owner != here() else kept.take(preload)
+        pools = [pool for pool in POOLS if pool.owner == os.getpid()]  # a child of a fork has no processes of ours
+        return pools[-1].take(preload) if pools else ProcessSession(preload)
 
     def check(self, transport: str) -> None:
         if transport == "inproc":
@@ -45,15 +46,18 @@ class Local(Cluster):
         return "shm", "all workers on one host: gradients live in shared memory"
 
 
-# -- runs one after the other
+# -- many runs
+
+MOST_IDLE = 3  # fork servers at rest; each holds some 300 MB
 
 
 @contextmanager
 def warm(preload: Sequence[str] = ()) -> Iterator[None]:
-    """Runs that this thread begins inside it, one after the other, on this machine, keep the process that their workers are forked from.
+    """Runs that this program begins inside it, on this machine, keep the process that their workers are forked from.
 
-    Starting Python and importing torch is most of what a short run takes, and is done once. Each run still has processes of its own. The
-    kept process is let go when the environment changes, after a run that left something running, and at the end.
+    Starting Python and importing torch is most of what a short run takes, and is done once. Each run still has processes of its own, and runs at the
+    same time (in threads, or the trials of a search) have a kept one each. That is let go when the environment changes, after a run that left something
+    running, and at the end.
 
     ``preload``: modules that your tasks import and that take long to (``["transformers"]``): imported once, too. Not those that you edit meanwhile, nor
     any that computes or starts threads when it is imported: workers are forked from there. ``ConfigError``: one of them cannot be found.
@@ -66,13 +70,12 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
     for module in preload:
         if not is_there(module):
             raise ConfigError(f"preload: there is no module {module!r} to import here: check its name, or install it.")
-    kept = Kept(preload)
-    token = KEPT.set(kept)
+    POOLS.append(pool := ForkServerPool(preload))
     try:
         yield
     finally:
-        KEPT.reset(token)
-        kept.close()
+        POOLS.remove(pool)
+        pool.close()
 
 
 def is_there(module: str) -> bool:
@@ -83,59 +86,68 @@ def is_there(module: str) -> bool:
         return False
 
 
-class Kept:
-    """At most one fork server at rest."""
+class ForkServerPool:
+    """Fork servers at rest, for runs of any thread."""
 
-    def __init__(self, preload: Sequence[str] = ()) -> None:
-        self.preload = preload
-        self.owner = here()
-        self.open = True
-        self.idle: WarmSession | None = None
+    def __init__(self, preload: Sequence[str]) -> None:
+        self.preload, self.owner = preload, os.getpid()
+        self.idle: list[WarmSession] = []
+        self._room, self._lock = MOST_IDLE, threading.Lock()
 
     def take(self, preload: Sequence[str]) -> ProcessSession:
-        session, self.idle = self.idle, None
-        if session is not None:
+        preload = [*preload, *self.preload]
+        while session := self._pop():
             if session.started_in == surroundings() and session.wake(preload):
                 session.lent = True
                 return session
             session.end()
-        return WarmSession([*preload, *self.preload], self)
+        return WarmSession(preload, self)
+
+    def _pop(self) -> WarmSession | None:
+        with self._lock:
+            return self.idle.pop() if self.idle else None
 
     def give_back(self, session: WarmSession) -> None:
-        if self.open and self.idle is None and session.rest():
-            self.idle = session
-        else:
-            session.end()
+        if len(self.idle) < self._room and session.rest():
+            with self._lock:
+                if len(self.idle) < self._room:
+                    self.idle.append(session)
+                    return
+        session.end()
 
     def close(self) -> None:
-        self.open = False
-        if self.idle is not None:
-            self.idle.end()
-            self.idle = None
+        """Runs that are under way go on."""
+        self._room = 0
+        while session := self._pop():
+            session.end()
 
 
 class WarmSession(ProcessSession):
     """Closing it gives it back."""
 
-    def __init__(self, preload: Sequence[str], kept: Kept) -> None:
-        self.kept, self.started_in, self.lent = kept, surroundings(), True
+    def __init__(self, preload: Sequence[str], pool: ForkServerPool) -> None:
+        self.pool, self.started_in, self.lent = pool, surroundings(), True
         super().__init__(preload)
+
+    def _spawn(self, hash_seed: int) -> None:
+        starter(os.getpid()).submit(super()._spawn, hash_seed).result()
 
     def close(self) -> None:
         if self.lent:
             self.lent = False
-            self.kept.give_back(self)
+            self.pool.give_back(self)
 
     def end(self) -> None:
         super().close()
 
 
-KEPT: ContextVar[Kept | None] = ContextVar("kept", default=None)
+POOLS: list[ForkServerPool] = []  # of each ``warm`` that has not ended, the innermost last
 
 
-def here() -> tuple[int, int]:
-    """A child of a fork has this memory, too, but not its processes; they die with the thread that started them."""
-    return os.getpid(), threading.get_ident()
+@cache
+def starter(pid: int) -> ThreadPoolExecutor:
+    """Processes die with the thread that started them. This one lives as long as process ``pid``."""
+    return ThreadPoolExecutor(1, "fork-servers")
 
 
 def surroundings() -> dict[str, str]:

@@ -13,6 +13,7 @@ import msgspec
 from weft.clusters import PRELOAD
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import ProcessSession
+from weft.clusters.local import Local
 from weft.comparison.measure import read_trial
 from weft.config import PLAN, Config, RunFolder
 from weft.driver.launch import resume_with, start, this_launch
@@ -46,7 +47,7 @@ class Runner:
         session = self._session
         if session is None or gpus != self.gpus or not (session.rest() and session.wake(PRELOAD)):
             self._close_session()
-            session = ProcessSession(PRELOAD, {VISIBLE: ",".join(gpus)} if gpus else {})
+            session = ProcessSession(PRELOAD, {VISIBLE: ",".join(gpus)}) if gpus else Local().open(PRELOAD)
         self._session, self.gpus = session, gpus
         return session
 
