@@ -115,9 +115,12 @@ def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Pat
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Odd, 2)
 
+    shot: list[int] = []
+
     def shoot(event: Event) -> None:
-        """The first that has joined, once it is at work."""
-        if event.kind == "started" and event.member == 3:
+        """Of those that have joined, the first that is at work: the other may still be importing torch."""
+        if event.kind == "started" and event.member >= 3 and not shot:
+            shot.append(event.member)
             os.kill(event.values["pid"], signal.SIGKILL)
 
     class Shooter(Watcher):
@@ -136,7 +139,7 @@ def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Pat
     )
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
     (left,) = events_of(tmp_path / "run", "left")
-    assert (left.values["member"], left.values["cause"]) == (3, "killed by SIGKILL (often: out of memory)")
+    assert (left.values["member"], left.values["cause"]) == (shot[0], "killed by SIGKILL (often: out of memory)")
     found = [stay.exception(60) for stay in joiners.stays]
     (error,) = [e for e in found if e is not None]
     assert isinstance(error, MemberFailed)
