@@ -13,6 +13,8 @@ from torch import Tensor, nn
 
 import weft
 from weft.patterns.base import Casting
+from weft.patterns.model_parallel.pipeline.data_flow import follow_data
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.preflight.joined_buffers import about_joined_buffers
 from weft.patterns.training.batches import Batches
 from weft.patterns.training.parameters import about_hooks, about_joint_norm, about_max_norm
@@ -109,3 +111,16 @@ def test_a_buffer_that_each_micro_batch_moves_is_told(tmp_path: Path, pattern: w
 
     with pytest.warns(UserWarning, match="buffer '1.kept' in each forward, and here that is for each micro-batch"):
         weft.run(InStages(), pattern, workers=workers, steps=1, batch=16, run_dir=tmp_path)
+
+
+def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
+    """Python gives one of the many the address that the buffer had."""
+
+    class MakesMany(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward(torch.stack([x + k for k in range(5000)]).mean(0))
+
+    task, model = Regression(), nn.Sequential(nn.Linear(6, 6), Net("mean"), MakesMany(1, 1))
+    batch = task.data()[0][:8]
+    flow = follow_data(StagedModel(task, model, ["0", "1", "2"]), batch, batch)
+    assert flow.uses["1.kept"] == [1]

@@ -36,7 +36,9 @@ class WatchDataFlow(TorchFunctionMode):
         super().__init__()
         self.staged = staged
         model = staged.model
-        self.names = {id(t): n for n, t in (*model.named_parameters(), *model.named_buffers())}
+        # Held here: a buffer that a forward replaces would be freed, and another tensor could get its id.
+        self._tensors = [*model.named_parameters(), *model.named_buffers()]
+        self.names = {id(t): n for n, t in self._tensors}
         self.found: dict[str, set[int]] = {n: set() for n in self.names.values()}
         #: By memory, the item at which it was filled: BEFORE for the batch, None for the model's own state.
         self._born: dict[Memory, int | None] = {}
