@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import sys
@@ -16,6 +17,7 @@ import torch._dynamo  # each optimizer imports it
 
 import weft.scripts.sharded  # noqa: F401
 from weft.errors import PeerLost
+from weft.patterns.registry import build
 from weft.scripts.api import this_process
 from weft.scripts.launcher import file_in_memory
 from weft.scripts.request import LAUNCH, PATTERN, Launched, of_environment
@@ -25,8 +27,10 @@ def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, patter
     """What it returns on each, in float64 and in ``folder``; or its first error. ``pattern``: with its options, "localsgd every=2"."""
     folder.mkdir(exist_ok=True)
     request = msgspec.structs.replace(of_environment({PATTERN: pattern}), deadline_s=60.0)
+    build("allreduce", {})  # what checks options is imported here once, not in each worker
 
     def work(launched: Launched) -> None:
+        gc.freeze()  # a checkpoint looks through all objects for schedulers: not through those of other tests
         os.chdir(folder)
         os.environ[LAUNCH] = msgspec.json.encode(launched).decode()
         sys.argv = ["train.py"]
