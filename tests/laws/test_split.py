@@ -218,3 +218,14 @@ def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layou
     with pytest.raises(MemberFailed, match=f"worker {last} failed") as caught:
         train(tmp_path / "run", Wide(), pattern, workers, faults=[freeze(rank=last, step=3)], deadline_s=3.0)
     assert caught.value.member == last
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", SPLIT)
+def test_after_a_kill_fewer_workers_can_go_on(tmp_path: Path, layout: str) -> None:
+    pattern, workers = SPLIT[layout]
+    with pytest.raises(MemberFailed):
+        train(tmp_path / "run", Wide(), pattern, workers, save_every=4, steps=10, faults=[kill(rank=1, step=7)])
+    assert weft.resume(tmp_path / "run", task=Wide(), pattern=weft.AllReduce(), workers=1).steps == 10
+    truth = train_plainly(Wide(), steps=10, batch=24, run_seed=3)
+    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
