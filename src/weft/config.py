@@ -117,7 +117,7 @@ SETTING_NAMES = tuple(
     if name not in ("task", "pattern", "pattern_options", "cluster", "faults", "measured")
 )
 
-#: Of these, what is the same for all runs of a comparison.
+#: The settings that are the same for all runs of a comparison.
 COMPARED = ("workers", "steps", "epochs", "batch", "seed", "dtype", "device", "partition", "threads", "deadline_s")
 
 CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
@@ -264,7 +264,7 @@ class RunFolder:
             ) from error
 
     def origin(self) -> Origin:
-        """Of a run that was begun before such were written, nothing is known."""
+        """The run's recorded origin; an empty one if the run began before origins were recorded."""
         try:
             return msgspec.json.decode((self.path / ORIGIN).read_bytes(), type=Origin)
         except FileNotFoundError:

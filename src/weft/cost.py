@@ -27,7 +27,10 @@ MAX_COPIED_BYTES = (
 
 
 class LinkSpeed(NamedTuple):
-    """Of one member's way to another: a message of n bytes takes latency_s + n / bytes_per_s (Hockney's alpha and 1/beta)."""
+    """The speed of the link from one process to another.
+
+    A message of n bytes takes latency_s + n / bytes_per_s (Hockney's alpha and 1/beta).
+    """
 
     latency_s: float
     bytes_per_s: float
@@ -147,13 +150,17 @@ def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
 
 
 def transport_aside(transport: str, asked: str) -> str:
-    """Of messages that come while their receiver computes. Who waits in shared memory looks again and again, and takes the core and Python's lock
-    from it; for a socket the kernel does. Gloo has no message that goes one way alone and tells what it is."""
+    """The transport for messages that arrive while their receiver computes.
+
+    Unless the user chose a transport, TCP replaces shared memory and Gloo. Waiting on shared memory polls, which takes
+    the core and the GIL from the computation, whereas on a socket the kernel waits. Gloo has no one-way,
+    self-describing message.
+    """
     return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
 
 
 def transport_of_frames(transport: str) -> str:
-    """Of members that may go while others stay, where nobody asked for one: it has an Endpoint."""
+    """The default transport for processes that may leave while others stay: one that has an Endpoint."""
     return transport if transport in ("shm", *MESSAGE_TRANSPORTS) else "tcp"
 
 
@@ -215,8 +222,12 @@ def _hierarchical_gather_bytes(nbytes: int, world: int, hosts: Sequence[int]) ->
 
 
 def bucket_bytes(world: int, speed: LinkSpeed) -> int:
-    """Of gradients that leave together during backward: the least for which the latency of a ring, 2(p-1)a, is at most a twentieth
-    of its 2(p-1)/p n b. Smaller buckets leave earlier, and less is left for after backward; below a MiB calls cost more than that."""
+    """The size n of a bucket of gradients that are sent together during backward.
+
+    It is the smallest for which a ring's latency, 2(p-1)a, is at most a twentieth of its transfer time, 2(p-1)/p n b.
+    Smaller buckets are sent earlier and leave less for after backward, but below a MiB the overhead of the calls
+    outweighs that.
+    """
     return max(MIN_BUCKET_BYTES, math.ceil(world * speed.latency_s * speed.bytes_per_s / LATENCY_SHARE))
 
 

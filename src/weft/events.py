@@ -96,7 +96,10 @@ class EventLog:
 
 
 def cut_torn_line(file: FileIO) -> None:
-    """Of a writer that was killed, or had no room: the next line would join it, and both be lost."""
+    """Truncate the incomplete last line left by a writer that was killed or ran out of disk space.
+
+    Otherwise the next line would be appended to it, and both would be lost.
+    """
     end = file.seek(0, os.SEEK_END)
     start = end
     while start > 0:

@@ -191,7 +191,7 @@ def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
     return {name: goal for name, goal in known.items() if name in names} | {n: "" for n in names if n not in known}
 
 
-#: Of how many examples a run made a batch, as an attribute of the batch's tensors: (number, whether the tensor itself is the batch).
+#: The attribute on a batch's tensors that holds (number of examples, whether the tensor itself is the batch).
 #: So a batch that the task has taken apart and put together again is still known, and nothing outlives it.
 MADE_OF = "_weft_made_of"
 #: The same of batches without tensors (texts, a library's graphs), by their id.
@@ -217,7 +217,7 @@ def parts_of(batch: Any) -> Iterable[Any] | None:
 
 
 def examples_of(batch: Any) -> int | None:
-    """Of how many examples a run made ``batch``; None of what no run made, such as a part of a batch."""
+    """The number of examples in ``batch``; None if no run made it, as for a part of a batch."""
     first = batch[0] if type(batch) in (list, tuple) and batch else batch  # of most batches that is all to be asked
     if is_tensor(first):
         made_of: tuple[int | None, bool] = getattr(first, MADE_OF, (None, False))

@@ -77,7 +77,10 @@ def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[floa
 
 
 class Spans:
-    """Of one member. ``step`` is what new spans belong to. ``on_error`` hears once, in words, why recording ended."""
+    """Records the spans of one process.
+
+    New spans belong to ``step``. ``on_error`` is called once, with a message, if recording has to stop.
+    """
 
     def __init__(
         self,

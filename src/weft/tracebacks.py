@@ -11,8 +11,11 @@ _FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+.*\n(?:    .*\n)*', r
 
 
 def for_user(traceback: str) -> str:
-    """Of a formatted ``traceback`` what helps: where there are frames of a task, not those of Weft, which hide them. Empty if there are
-    none, and Weft raised the error on purpose: its message says all."""
+    """The part of a formatted ``traceback`` that helps a task's author.
+
+    If it has frames of a task, Weft's frames, which would bury them, are removed. Empty if it has none and Weft raised
+    the error on purpose: the message then says everything.
+    """
     files = [found["file"] for found in _FRAME.finditer(traceback + "\n")]
     if all(is_library(file) for file in files):
         return "" if re.search(r"^weft\.errors\.", traceback, re.MULTILINE) else traceback

@@ -87,7 +87,7 @@ def multiply(tensors: Sequence[torch.Tensor], factor: float) -> None:
 
 
 def norm(tensors: Sequence[torch.Tensor]) -> float:
-    """Of all of them together, in float64."""
+    """The L2 norm of all ``tensors`` together; the per-tensor norms are combined in float64."""
     import torch
 
     if not tensors:

@@ -13,12 +13,18 @@ CLOSE = 1e-9  # of the spread: such a step is the last
 
 
 def median(rows: Tensor) -> Tensor:
-    """Of each number by itself; of an even count the mean of the middle two (Yin et al. 2018, arXiv 1803.01498)."""
+    """The coordinate-wise median (Yin et al. 2018, arXiv 1803.01498).
+
+    With an even number of rows it is the mean of the middle two values.
+    """
     return trimmed_mean(rows, (len(rows) - 1) // 2)
 
 
 def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
-    """Of each number by itself, without the ``liars`` greatest and as many of the least (Yin et al. 2018). Needs more than twice as many rows."""
+    """The coordinate-wise mean without the ``liars`` largest and ``liars`` smallest values (Yin et al. 2018).
+
+    Needs more than ``2 * liars`` rows.
+    """
     if len(rows) <= 2 * liars:
         raise ValueError(f"{len(rows)} rows are too few to leave out the {liars} greatest and {liars} least")
     return rows.sort(0).values[liars : len(rows) - liars].mean(0)

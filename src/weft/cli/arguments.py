@@ -57,7 +57,10 @@ RunArgument = Annotated[Path, typer.Argument(help="the folder of a run")]
 
 
 def data_option(data: str) -> str:
-    """Of any task: whether the file is there can be told before the task is imported."""
+    """Turn a data path into the task option ``data=PATH``, with an absolute path.
+
+    Checks that the file exists, which is possible for any task before it is imported.
+    """
     from weft.data.shards import check_there
 
     path = os.path.abspath(data)  # a resume may start elsewhere

@@ -62,7 +62,7 @@ def under_torchrun() -> bool:
 
 
 def rank_here() -> int:
-    """Of this process among those that were started together; 0 where it was started alone, or nobody can tell."""
+    """The rank of this process among those launched together; 0 if it was started alone or the rank is unknown."""
     try:
         rank = torchrun_variables(os.environ).get("RANK", "0")
     except ConfigError:

@@ -123,7 +123,7 @@ def starter(variable: str) -> str:
 
 
 def first_host(names: str) -> str:
-    """Of a list as Slurm writes it: "node[07-09,12],big1" -> "node07"."""
+    """The first host of a Slurm node list: "node[07-09,12],big1" -> "node07"."""
     return re.sub(r"\[([^\],-]+)[^\]]*\]", r"\1", names).partition(",")[0]
 
 

@@ -14,8 +14,10 @@ ROUTES = Path("/proc/net/route")
 
 
 def address_of(wanted: str) -> str:
-    """Of the first interface that ``wanted`` (GLOO_SOCKET_IFNAME) names. Gloo takes a list of names. NCCL's forms are read, too, for
-    people give both the same value: beginnings of names ("eth" means eth0), "=eth0" exactly that, "^docker,lo" any but those.
+    """The IPv4 address of the first interface that ``wanted`` (GLOO_SOCKET_IFNAME) names.
+
+    Gloo takes a list of names. NCCL's forms are accepted too, because users give both variables the same value: a
+    prefix ("eth" matches eth0), an exact name ("=eth0"), or exclusions ("^docker,lo").
     """
     have, outward = addresses(), default_routes()
     if found := matching(wanted, sorted(have, key=lambda name: name not in outward)):
@@ -41,7 +43,7 @@ def matching(wanted: str, names: Sequence[str]) -> list[str]:
 
 
 def outward_address() -> str:
-    """Of the interface that the default route takes, else of the only one there is."""
+    """The address of the interface that the default route uses, or else of the only non-loopback interface."""
     have = {name: address for name, address in addresses().items() if not address.startswith("127.")}
     name = next((name for name in default_routes() if name in have), None)
     if name is None and len(have) == 1:

@@ -137,8 +137,11 @@ class Place:
         }
 
     def address(self, environ: Mapping[str, str]) -> str:
-        """Of this host, as the others reach it: of the interface in GLOO_SOCKET_IFNAME, else of the one from which this host
-        reaches the master. The master's own name often means the loopback address there: then of the one that leads outside."""
+        """The address at which the other hosts reach this one.
+
+        It is that of the interface in GLOO_SOCKET_IFNAME, or else of the interface through which this host reaches the
+        master. On the master, its own name often resolves to loopback; the outward-facing interface is used then.
+        """
         if self.on_one_host:
             return "127.0.0.1"
         if wanted := environ.get("GLOO_SOCKET_IFNAME"):

@@ -29,7 +29,9 @@ from weft.clusters.network_namespace import Standing
 from weft.errors import ConfigError
 
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # as ``tc`` has them
-#: Of a capped rate: what leaves at once after a pause. Little, or short messages would cost nothing; a few packets, or the kernel cannot keep pace.
+#: The burst of a rate-limited link (what may be sent at once after a pause): in seconds at that rate, and its minimum
+#: in bytes. It must be small, or short messages would cost nothing, but hold a few packets, or the kernel cannot keep
+#: up.
 BURST_S, LEAST_BURST = 1e-4, 3200
 NETWORK = ipaddress.ip_network("10.213.0.0/24")  # seen by nobody outside
 MARK = "WEFT_TESTING_HOSTS"  # in the environment of all that runs on such a host: who made the host
@@ -50,7 +52,7 @@ def why_not() -> str:
 
 
 def bits_per_s(rate: str) -> float:
-    """Of "100mbit" or "2.5gbit"."""
+    """Parse a rate such as "100mbit" or "2.5gbit" into bits per second."""
     found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kmg]?bit)", rate)
     if found is None or (bits := float(found[1]) * UNITS[found[2]]) < 1000:
         raise ConfigError(f"rate {rate!r} is not one: write it as tc does, 100mbit or 1gbit.")

@@ -53,7 +53,10 @@ Segments = Sequence[tuple[str, torch.Size]]  # what a flat tensor holds, one aft
 
 
 class Codec(ABC):
-    """Of flat tensors (numel,) of one floating dtype. It may keep scratch memory, but nothing that a resume would miss."""
+    """A compression scheme for flat tensors (numel,) of one floating-point dtype.
+
+    It may keep scratch memory, but no state that a resumed run would miss.
+    """
 
     name: ClassVar[str]
     linear: ClassVar[bool] = False
@@ -94,7 +97,10 @@ class Codec(ABC):
         return payload
 
     def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
-        """Of all ranks, in their order: the same bits everywhere. This, too, is the plain way."""
+        """Write the sum of all ranks' decoded payloads to ``out``.
+
+        They are added in rank order, so every rank gets the same bits. This is the unoptimised default.
+        """
         out.zero_()
         for payload in payloads:
             self.add_to(out, payload, keys)

@@ -161,7 +161,10 @@ class PowerSgd(Codec):
                 residual[part].sub_(x[part], alpha=1 / world)
 
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        """Of this tensor alone: P, what goes whole, Q. Leaves the warm start as it was."""
+        """Encode ``x`` locally, without other ranks, as P, the uncompressed tensors, then Q.
+
+        The warm start is left unchanged.
+        """
         first, p, whole, q = self._buffers(x)
         payload = self._scratch("payload", len(first) + len(q), x.dtype, x.device)
         own_q = payload[len(first) :]

@@ -70,7 +70,7 @@ class Blocks(Codec):
         return self._encode(residual, x, keys)
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
-        """Of x + plus, if ``plus`` is given: and then what is left goes to ``x``."""
+        """Encode ``x``, or ``x + plus`` if ``plus`` is given; in that case ``x`` is overwritten with the residual."""
         payload, work = self.payload(len(x), x.device), self.work(x)
         scales, codes = self.parts(payload, len(x))
         noise = self._noise(keys, x.device)
@@ -136,7 +136,10 @@ class Int8(Blocks):
 
 
 def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
-    """Of each row, as ``rows.abs().amax(1)``: magnitudes of floats compare as their bits do, NaN above all, and integers faster."""
+    """The largest magnitude in each row, equal to ``rows.abs().amax(1)``.
+
+    Magnitudes are compared by their bits as integers, which is faster and gives the same order, with NaN highest.
+    """
     return torch.abs(rows, out=work).view(BITS[rows.element_size()]).amax(1).view(rows.dtype)
 
 

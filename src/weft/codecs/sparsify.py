@@ -82,7 +82,7 @@ class TopK(Sparsifier):
         return self._encode(residual, x)
 
     def _encode(self, x: Tensor, plus: Tensor | None) -> Tensor:
-        """Of x + plus, if ``plus`` is given: and then what is left goes to ``x``."""
+        """Encode ``x``, or ``x + plus`` if ``plus`` is given; in that case ``x`` is overwritten with the residual."""
         payload = self._scratch("payload", self.nbytes(len(x), x.element_size()), torch.uint8, x.device)
         values, counts, scale, offsets = self._parts(payload, x)
         if not len(values):
@@ -204,8 +204,10 @@ def _largest_on_device(x: Tensor, k: int) -> Tensor:
 
 
 class RandomK(Sparsifier):
-    """Of each of ceil(ratio * numel) equal stretches one value (Stich et al. 2018), beginning anywhere in it and going round: so
-    that all are sent in turn, and what waits does not wait long."""
+    """Random-k sparsification (Stich et al. 2018): one value from each of ceil(ratio * numel) equal segments.
+
+    The position in a segment starts at random and then cycles, so every value is sent in turn and none waits long.
+    """
 
     name = "randomk"
     linear = True

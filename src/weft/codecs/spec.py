@@ -119,7 +119,7 @@ class Spec:
 
     @property
     def asks_for_warmup(self) -> bool:
-        """Of another length than the codec's own, and not of none."""
+        """Whether the spec asks for a warm-up whose length is neither zero nor the codec's default."""
         own = {a.name: a.default for a in self.choice.arguments}
         return self.arguments.get("warmup", 0) not in (0, own.get("warmup"))
 
@@ -149,7 +149,7 @@ def warmed(whole: float, final: float, done: float) -> float:
 
 
 def usages(of_gradients: bool = True) -> list[str]:
-    """Of all codecs; of deltas, only those that go without a momentum."""
+    """The usage strings of all codecs; for deltas (``of_gradients=False``), only of those that need no momentum."""
     return [choice.usage(name) for name, choice in CODECS.items() if of_gradients or not choice.needs_momentum]
 
 

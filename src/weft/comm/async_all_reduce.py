@@ -21,14 +21,17 @@ if TYPE_CHECKING:
 
 
 class Hidden(NamedTuple):
-    """Of what the exchanges of a step took: the part that went on while the caller did something else."""
+    """The part of a step's communication time that overlapped with the caller's other work."""
 
     busy_s: float
     wait_s: float
 
 
 class Background:
-    """Of one rank; all ranks give the same buffers in the same order. The buffers are the thread's until ``join``."""
+    """Runs one rank's all-reduces in a background thread.
+
+    All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
+    """
 
     def __init__(self, link: Link) -> None:
         self.link = link

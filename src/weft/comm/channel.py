@@ -145,7 +145,10 @@ class Channel:
 
 
 def fail_together(channels: Sequence[Channel]) -> None:
-    """Of one owner, who waits at one of them, and would not see for long what is wrong with another."""
+    """Make an error on any of ``channels`` fail them all.
+
+    They have one owner, which waits on one channel at a time and would otherwise be slow to notice another's error.
+    """
 
     def tell(error: BaseException) -> None:
         for channel in channels:

@@ -195,7 +195,10 @@ class Endpoint(ABC):
         return {}
 
     def learn(self, addresses: Mapping[int, tuple[str, int]]) -> set[int]:
-        """Of others, who may come to us now, and whom we can reach. Returns those of them that did not begin the run."""
+        """Record the addresses of other processes, which may now connect to this one and be reached from it.
+
+        Returns those of them that joined after the run began.
+        """
         return set()
 
     def pace(self, bytes_per_s: float) -> None:

@@ -173,7 +173,10 @@ class Link(ABC):
             raise CommError(f"only a link of two passes messages one way, and this one has {self.world} members.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
-        """Of n numbers, of which each rank has as many: all ranks' of a piece are together at most PIECE_BYTES."""
+        """Slices that split ``mine``, which has the same size on every rank, into pieces.
+
+        One piece from every rank together takes at most PIECE_BYTES.
+        """
         step = max(1, PIECE_BYTES // (self.world * mine.element_size()))
         for start in range(0, max(1, mine.numel()), step):
             yield slice(start, min(start + step, mine.numel()))

@@ -24,7 +24,8 @@ from weft.comm.link import Link, SoloLink
 from weft.errors import CommError, Incompatible
 
 BACKEND = "weft"
-#: Of the default group that torch is about to make, by rank: its constructor takes no argument of ours.
+#: The links for the default group that torch is about to create, keyed by their ranks. They are passed here because the
+#: group's constructor takes no argument of ours.
 _LINKS: dict[tuple[int, ...], Link] = {}
 
 

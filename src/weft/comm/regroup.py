@@ -121,7 +121,7 @@ class GroupLink(RingLink):
 
 
 def number_of(head: Head) -> int:
-    """Of the group in which it was sent, or which it is about."""
+    """The number of the group in which the frame was sent, or to which it refers."""
     return head.seq >> PLACE_BITS
 
 

@@ -378,8 +378,8 @@ class TcpEndpoint(Endpoint):
         self._listener.close()
 
 
-#: Of this process. A child of a fork (a DataLoader's worker) must not keep their connections open: it may outlive us, and
-#: nobody would see that we are gone.
+#: The endpoints of this process. A forked child (a DataLoader's worker) must not keep their connections open: it
+#: may outlive this process, whose exit nobody would then notice.
 _ENDPOINTS: weakref.WeakSet[TcpEndpoint] = weakref.WeakSet()
 
 

@@ -94,7 +94,7 @@ class SecureSocket:
         """It stays as it is."""
 
     def settimeout(self, seconds: float) -> None:
-        """Of ``sendall``."""
+        """Set the timeout of ``sendall``."""
         self._timeout_s = seconds
 
     def recv_into(self, buffer: memoryview | bytearray) -> int:

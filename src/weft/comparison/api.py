@@ -110,7 +110,7 @@ def compare(
 
 
 def length_of(**given: float | None) -> dict[str, float]:
-    """Of each run: one of these, or the task's own."""
+    """The length of each run: the one limit in ``given`` that is not None, or empty for the task's default."""
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())

@@ -80,7 +80,10 @@ def code_of(task: Task | str) -> str:
 
 
 def _file_of(task: str) -> Path | None:
-    """Of "path/to/file.py" or "package.module", with or without ":Class". The task is not imported."""
+    """The source file of a task given as "path/to/file.py" or "package.module", with or without ":Class".
+
+    The task is not imported.
+    """
     from weft.task_loading.task_source import source_of
 
     place = task.rsplit(":", 1)[0]

@@ -26,7 +26,10 @@ BYTES_PER_MBIT = 1e6 / 8
 
 
 class Forecast:
-    """Of one entry, whose trials ran as ``prepared`` says."""
+    """Predicts one entry's time to the goal for other link speeds and worker counts.
+
+    ``prepared`` describes how the entry's trials ran.
+    """
 
     def __init__(self, row: Row, prepared: Prepared, goal: Goal) -> None:
         self.row, self.prepared = row, prepared
@@ -36,7 +39,8 @@ class Forecast:
         comes_and_goes = any(group.frames for group in self.pattern.groups(self.facts, here))
         #: That joins workers on several hosts.
         self.transport = transport_of_frames(BETWEEN_HOSTS) if comes_and_goes else BETWEEN_HOSTS
-        #: Of an example: the computing of all workers together; and, where each layer exchanges something, or messages are answered one by one, what that takes at least, over any link.
+        #: Seconds per example. ``compute_s``: computation, summed over all workers. ``exchanging_s``: a lower bound on
+        #: communication over any link, for patterns that communicate in every layer or answer messages one by one.
         self.compute_s = median(t.seconds * here * computing(t.time) / t.examples for t in row.trials)
         beside = median(t.seconds * (1 - computing(t.time)) / t.examples for t in row.trials)
         self.exchanging_s = beside if self.pattern.splits or comes_and_goes else 0.0
@@ -64,7 +68,7 @@ class Forecast:
         return workers <= self.config.batch
 
     def exchange_s(self, workers: int, mbit: float) -> float:
-        """Of an update."""
+        """The predicted seconds of communication per update."""
         speed = LinkSpeed(GIGABIT.latency_s, mbit * BYTES_PER_MBIT)
         turns = TURNS * math.log2(workers) * self.pattern.exchanges_per_step(self.facts, self.config)
         sent = self.unplanned * self.bytes_of_busiest(workers, speed)

@@ -16,7 +16,7 @@ from weft.report.summary import SHARES, Summary
 
 
 class Course:
-    """Of one member, after each of its words: the step, and until then its seconds, the examples that it told of, the bytes that it sent."""
+    """One process's progress: after each of its reports, the step and the total seconds, examples and bytes sent."""
 
     def __init__(self) -> None:
         self.steps, self.seconds, self.examples, self.sent = [0], [0.0], [0.0], [0.0]
@@ -45,7 +45,7 @@ class Course:
 
 
 def trial_of(folder: RunFolder) -> Trial:
-    """Of a run that has finished."""
+    """Read the trial from the events of a finished run."""
     return read_trial(read_events(folder.events), str(folder.path))
 
 

@@ -235,7 +235,7 @@ def _text(value: Any) -> str:
 
 
 def _config(row: Row) -> dict[str, Any]:
-    """Of its first run; empty: that has been removed."""
+    """The config of the row's first run; empty if that run's folder has been removed."""
     try:
         config: dict[str, Any] = msgspec.to_builtins(RunFolder.open(row.trials[0].run_dir).config(), enc_hook=str)
     except RunFolderError:

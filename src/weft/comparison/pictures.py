@@ -75,7 +75,7 @@ def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Lin
 
 
 def _median_line(row: Row, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
-    """Of all runs, evaluation by evaluation."""
+    """The median curve over the row's runs, taken evaluation by evaluation."""
     lines = [_line(trial, metric, x_of) for trial in row.trials]
     xs = [median(x for x in at if x is not None) for at in zip_longest(*(line.xs for line in lines))]
     ys = [Spread.of(y for y in at if y is not None).middle for at in zip_longest(*(line.ys for line in lines))]

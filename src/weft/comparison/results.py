@@ -14,7 +14,7 @@ NOT_REACHED = math.inf
 
 
 class Spread(NamedTuple):
-    """Of several measurements of one thing."""
+    """The median, minimum and maximum of repeated measurements."""
 
     middle: float
     low: float
@@ -101,7 +101,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     failure: str = ""
 
     def spread(self, name: str) -> Spread:
-        """Of a figure of the trials, by its name there."""
+        """The spread of the ``Trial`` attribute ``name`` over this row's trials."""
         return Spread.of(getattr(trial, name) for trial in self.trials)
 
     def at_end(self, metric: str) -> Spread:
@@ -206,7 +206,7 @@ FIGURES = ("examples_per_s", "bytes_per_worker", "peak_memory")
 
 
 def figures(row: Row, goal: Goal | None) -> Mapping[str, Any]:
-    """Of the table, each as {middle, low, high}; None: it was not reached, or not measured."""
+    """A row's figures for the table, each as {middle, low, high}; None means not reached or not measured."""
     found = {name: row.spread(name) for name in FIGURES}
     if goal is not None:
         found |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}

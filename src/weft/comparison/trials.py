@@ -50,7 +50,7 @@ class Watcher:
         pass
 
     def on_warning(self, text: str) -> None:
-        """Of what is known before the first run."""
+        """Called with a warning about something that is known before the first run."""
 
     def on_check(self, entry: str) -> None:
         """What is predicted of it is compared with some steps over a slower link."""
@@ -212,7 +212,7 @@ class Trials:
         return trial_of(RunFolder.open(path))
 
     def result(self) -> Comparison:
-        """Of what is done so far."""
+        """The comparison of the trials finished so far."""
         rows = [
             Row(
                 entry=entry.text,

@@ -47,7 +47,10 @@ def plain_amount(cell: str) -> str:
 
 
 def rough_value(number: str, *, grouped: bool = False) -> float:
-    """Of what ``is_number``. A sign that may be decimal or part thousands, as in 1.234, is decimal unless ``grouped``."""
+    """The value of a cell that ``is_number`` accepts.
+
+    A separator that could mark decimals or thousands, as in 1.234, is read as decimal unless ``grouped``.
+    """
     *groups, last = re.split(r"[., \u00a0\u202f'\u2019]", plain_amount(number))
     if grouped and re.fullmatch(r"[+-]?[1-9]\d{0,2}", "".join(groups)) and re.fullmatch(r"\d{3}", last):
         return float(groups[0] + last)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from weft.errors import ConfigError, DataError
 
 AUTO = "auto"
-#: Of encodings that read a text alike the first is named.
+#: Legacy encodings in order of preference: if several decode a text alike, the first is named.
 OLD = (
     *(
         "cp1252",
@@ -96,7 +96,7 @@ def decoded(data: bytes) -> str:
 
 
 def is_utf8(text: str) -> bool:
-    """Of text that was ``decoded``."""
+    """Whether the bytes from which ``decoded`` made ``text`` were valid UTF-8."""
     return not re.search(FOREIGN, text)
 
 

@@ -80,7 +80,7 @@ def decide(
 
 
 def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], now_s: float, then_s: float) -> str:
-    """Of the worker whose share changes most."""
+    """Explain a rebalancing by the worker whose local batch changes by the largest factor."""
     who = max(range(len(old)), key=lambda r: abs(math.log(new[r] / old[r])))
     pace = [1e3 * t / n for t, n in zip(seconds, old, strict=True)]
     others = sorted(p for r, p in enumerate(pace) if r != who)

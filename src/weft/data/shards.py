@@ -56,7 +56,7 @@ class Index(msgspec.Struct, frozen=True):
         return [count for file in self.files for count in file.counts]
 
     def digest(self) -> str:
-        """Of everything that the order of records depends on."""
+        """A hash of everything that the order of records depends on."""
         return blake2b(msgspec.json.encode(self), digest_size=8).hexdigest()
 
 

@@ -42,7 +42,7 @@ LEAVE_S = 30.0  # beyond the deadline: to end the share that it is at
 
 @dataclass(frozen=True)
 class Stay:
-    """Of a member that joined. ``ended``: it stayed to the end of the run, else it was asked to leave."""
+    """The outcome for a process that joined a run. ``ended``: it stayed to the end; else it was asked to leave."""
 
     member: int
     run: str

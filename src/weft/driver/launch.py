@@ -39,7 +39,7 @@ _begun = itertools.count(1)  # a program may make several runs; started anew, it
 
 
 def this_launch(agents: tuple[str, ...] = ()) -> Launch:
-    """Of the next run of this program. ``agents``: see ``Session``."""
+    """The ``Launch`` that identifies this program's next run. For ``agents`` see ``Session``."""
     return launched_by(os.environ, agents, next(_begun))
 
 
@@ -118,7 +118,10 @@ def resume_with(
 
 
 def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
-    """Of a run that has finished, for the resume that finished it and is started again; None: it has not finished."""
+    """The result of a finished run, if the resume that finished it has been restarted; None if it is unfinished.
+
+    Any other resume of a finished run raises RunFolderError.
+    """
     if (result := folder.result()) is None:
         return None
     resumed_by = folder.origin().resumed_by
@@ -155,7 +158,7 @@ def together(
     kind: type[T],
     interrupts: Interrupts | None = None,
 ) -> T:
-    """Of the processes of a session one leads, the others follow; all come to the same result, or the same error."""
+    """Run ``lead`` in one process of the session while the others follow; all get the same result or error."""
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
     try:

@@ -82,8 +82,10 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
 def make_probe_config(
     task: str | None, cluster: Cluster, task_options: Mapping[str, Any], workers: int | None, **settings: Any
 ) -> Config:
-    """Of `weft probe`: what the task's gradients would meet under allreduce, or, without a task, 25 MB. Two workers, if nobody
-    says how many."""
+    """The config for `weft probe`: an allreduce of the task's gradients or, without a task, of 25 MB.
+
+    The default is two workers, except under torchrun.
+    """
     if workers is None and cluster.name != "torchrun":
         workers = 2
     if task is None and task_options:

@@ -76,7 +76,10 @@ OF_TRAINING = {"clip_norm": None, "autocast": "none"}
 
 
 def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping[str, Any]) -> tuple[Config, list[str]]:
-    """Of a run to be resumed: another pattern, or other ``options`` of its own, of which those that are not given stay; and notes on what is left behind."""
+    """The config of a resumed run with another pattern or other pattern ``options``, and notes on what is dropped.
+
+    If the pattern stays the same, options that are not given keep their values.
+    """
     if pattern is None and not options:
         return config, []
     notes: list[str] = []

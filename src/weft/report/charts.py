@@ -23,7 +23,8 @@ NUM_COLOURS = 8
 TIME_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
 LIMIT = 1e100  # what is larger has diverged, and is drawn as what is not finite
 LOG_FROM = 50.0  # greatest over least, from which on an axis is logarithmic
-#: Of a drawing in pixels, for which flags are laid out: on a wide page, and on one of half the width. Narrower ones have a legend.
+#: The chart widths in pixels for which flags are laid out: a wide page, and one half as wide. Narrower charts have a
+#: legend instead.
 FLAG_WIDTHS = (1000, 500)
 CHARACTER, PADDING, STRONGER = 8.6, 14.0, 1.2  # of a flag's text, in pixels; and how much larger that of strong ones is
 
@@ -282,7 +283,7 @@ def _cut(line: Line, end: float) -> Line:
 
 
 def _at_edge(flag: Flag, line: Line, end: float) -> Flag:
-    """Of a point that is cut off: where its line leaves the drawing."""
+    """Move a flag whose point lies beyond ``end`` to where its line leaves the chart."""
     if flag.x <= end:
         return flag
     return replace(flag, x=end, y=line.ys[-1] if line.ys else flag.y, text=f"{flag.text} →")

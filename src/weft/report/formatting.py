@@ -55,7 +55,7 @@ def format_share(share: float) -> str:
 
 
 def format_view(values: Mapping[str, Any]) -> str:
-    """Of an event of peers, or of servers that hold each other's copies."""
+    """Describe a change of membership among peers, or among servers that replicate each other's shards."""
     if "members" in values:
         come = f", {format_members('peer', values['new'])} new among them" if values["new"] else ""
         return f"{format_members('peer', values['members'])} go on together{come}, from the mean of their models"

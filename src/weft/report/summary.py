@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from weft.events import Event, losses_of
 
-#: Of a result, in the order in which they are told. What else stands in it are the task's metrics.
+#: The standard keys of a result, in display order. Any other key is one of the task's metrics.
 RESULT_KEYS = (
     "loss",
     "train_loss",
@@ -251,7 +251,7 @@ class Summary:
 
     @property
     def steps_per_s(self) -> float:
-        """Of late, by the clock: evaluations and saves are inside. 0 until two ticks have come."""
+        """Recent steps per second of wall time, including evaluations and saves; 0 until two ticks have arrived."""
         if len(self._marks) < 2:
             return 0.0
         (time0, step0), (time1, step1) = self._marks[0], self._marks[-1]

@@ -60,7 +60,7 @@ class TraceWriter:
 
 
 def read_header(path: Path) -> Header | None:
-    """Of a member's file; None if its writer was killed before a whole first line."""
+    """The header of a process's span file; None if its writer was killed before it finished the first line."""
     with path.open("rb") as file:
         line = file.readline()
     return _decode_header(line) if line.endswith(b"\n") else None

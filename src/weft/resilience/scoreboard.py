@@ -101,7 +101,10 @@ def parse_criterion(flag: str, text: str) -> Criterion | None:
 
 
 def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | None, Criterion | None]:
-    """Of --keep-best and --stop-early, with their directions. ``goals``: the run's metrics, and which way each gets better. Raises ConfigError."""
+    """The criteria of --keep-best and --stop-early, with their directions. Raises ConfigError.
+
+    ``goals`` maps each of the run's metrics to the direction in which it improves.
+    """
     keep, stop = parse_criterion(KEEP_BEST, config.keep_best), parse_criterion(STOP_EARLY, config.stop_early)
     said = {each.metric: each.direction for each in (keep, stop) if each and each.direction}
 

@@ -100,7 +100,7 @@ def newest(training: Training, root: Path) -> Path | None:
 
 
 def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, Any]:
-    """Of any pattern and number of workers. Returns the values that were saved with it."""
+    """Load a checkpoint saved under any pattern and number of workers; return the values saved with it."""
     link, config, recorder = training.link, training.config, training.recorder
     manifest = checkpoint.read_manifest(path)
     before, now = saved_under(path, manifest.meta), registry.build(config.pattern, config.pattern_options)

@@ -106,7 +106,7 @@ def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
 
 
 def checksum(value: Any) -> float:
-    """Of examples or their indices, in their order. Nearly the same on machines that round in other ways."""
+    """An order-sensitive checksum of examples or their indices, nearly equal on machines that round differently."""
     if isinstance(value, str | bytes):
         return zlib.crc32(value.encode(errors="replace") if isinstance(value, str) else value) / 2**32
     if isinstance(value, Tensor):

@@ -55,7 +55,10 @@ CALLS = list(Call)
 
 
 class Position(NamedTuple):
-    """Of a worker: what it is about to do, after how many steps and batches. ``detail``: a number that goes with the call."""
+    """A worker's position in the script: the call it is about to make, after how many steps and batches.
+
+    ``detail`` is a number that goes with the call.
+    """
 
     call: Call
     steps: int

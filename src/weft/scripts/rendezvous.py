@@ -24,7 +24,10 @@ POLL_S = 0.01
 
 
 class Rendezvous:
-    """Of those that `weft launch`, torchrun, srun or mpirun started together; else of this process alone."""
+    """Connects the processes that `weft launch`, torchrun, srun or mpirun started together.
+
+    Without a launcher, this process is the only one.
+    """
 
     def __init__(self, launched: Launched | None) -> None:
         self.launched = launched

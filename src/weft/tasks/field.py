@@ -58,7 +58,10 @@ def by_patch(image: Tensor) -> Tensor:
 
 
 class Waves(nn.Module):
-    """Of a place, sines and cosines of many frequencies: without these a network learns but a blur."""
+    """Fourier features: sines and cosines of a position at many frequencies.
+
+    Without them a network learns only a blurred image.
+    """
 
     def __init__(self, finest: float) -> None:
         super().__init__()

@@ -27,7 +27,7 @@ from weft.errors import ConfigError, TaskError
 from weft.options import check_positive
 from weft.task import Defaults, Task
 
-#: Of the malignant, and of the benign, what each hospital has.
+#: Each hospital's fraction of the malignant cases (first row) and of the benign cases (second row).
 SITES = np.array([[0.40, 0.05, 0.35, 0.15, 0.05], [0.30, 0.30, 0.04, 0.06, 0.30]])
 NUM_SITES = SITES.shape[1]
 HELD_OUT = 0.2

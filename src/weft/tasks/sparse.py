@@ -32,7 +32,10 @@ def make_optimizer(rule: Rule, params: Iterable[nn.Parameter], lr: float) -> tor
 
 
 def decline_checks() -> None:
-    """Of sparse tensors' indices. They are off: said explicitly, torch does not warn of it in Adagrad's sparse step."""
+    """Explicitly disable torch's checks of sparse indices, unless they have been enabled.
+
+    They are off by default, but torch warns of that in Adagrad's sparse step unless it is set explicitly.
+    """
     checks = torch.sparse.check_sparse_tensor_invariants
     if not checks.is_enabled():
         checks.disable()

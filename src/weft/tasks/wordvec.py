@@ -334,7 +334,10 @@ class WordVec(Task):
         return read_corpus(self._path, self._changed, self.vocabulary, self.encoding)
 
     def _scores(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """Of the true words (B, 1), of negatives (B, K): those that the batch brings, else newly drawn by torch's generator."""
+        """The scores of the true words (B, 1) and of the negatives (B, K).
+
+        The negatives come from the batch if it has any; otherwise torch's generator draws them.
+        """
         pair, *brought = batch
         words, near = pair.long().unbind(1)
         if brought:

@@ -441,7 +441,7 @@ def _refuses(call: Callable[[], Any]) -> bool:
 
 
 def messages_go_one_way(make: Make, world: int) -> None:
-    """Of any length, in the order in which they were sent, also to one who comes late; calls of all go on round them."""
+    """Messages of any length arrive in the order sent, even at a late receiver; collectives work between them."""
 
     def fn(link: Link) -> None:
         if link.world != 2:

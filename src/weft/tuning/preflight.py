@@ -122,7 +122,7 @@ def tell_options(seat: Seat) -> None:
 
 
 def build_tasks(seat: Seat) -> None:
-    """Of each group one at least."""
+    """Check that at least one task of each group can be built."""
     for group in msgspec.convert(seat.spec.payload["groups"], list[list[TaskRef]], strict=False):
         for task in reversed(group):
             try:

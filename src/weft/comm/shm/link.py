@@ -140,7 +140,7 @@ class ShmLink(Link):
         return self._planned((self._ranks.calls & 1, text), lambda: Plan(text))
 
     def all_reduce_bytes(self, nbytes: int) -> int:
-        """Of this rank's share of ``nbytes``, the p-1 copies that it reads and the p-1 that it writes.
+        """The bytes this rank moves in an all-reduce: it reads p-1 copies of its slice of ``nbytes`` and writes p-1.
 
         That is 2(p-1)/p of ``nbytes`` and, summed over ranks, what a ring sends (Patarasuk & Yuan 2009).
         """

@@ -71,7 +71,7 @@ class Plan:
 def make_plan(
     region: Region, rank: int, name: str, argument: str | int, places: list[Place], parity: int, purpose: str = ""
 ) -> Plan:
-    """Of all_reduce (``argument`` is the op) or broadcast (it is the root)."""
+    """Plan an all_reduce (``argument`` is the op) or a broadcast (``argument`` is the root)."""
     layout = _lay_out(region, places, parity)
     if isinstance(argument, int):
         rounds = _broadcast_rounds(region, rank, layout, root=argument)

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Transfers:
-    """Of ``rank``. Each is one call, as its plan says, and of no more use if it fails."""
+    """The shared-memory transfers of ``rank``.
+
+    Each method carries out one collective according to its plan; a transfer that fails cannot be continued.
+    """
 
     def __init__(self, region: Region, rank: int, ranks: RankSync) -> None:
         self._region, self._rank, self._ranks, self._words = region, rank, ranks, region.words
@@ -42,7 +45,7 @@ class Transfers:
                 copy(arrays[buffer][part], stage)
 
     def gather(self, plan: Plan, data: Array, dtype: torch.dtype, length: int, row: int) -> list[tuple[int, Array]]:
-        """Of each rank: its length in dim 0, and its data, ``row`` elements for each index of dim 0."""
+        """Gather every rank's length in dim 0 and its data, which has ``row`` elements per index of dim 0."""
         arrays, memory, parity = arrays_of(dtype), self._region.memory, self._ranks.calls & 1
         slot, scratch = functools.partial(self._region.slot, parity=parity), self._region.scratch
         self._words[self._ranks.mine + LENGTH + parity] = length

@@ -22,7 +22,7 @@ QUARTER = re.compile(r"(?P<year>\d{4})[- ]?Q(?P<number>[1-4])|Q(?P<number2>[1-4]
 WEEK = re.compile(r"\d{4}-?W\d\d")
 SHORT_YEAR = re.compile(r"^(\d\d[-/.]\d{1,2}[-/.]\d{1,2})(?!\d)")  # 24-01-31
 Order = Literal["ascending", "descending", "none"]
-#: Of dates: (a year of two digits comes first, the day comes before the month).
+#: The ways to read a date, each as (a two-digit year comes first, the day comes before the month).
 READINGS = ((False, True), (False, False), (True, False))
 CLOCKS = 120  # minutes by which they are set back at most
 MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
@@ -62,7 +62,10 @@ def date_order(cells: Sequence[str]) -> Order | None:
 
 
 def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
-    """Of dates whose year, month and day stand in three of these columns. None: there are none, or they are in no order."""
+    """The order of dates whose year, month and day are in three of these columns.
+
+    None if there are no such dates, or they are not ordered.
+    """
     numbers = [[int(cell) for cell in cells] for cells in columns if all(map(str.isdecimal, cells))]
     years, months, days = (
         [some for some in numbers if some and low <= min(some) and max(some) <= high]
@@ -76,7 +79,10 @@ def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
 
 
 def time_order(cells: Sequence[str]) -> Order | None:
-    """Of years, each once or for several rows, of weeks as 2024-W05, or of Unix times at like distances. None: they are none, or in no order."""
+    """The order of a column of years, weeks (2024-W05) or evenly spaced Unix times.
+
+    A year may occur once or span several rows. None if the cells are none of these, or are not ordered.
+    """
     if len(cells) < FEW:
         return None
     if all(map(WEEK.fullmatch, cells)) or all(map(IN_YEAR.fullmatch, cells)):
@@ -160,7 +166,10 @@ def _jump(cells: Sequence[str], moments: list[float], order: Order, least: float
 
 
 def row_order(cells: Sequence[str]) -> Order | None:
-    """Of what rises or falls at every row, as an index or an id does. None: it does not, or it may be a measurement."""
+    """The order of a column that rises or falls at every row, as an index or an id does.
+
+    None if it does not, or if it may be a measurement.
+    """
     if len(cells) < FEW:
         return None
     if not all(map(is_number, cells)):

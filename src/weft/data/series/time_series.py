@@ -121,7 +121,10 @@ class _Column:
 
 
 def _check_no_total(values: Values, path: str) -> None:
-    """Of a row of totals that no word betrays. A sum of rounded numbers is nearly theirs."""
+    """Raise DataError if the last value looks like an unlabelled row of totals.
+
+    The comparison is approximate, because the values may have been rounded.
+    """
     before = values[:-1][~np.isnan(values[:-1])]
     if len(before) < 3:
         return

@@ -56,7 +56,10 @@ class Frame:
 
 
 def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
-    """Of the thread that does a member's work, innermost first, from what faulthandler or traceback wrote."""
+    """The stack frames of the thread that does a process's work, innermost first.
+
+    ``text`` is the output of faulthandler or traceback.
+    """
     threads: list[list[Frame]] = [[]]
     for line in text.splitlines():
         if found := _FRAME.match(line):

@@ -52,7 +52,7 @@ class ClientCompression:
             self.parts.append(Part([k for k, _, _ in own], codec))
             like = large[0][2]
             held[str(dtype)] = torch.zeros(sum(s.numel() for _, _, s in own), dtype=dtype, device=like.device)
-        #: Of each client, by part.
+        #: The error-feedback residuals of each client, by part.
         self.unsent = ClientState(held) if feedback and spec.choice.biased else None
         self.nothing = list(held.values())
 

@@ -28,7 +28,10 @@ ATTEMPTS = 100  # rounds in which nobody reports, one after the other
 
 @dataclass(frozen=True)
 class Devices:
-    """Of the clients. A name, or a name and what differs: ``-o devices=phones -o devices.deadline_s=120``."""
+    """The clients' simulated devices.
+
+    Give a preset's name, optionally with overrides: ``-o devices=phones -o devices.deadline_s=120``.
+    """
 
     presets: ClassVar[Mapping[str, Devices]]
 
@@ -136,7 +139,10 @@ class Tally:
 
 
 class Asked(NamedTuple):
-    """Of one under way: when it ends, with what the server had after ``version`` rounds; ``why``: it will not report."""
+    """A client that is training: it started from the model after ``version`` rounds and stops at time ``ends``.
+
+    ``why`` is the reason it will not report, or empty if it will.
+    """
 
     ends: float
     version: int
@@ -154,7 +160,7 @@ class Fleet:
         rng, number = keyed(seed, "devices"), len(examples)
         slower, thinner = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
-        #: Of each client, from when it is asked until it has reported.
+        #: The seconds each client takes from being asked until it has reported.
         self.takes = np.asarray(examples) * devices.example_s * slower + sending * thinner
         self.idle_from = rng.random(number) * DAY_S
         self.windows = read_trace(devices.trace, number) if devices.trace else None

@@ -46,7 +46,7 @@ def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> lis
 
 
 def foretold(options: FederatedOptions, facts: Facts, config: Config) -> tuple[Tally, float]:
-    """Of the first rounds; and seconds of the median one."""
+    """The tally of the simulated first rounds, and the median round's duration in seconds."""
     rounds = first_rounds(options, facts, config)
     tally = Tally(len(facts.clients))
     for each in rounds:

@@ -52,7 +52,7 @@ def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) 
 
 
 def mean_stragglers(options: FederatedOptions, clients: int) -> float:
-    """Of a round, in the mean."""
+    """The mean number of stragglers per round."""
     return round(options.stragglers * options.drawn(clients), 9)
 
 

@@ -209,7 +209,7 @@ def nearest_possible(text: str, peers: int) -> str:
 
 
 def _height(n: int) -> int:
-    """Of the grid of ``n`` peers that is nearest to a square."""
+    """The height of the grid of ``n`` peers that is closest to a square."""
     return max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
 
 

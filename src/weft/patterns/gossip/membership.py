@@ -92,7 +92,7 @@ class Membership:
         self.ctx.scoreboard.is_cut_off = not self.speaks
 
     def _await_enough(self) -> None:
-        """Of fewer peers than the run needs none trains, until others call."""
+        """Wait, without training, until there are at least ``min_workers`` peers or the run is stopped."""
         while len(self.group.members) < self.ctx.config.min_workers and not self.ctx.stop_requested():
             self.endpoint.serve(WAIT_S)
 

@@ -75,7 +75,7 @@ class ShardCompressor:
         return math.ceil(nbytes / ALIGNED) * ALIGNED
 
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
-        """Of such memory, which stays as it is."""
+        """Compress ``memory``, which holds a shard's flat buffer, into a new array; ``memory`` is not changed."""
         packed, at, whole = np.zeros(self.at(batch), np.uint8), 0, torch.from_numpy(memory)
         for k, run in enumerate(self.runs):
             values = whole[run.begin : run.begin + run.numel * run.dtype.itemsize].view(run.dtype)

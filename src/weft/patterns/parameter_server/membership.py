@@ -65,7 +65,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 def first_view(members: Sequence[int], replicas: int) -> View:
-    """Of as many shards as servers (``members``): each server's own, its copies on those after it."""
+    """The initial view: one shard per server in ``members``, with its replicas on the servers that follow."""
     n = len(members)
     chains = [[members[(shard + k) % n] for k in range(replicas)] for shard in range(n)]
     return View(0, members[0], chains, [[0] * replicas for _ in chains])
@@ -148,7 +148,10 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
 def norm_of(
     version: int, chains: Sequence[Sequence[int]], valid: Mapping[tuple[int, int], CopyState], told: Mapping[int, Told]
 ) -> float:
-    """Of the update that leads to ``version``: as somebody applied it, else of what all have joined."""
+    """The norm of the update that produces ``version``.
+
+    It is taken from a server that applied the update, or else computed from the shards' pending parts of it.
+    """
     applied = [told[m].norm for _, m in valid if told[m].version == version]
     if applied:
         return applied[0]

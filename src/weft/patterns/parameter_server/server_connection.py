@@ -62,7 +62,7 @@ class ServerConnection:
         self.has_none()
 
     def has_none(self) -> None:
-        """Of what it has it computes no gradient."""
+        """Mark the local values of all shards as unusable for computing gradients, so that they are fetched again."""
         self.has = [-1] * len(self.flats)
 
     @property
@@ -325,7 +325,7 @@ class ServerConnection:
 
 
 class Part(NamedTuple):
-    """Of an evaluation, done: its sums."""
+    """A finished part of an evaluation, with its metric sums."""
 
     number: int
     part: int

@@ -34,7 +34,7 @@ BLOCK = 1 << 18  # numbers: joined before they leave the cache
 
 
 def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
-    """Of each parameter and buffer, its name, shape and dtype."""
+    """The name, shape and dtype of each parameter and buffer."""
     return [(n, list(t.shape), str(t.dtype).removeprefix("torch.")) for n, t in tensors_of(model).items()]
 
 
@@ -95,7 +95,7 @@ class Built:
         return optimizer, schedule
 
     def let_go(self) -> None:
-        """Of what is needed to put a whole together only, or to begin with."""
+        """Free the full model and the training set: only start-up and reassembling a whole model need them."""
         del self.model, self.params, self.train
 
 
@@ -329,7 +329,7 @@ class ShardCopy:
     # -- state
 
     def state(self) -> dict[str, Any]:
-        """Of this shard's pieces, by parameter name."""
+        """This shard's values, running buffers and optimizer state by name, and the scheduler's state."""
         return {
             "values": {p.name: v for (p, _), v in zip(held_of(self.flat), [*self.values, *self.tables], strict=True)},
             "running": {fact.name: v for fact, v in zip(self.flat.running, self.running, strict=True)},
@@ -411,7 +411,7 @@ def check_finite(flat: Flat, pushed: Pushed, batch: int) -> None:
 
 
 def cut(state: Mapping[str, Any], start: int, stop: int, numel: int) -> dict[str, Any]:
-    """Of an optimizer's state of a parameter of ``numel`` numbers, what goes with those from ``start`` to ``stop``."""
+    """The optimizer state for elements ``start`` to ``stop`` of a parameter that has ``numel`` elements."""
     if stop - start == numel:
         return dict(state)
     return {k: v.reshape(-1)[start:stop].clone() if is_large(k, v) else v for k, v in state.items()}

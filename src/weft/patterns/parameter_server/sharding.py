@@ -14,7 +14,7 @@ LINE = 64  # bytes: no two servers' parts share a line of the cache
 
 
 class Size(NamedTuple):
-    """Of a tensor."""
+    """A tensor's number of elements and bytes per element."""
 
     numel: int
     itemsize: int

@@ -103,7 +103,7 @@ def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
 
 
 def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SomeRows]:
-    """Of each table, what lies in this memory: the places of all, then the values of all."""
+    """Each table's rows in ``memory``, which holds the row indices of all tables followed by the values of all."""
     at, places, result = 0, [], []
     for count in counts:
         places.append(numbers_in(memory, at, count, torch.int64))

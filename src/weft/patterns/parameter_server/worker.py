@@ -69,7 +69,10 @@ class ParameterTransfer:
             buffer.copy_(kept)
 
     def let_go(self) -> None:
-        """Of what is borrowed. What is written through ``p.data``, whose versions nobody counts, goes unseen."""
+        """Release the parameters borrowed from a server's memory; raise TaskError if the task wrote to one.
+
+        Writes through ``p.data`` go undetected, because they do not advance the version counter.
+        """
         borrowed = {piece.name for shard in self.connection.lent for piece in self.connection.flats[shard].pieces}
         for name in borrowed & self.movable.keys():
             p = self.movable[name]

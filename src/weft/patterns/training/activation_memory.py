@@ -39,7 +39,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def own(tensor: Any) -> Tensor:
-    """Of a DTensor, this worker's part; of what torch has exchanged and wrapped, what came."""
+    """The plain local tensor: a DTensor's shard on this worker, or the awaited result of an async collective."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()
     part: Tensor = tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor

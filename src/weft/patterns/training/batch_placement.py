@@ -78,7 +78,10 @@ class Placing:
         return made
 
     def _note(self, batch: Any, examples: int) -> None:
-        """Of one without tensors that could carry it. What takes no weak reference, a plain list of texts, is known until the next is made."""
+        """Record the number of examples in a batch that has no tensor to carry it.
+
+        A batch that cannot be weakly referenced, such as a plain list of strings, is remembered until the next one.
+        """
         key = id(batch)
         try:
             OTHERS[key] = weakref.ref(batch, lambda _: OTHERS.pop(key, None)), examples
@@ -144,7 +147,10 @@ def enter_training(model: nn.Module) -> None:
 
 
 def set_modes(modes: Iterable[tuple[nn.Module, bool]]) -> None:
-    """Of modules, the outer ones first. What a module does itself when its mode changes, such as taking adapters out of its weights, it does."""
+    """Set each module's training mode; outer modules must come first.
+
+    A module that overrides ``train``, for example to unmerge adapters from its weights, has that method called.
+    """
     for module, mode in modes:
         if module.training == mode:
             continue

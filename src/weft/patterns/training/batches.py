@@ -161,7 +161,7 @@ def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
 
 
 def no_rows(dataset: Any) -> str:
-    """Of a table whose [i] is no example, how to give its rows; else empty."""
+    """Advice on how to pass the rows of a table whose ``[i]`` is not an example; empty for any other dataset."""
     kind = type(dataset).__name__
     if hasattr(dataset, "iloc"):  # pandas
         if not hasattr(dataset, "columns"):

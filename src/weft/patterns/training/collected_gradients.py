@@ -37,7 +37,7 @@ def put_back(update: Update, params: Mapping[str, nn.Parameter]) -> None:
 
 
 def coalesced(rows: Rows) -> Tensor:
-    """Of rows that are sorted and different."""
+    """A coalesced sparse tensor of ``rows``, whose indices must be sorted and unique."""
     return torch.sparse_coo_tensor(
         rows.indices[None], rows.values, rows.shape, is_coalesced=True, check_invariants=False
     )

@@ -164,7 +164,7 @@ class CompressedBuffers(FlatBuffers):
         return state | {"momentum": taken, "velocity": self._velocity(), "steps": steps}
 
     def _velocity(self) -> dict[str, Tensor]:
-        """Of what is not compressed."""
+        """The momentum buffers of the uncompressed tensors, by name."""
         if not self.moments:
             return {}
         flats = [*self.buffers[: len(self.feedbacks)], *(moment.velocity for moment in self.moments)]
@@ -231,7 +231,7 @@ def shared_out(states: Sequence[Any], world: int) -> Any:
 
 
 def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
-    """Of each exchange that the codec asks for, over ``steps`` of which the first ``warmup`` warm up."""
+    """The bytes of each exchange the codec needs, averaged over ``steps``, of which the first ``warmup`` warm up."""
     final = codec.sums(numel, itemsize)
     if not warmup:
         return final

@@ -16,8 +16,10 @@ TOO_SMALL = "no tensor of this model is large enough to be compressed, so all tr
 
 
 class CompressionPlan:
-    """Of ``compress`` (not "none") for a task of these facts. ``of_gradients``: else of deltas, for which no optimizer gives up
-    its momentum, and nothing warms up."""
+    """The effect on a plan of the codec ``compress`` (not "none"), for a task with these ``facts``.
+
+    If ``of_gradients`` is false, deltas are compressed: the optimizer then keeps its momentum, and there is no warm-up.
+    """
 
     def __init__(self, compress: str, facts: Facts, of_gradients: bool = True) -> None:
         self.compress, self.facts, self.of_gradients = compress, facts, of_gradients

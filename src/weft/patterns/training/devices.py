@@ -71,7 +71,7 @@ def _gpus(num: int) -> str:
 
 
 def own_device(facts: Facts, rank: int) -> torch.device:
-    """Of a worker of this rank, made its default: by its place among the workers of its host."""
+    """The device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
     if facts.device != "cuda":
         return torch.device(facts.device)
     place = next((ranks.index(rank) for ranks in facts.hosts if rank in ranks), rank)
@@ -87,7 +87,7 @@ def own_device(facts: Facts, rank: int) -> torch.device:
 
 
 def identity(rank: int, hosts: Sequence[Sequence[int]]) -> str:
-    """Of the GPU that a worker would take, whatever number it has among those that its process sees; empty: there is none."""
+    """The UUID of the GPU that worker ``rank`` would use, whatever its index in this process; empty if none."""
     place = next((list(ranks).index(rank) for ranks in hosts if rank in ranks), rank)
     num = torch.cuda.device_count() if torch.cuda.is_available() else 0
     return str(torch.cuda.get_device_properties(place % num).uuid) if num else ""

@@ -10,7 +10,7 @@ from torch import nn
 from weft.errors import TaskError
 from weft.task import Parameters, Task
 
-#: Of a module, the name in it, and what stood there.
+#: For each replaced parameter: its module's parameter dict, its name there, and the original parameter.
 Replaced = list[tuple[dict[str, nn.Parameter | None], str, nn.Parameter]]
 
 

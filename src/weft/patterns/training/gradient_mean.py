@@ -92,7 +92,10 @@ def nothing_counts(weight: float, when: str) -> TaskError:
 
 
 class JoinedMean(Exchange):
-    """Of all ranks of ``link``, who are the workers ``ranks``: of the whole world, or of one island in it."""
+    """The weighted mean of the gradients of all ranks of ``link``.
+
+    These are the workers ``ranks``: all workers of the run, or one island of them.
+    """
 
     def __init__(
         self, replica: WorkerModel, link: Link, ranks: Sequence[int] | None = None, compress: str = NONE

@@ -168,7 +168,7 @@ class WorkerModel:
 
     @property
     def names(self) -> Sequence[str]:
-        """Of all parameters that are trained, wherever they live."""
+        """The names of all trainable parameters, whichever process holds them."""
         return list(self.params)
 
     def broken(self) -> list[str]:
@@ -336,7 +336,7 @@ class Replica(WorkerModel):
         self.late_buffers = [*self.late_buffers, *late]
 
     def _uncounted_loss(self, batch: Any) -> Tensor:
-        """Of a spare batch: nothing of it may be kept."""
+        """The loss of a spare batch, which must leave no trace: changes to running buffers are discarded."""
         with aside(self.buffers.running_places):
             return self._loss(batch)
 
@@ -397,7 +397,7 @@ class Replica(WorkerModel):
             show(self.ctx, self.task, self.model)
 
     def evaluated(self, share: int, shares: int) -> Totals:
-        """Of one of so many parts of the held-out set."""
+        """The metric totals of part ``share`` of the held-out set, which is split into ``shares`` parts."""
         ctx = self.ctx
         size = max(1, EVAL_SHARE * math.ceil(ctx.config.batch / self.shares / self.pieces))
         totals = Totals(self.task, ctx.facts.sums)

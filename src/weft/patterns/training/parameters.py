@@ -122,7 +122,7 @@ def about_joint_norm(model: nn.Module, who: str, workers: int, splits: bool) -> 
 
 
 def check_not_compiled(model: nn.Module, who: str) -> None:
-    """Of a model that is to be taken apart."""
+    """Raise Incompatible if a model that the pattern must split was compiled by torch.jit or torch.compile."""
     if scripted := next(
         (n or "the model" for n, m in model.named_modules() if isinstance(m, torch.jit.ScriptModule)), ""
     ):
@@ -154,7 +154,10 @@ def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
 
 
 def whose(parameter: Tensor) -> str:
-    """Of one that the optimizer holds and was not given, and what to do if it belongs to the loss; empty: nobody knows."""
+    """Name a parameter that the optimizer holds but was not given, with advice in case it belongs to the loss.
+
+    Empty if its module is unknown.
+    """
     module, name = home_of(parameter)
     if module is None:
         return ""

@@ -42,7 +42,7 @@ def picture_of(task: Task, model: nn.Module) -> str:
 
 
 def png(pixels: Tensor) -> bytes:
-    """Of (height, width) grey values, or (height, width, 3) colours."""
+    """Encode (height, width) grey values or (height, width, 3) colours as a PNG file."""
     height, width = pixels.shape[:2]
     colour = 2 if pixels.dim() == 3 else 0
     rows = b"".join(b"\0" + row.contiguous().numpy().tobytes() for row in pixels)

@@ -33,7 +33,7 @@ def seed_everything(seed: int) -> None:
 
 
 def host_state() -> torch.Tensor:
-    """Of Python's and numpy's generators, as bytes (K,) uint8."""
+    """The state of Python's and numpy's global generators, as a (K,) uint8 tensor."""
     state = np.random.get_state(legacy=False)
     inner = state["state"]
     parts = (random.getstate(), inner["key"].tobytes(), inner["pos"], state["has_gauss"], state["gauss"])
@@ -66,7 +66,7 @@ def drawing_for_step(seed: int, step: int, *part: str | int) -> Iterator[None]:
 
 
 def random_state() -> Hashable:
-    """Of all generators that ``seed_everything`` seeds on the CPU: another after numbers were drawn."""
+    """The state of all CPU generators that ``seed_everything`` seeds; it changes when random numbers are drawn."""
     return tuple(bytes(state.numpy()) for state in (host_state(), torch.default_generator.get_state()))
 
 
@@ -75,7 +75,7 @@ GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 
 
 def generator_state(generator: Any) -> str:
-    """Of one of ``GENERATORS``, as text."""
+    """The state of a generator of one of the types in ``GENERATORS``, as JSON."""
     if isinstance(generator, torch.Generator):
         state: Any = generator.get_state().tolist()
     elif isinstance(generator, np.random.Generator):

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from weft.errors import TaskError
 
-#: Of a module, and the name in it.
+#: The location of a buffer: its module's buffer dict, and its name there.
 Place = tuple[dict[str, Tensor | None], str]
 
 

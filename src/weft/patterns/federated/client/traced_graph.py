@@ -91,7 +91,7 @@ def _fold(traced: fx.GraphModule, constants: dict[fx.Node, Tensor]) -> None:
 
 
 def _merge(graph: fx.Graph) -> None:
-    """Of equal operations on the same, the first; and no operation that changes nothing."""
+    """Replace repeated operations on the same inputs with the first, and bypass operations that change nothing."""
     known: dict[tuple[Any, str, str], fx.Node] = {}
     for node in graph.nodes:
         if node.op != "call_function":

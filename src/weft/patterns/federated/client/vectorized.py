@@ -29,7 +29,7 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.elementwise_optimizers import is_large, plain_step
 from weft.task import Task, count_examples
 
-#: Of a gradient that is taken example by example, relative to its largest number.
+#: The tolerance for a gradient computed example by example, relative to its largest magnitude. Losses use it too.
 TOLERANCE = {torch.float64: 1e-9, torch.float32: 1e-3}
 TRIED = 32  # examples of a batch on which that is tried
 

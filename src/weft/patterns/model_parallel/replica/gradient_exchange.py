@@ -52,7 +52,7 @@ class SplitMean(JoinedMean):
         return joined
 
     def _make_running(self, only: Collection[str] | None = None) -> Running:
-        """Of the workers that compute one local batch together, one contributes each buffer."""
+        """The exchange of running buffers. Among workers that share a local batch, only one contributes each buffer."""
         replica, position = self.replica, self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
         own = {n for n in replica.running if is_first and position.holders(n)[0] == position.stage_worker}

@@ -166,7 +166,10 @@ class Succession:
 
     @property
     def missed_by_us(self) -> set[int]:
-        """Of those with whom we hold a shard."""
+        """The unreachable servers that hold a shard with this one, to be reported to the coordinator.
+
+        Never includes the coordinator, and is empty on the coordinator itself.
+        """
         view = self.voter.view
         near = {member for chain in view.chains if self.server.rank in chain for member in chain}
         return (near & self.gone_since.keys()) - {view.lead} if view.lead != self.server.rank else set()

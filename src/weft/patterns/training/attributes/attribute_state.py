@@ -38,7 +38,7 @@ from weft.task import Task
 
 PLAIN = (type(None), bool, int, float, str)
 ARRAYS = (np.ndarray, np.generic)
-#: Of what the standard library has, only these hold what a task remembers.
+#: The only standard-library types that are searched for a task's state.
 LOOKED_THROUGH = (*CONTAINERS.values(), *GENERATORS, defaultdict, partial, FunctionType, MethodType, SimpleNamespace)
 MOST_ITEMS = 1000  # of a container that is looked through: a longer one holds data, unless it is of plain values
 MOST_OBJECTS, DEPTH = 100_000, 60
@@ -110,7 +110,7 @@ class AttributeState:
         return [each.path for each in self.places()]
 
     def places(self) -> list[Place]:
-        """Of what is not as it was."""
+        """The places whose values have changed since the beginning."""
         own = {name: Place(name, self.roots, name) for name in self.begun}
         return [each for name, now in self._marks().items() for each in differing(self.begun[name], now, own[name])]
 
@@ -277,7 +277,7 @@ class AttributeState:
 
 
 def about_lost(names: Sequence[str]) -> str:
-    """Of what no checkpoint can hold, for the plan."""
+    """The plan's warning about state that no checkpoint can hold."""
     return (
         f"training changes {some_of(names)}, which no checkpoint can hold: a resumed run begins it anew. Make it where the task makes its model or "
         "optimizer, and give its class state_dict() and load_state_dict()"
@@ -285,7 +285,7 @@ def about_lost(names: Sequence[str]) -> str:
 
 
 def about_left_out(names: Sequence[str], pattern: str) -> str:
-    """Of what only this pattern's checkpoints do not hold."""
+    """The warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
         f"training changes {some_of(names)}, which under pattern {pattern!r} no checkpoint holds: a resumed run begins it anew. Keep what belongs to a "
         "parameter in optimizer.state[parameter], and what the model remembers in a buffer (register_buffer); or use --pattern allreduce, whose checkpoints "
@@ -310,7 +310,7 @@ class Look:
         self.seen = {id(thing): thing for thing in (*state.roots.values(), state.schedule)}
 
     def at_root(self, thing: Any) -> Mark:
-        """Of optimizers the state_dict is saved by itself."""
+        """The mark of a root object. A module's or optimizer's state_dict is saved separately, so it is not read."""
         is_asked = has_state_dict(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
         return self._asked(thing) if is_asked else Mark(type(thing), None, self._parts(thing, 0))
 
@@ -428,12 +428,12 @@ def fingerprint(tensor: Tensor) -> Hashable:
 
 
 def checksum(tensor: Tensor) -> int:
-    """Of its numbers; of a large one, of some of them."""
+    """A CRC of the tensor's values; for a large tensor, of a sample of them."""
     return zlib.crc32(sampled(tensor.detach()).cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
 
 
 def sampled(numbers: Any) -> Any:
-    """Of a tensor or array that is large, some numbers from all over it."""
+    """An evenly strided sample of a large tensor or array; a small one is returned whole."""
     if numbers.nbytes <= LARGE:
         return numbers
     left, steps = SAMPLES, []

@@ -15,7 +15,7 @@ SEQUENCES: tuple[type, ...] = (list, tuple, deque, set, frozenset)
 MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
 #: Containers that can be made again, by the name of their type.
 CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (*SEQUENCES, *MAPPINGS)}
-#: Of an optimizer: saved by itself, or torch's own.
+#: The optimizer attributes to skip: they are saved separately, or are internal to torch.
 OF_OPTIMIZERS = frozenset(
     {"state", "defaults", "_opt_called", "_warned_capturable_if_run_uncaptured", "_need_device_dtype_check_for_fused"}
 )

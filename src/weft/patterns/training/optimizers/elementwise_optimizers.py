@@ -27,7 +27,7 @@ def is_large(key: str, value: Any) -> bool:
 
 
 def has_hooks(optimizer: optim.Optimizer) -> bool:
-    """Of its own, before or after its steps; or a step put in the place of its class's."""
+    """Whether the optimizer has its own step pre- or post-hooks, or a ``step`` that replaces its class's."""
     replaced = "step" in vars(optimizer) and inspect.unwrap(optimizer.step) is not inspect.unwrap(type(optimizer).step)
     return replaced or bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 

@@ -31,7 +31,7 @@ def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[st
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    """Of each group of parameters."""
+    """The hyperparameters of each parameter group."""
     return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
 
 
@@ -160,7 +160,7 @@ def dtype_name(tensor: torch.Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-#: Of what an optimizer keeps, other workers can be told this.
+#: The types of optimizer state that can be sent to other workers.
 TOLD = torch.Tensor | int | float | str | None
 
 

@@ -156,7 +156,7 @@ class _Cuts:
     ) -> None:
         self.memory_bytes, self.sizes = memory_bytes, sizes
         self.chunks = by_chunk(blocks, shares)
-        #: Of a piece; a cut takes all of them to be alike.
+        #: Each block's cost for one time chunk of a microbatch; partitioning assumes that all chunks cost the same.
         self.pieces = [block.part(1 / len(self.chunks)) for block in blocks]
         self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
 

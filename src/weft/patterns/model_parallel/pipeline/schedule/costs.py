@@ -12,10 +12,10 @@ from weft.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """Of one block, or of several that follow each other (``a + b``), for one microbatch.
+    """The time and memory of one block, or of consecutive blocks (``a + b``), for one microbatch.
 
-    The embedding is a block, and so are the head and the loss. A whole backward takes ``input_gradient_s + weight_gradient_s``; in two, its second
-    half takes ``split_s`` more.
+    The embedding, the head and the loss count as blocks too. A whole backward takes ``input_gradient_s +
+    weight_gradient_s``; if it is split in two, the second half takes ``split_s`` longer.
     """
 
     forward_s: float
@@ -37,7 +37,7 @@ class Cost:
         return self.forward_s + self.input_gradient_s + self.weight_gradient_s
 
     def part(self, share: float) -> Cost:
-        """Of a part of the microbatch; the state is the same."""
+        """The cost of the fraction ``share`` of the microbatch; ``state_bytes`` is unchanged."""
         parts = {field.name: share * getattr(self, field.name) for field in fields(self)}
         return Cost(**{**parts, "state_bytes": self.state_bytes})
 
@@ -47,7 +47,7 @@ class Cost:
 
 
 def total(costs: Iterable[Cost]) -> Cost:
-    """Of blocks that follow each other; at least one."""
+    """The combined cost of one or more consecutive blocks."""
     return reduce(Cost.__add__, costs)
 
 

@@ -225,7 +225,7 @@ def _within_memory(table: _Table) -> Cuts:
 
 
 def _bounds(table: _Table) -> list[float]:
-    """Of the slowest stage."""
+    """The upper bounds to try for the slowest stage's seconds: multiples (SLOWEST) of the best possible."""
     evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
     assert evenest is not None
     return [table.slowest_stage(evenest) * times * SAME for times in SLOWEST]

@@ -351,7 +351,7 @@ def _rounds(ranks: int, microbatches: int) -> int:
     return microbatches
 
 
-#: Of equals the first is chosen.
+#: The schedules in order of preference: a tie goes to the first.
 SCHEDULES = (
     Schedule(
         name="1f1b",

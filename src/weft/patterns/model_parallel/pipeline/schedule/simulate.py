@@ -37,7 +37,10 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Simulation:
-    """Of one step, without the sum of gradients over replicas and the optimizer. Tuples are by rank."""
+    """The simulated time and memory of one step. Tuples are indexed by rank.
+
+    The all-reduce of gradients across replicas and the optimizer step are not included.
+    """
 
     program: Program
     step_s: float
