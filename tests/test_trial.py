@@ -23,7 +23,6 @@ from weft.config import Config, Measured, RunFolder, Settled, TaskRef
 from weft.driver import explain
 from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto_choices import Resolved
-from weft.driver.planning.schedule_trial import words_of
 from weft.driver.request import make_config, open_cluster
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
@@ -336,7 +335,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     assert all(min(seconds) > 4 * 0.01 and len(seconds) >= schedule_trial.LEAST for _, seconds in tried), (
         "as the task is"
     )
-    assert [words_of(one) for one, _ in tried] == watching.tried[: len(tried)]
+    assert [weft.Pipeline().name_of(one) for one, _ in tried] == watching.tried[: len(tried)]
     last = tried[-1][0]
     assert (settled.schedule, settled.items) == (last.schedule, last.items)
     assert "tried before the run" in settled.why

@@ -23,10 +23,6 @@ BALANCES = ("none", "auto")
 MAX_PROCESSES = 4096
 MANY_THREADS = 16  # of a worker: allowed on any machine, so that a run can go on on a smaller one
 MIN_DEADLINE_S = 0.01  # below it a worker that computes at all is late
-#: Pattern -> (its option that is a pattern, what may stand there, why nothing else).
-NESTS: dict[str, tuple[str, tuple[str, ...], str]] = {
-    "localsgd": ("within", ("allreduce",), "the workers of an island must hold equal replicas after each step"),
-}
 
 
 def check(config: Config) -> None:
@@ -235,13 +231,15 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
 
 
 def _check_nesting(config: Config) -> None:
-    option, allowed, reason = NESTS.get(config.pattern, ("", (), ""))
-    given = config.pattern_options.get(option)
-    kind = given.get("kind") if isinstance(given, Mapping) else given
-    if kind is not None and kind not in allowed:
-        raise Incompatible(
-            f"{option}={kind} cannot stand in pattern {config.pattern!r}: {reason}. Possible: {', '.join(allowed)}."
-        )
+    if config.pattern not in registry.PATTERNS:
+        return  # building it says what is possible
+    for option, (allowed, reason) in registry.PATTERNS[config.pattern].nests.items():
+        given = config.pattern_options.get(option)
+        kind = given.get("kind") if isinstance(given, Mapping) else given
+        if kind is not None and kind not in allowed:
+            raise Incompatible(
+                f"{option}={kind} cannot stand in pattern {config.pattern!r}: {reason}. Possible: {', '.join(allowed)}."
+            )
 
 
 def _at_least(name: str, value: int, least: int) -> None:

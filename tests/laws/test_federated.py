@@ -29,10 +29,10 @@ from weft.errors import ConfigError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.federated.client.local_training import ROUND_BITS
-from weft.patterns.federated.client_data import held_out_of
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.rounds import draw_clients, draw_round
+from weft.patterns.training.client_data import held_out_of
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import kill, raise_error
 

@@ -473,12 +473,13 @@ class Pattern(ABC):
     tier: ClassVar[Tier]
     summary: ClassVar[str]
     answers: ClassVar[dict[str, str]]
-    nests: ClassVar[tuple[str, ...]] = ()  # options that are patterns themselves
+    #: Its options that are patterns themselves: for each, the patterns that may stand there, and why no other may.
+    nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {}
     #: Where workers train a model: the module whose ``make_replica(ctx, pattern)`` and ``make_exchange(replica, pattern)`` make theirs, and say when and
     #: what they exchange.
     worker: ClassVar[str] = ""
-    #: The module whose ``learn(pattern, task, model, batch, held_out, config, beside)`` finds out, in the preflight, what this pattern has to know about a task: fields
-    #: of Facts. ``batch``: makes one of so many examples; ``beside``: other workers that will compute on this host at the same time.
+    #: The module whose ``learn(pattern, tried: TriedTask)`` finds out, after the preflight's trial step, what this pattern has to know about a task. It returns fields
+    #: of Facts. What needs the untrained model is found by its ``learn_before_step(pattern, task, model, casting, config)``, if it has one.
     preflight: ClassVar[str] = ""
     #: What `compress=auto` may become, the gentlest first: codecs whose learning is known to stay near that of whole gradients.
     auto_compress: ClassVar[tuple[str, ...]] = ()
@@ -649,6 +650,10 @@ class Pattern(ABC):
     def contenders(self, facts: Facts, workers: int) -> list[Settled]:
         """What else it might choose, for a trial to decide, the best by these facts first; none: a trial is not asked for."""
         return []
+
+    def name_of(self, contender: Settled) -> str:
+        """What one of its ``contenders`` is called in messages."""
+        return contender.schedule
 
     def predict(
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str, tried_s: float = 0.0

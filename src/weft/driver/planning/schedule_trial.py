@@ -26,8 +26,6 @@ from weft.driver.temporary_workers import call_all
 from weft.errors import DeadlineExceeded, MemberFailed
 from weft.events import Event
 from weft.patterns.base import Facts, Pattern
-from weft.patterns.model_parallel.pipeline.schedule.choose import in_words
-from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.report.exporters import Observer
 
 TURNS = 16  # at most
@@ -113,7 +111,10 @@ def decide(
                 continue
             if among == [0]:
                 raise
-            say("warning", f"{words_of(contenders[among[0]])} is left out, since its trial failed: {error}")
+            say(
+                "warning",
+                f"{resolved.pattern.name_of(contenders[among[0]])} is left out, since its trial failed: {error}",
+            )
             found = []
         took |= zip(among, found, strict=False)
         longest = max(longest, time.monotonic() - begun)
@@ -129,7 +130,7 @@ def try_out(
     told: tuple[list[int], float] = [], 0.0  # who went on, and when it was
 
     def say(going: Sequence[int], what: str) -> None:
-        text = f"trying {', '.join(words_of(order.contenders[k]) for k in going)}: {what}"
+        text = f"trying {', '.join(resolved.pattern.name_of(order.contenders[k]) for k in going)}: {what}"
         observer.on_event(Event(kind="trying", role="driver", values={"text": text}))
 
     def hear(said: dict[str, Any]) -> None:
@@ -150,7 +151,7 @@ def try_out(
         msgspec.to_builtins(order),
         links_beside(resolved, order, links_of),
         hear,
-        doing=f"in a trial of {', '.join(map(words_of, order.contenders))} (-o trial=never leaves trials out)",
+        doing=f"in a trial of {', '.join(map(resolved.pattern.name_of, order.contenders))} (-o trial=never leaves trials out)",
         silence_s=math.inf,  # a model may be slow; the user sees it, and can interrupt
     )
     return took
@@ -213,7 +214,7 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
     order = sorted(seconds, key=seconds.__getitem__)
     said = [
         format_time(seconds[order[0]]),
-        *(f"{words_of(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
+        *(f"{resolved.pattern.name_of(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
     ]
     first = contenders[order[0]]
     settled = msgspec.structs.replace(first, why=f"tried before the run, a step took {'; '.join(said)}; {first.why}")
@@ -232,7 +233,3 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
 def with_settled(facts: Facts, settled: Settled) -> Facts:
     assert facts.pipeline is not None
     return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))
-
-
-def words_of(settled: Settled) -> str:
-    return in_words(find(settled.schedule), settled.stages_per_worker)

@@ -57,6 +57,7 @@ def refusal(option: str, why: str, config: Config, transport: str, transports: S
 class AllReduce(Pattern):
     name: ClassVar[str] = "allreduce"
     worker: ClassVar[str] = "weft.patterns.allreduce.worker"
+    preflight: ClassVar[str] = "weft.patterns.allreduce.preflight"
     tier: ClassVar[Literal["stable"]] = "stable"
     summary: ClassVar[str] = (
         "synchronous data parallelism: same result as one process on the global batch; fast links, equal workers"

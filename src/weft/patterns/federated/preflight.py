@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-from torch import nn
-
-from weft.config import Config
 from weft.errors import Incompatible
 from weft.patterns.federated.client.personalization import own_parts
 from weft.patterns.federated.pattern import FEW, Federated
+from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.exchanged_parameters import trained
-from weft.task import Task
 
 
-def learn(
-    pattern: Federated,
-    task: Task,
-    model: nn.Module,
-    batch: Callable[[int], Any],
-    held_out: Any,
-    config: Config,
-    beside: int = 0,
-) -> dict[str, Any]:
+def learn(pattern: Federated, tried: TriedTask) -> dict[str, Any]:
+    task, model = tried.task, tried.model
     if pattern.normalise:
         groups = task.optimizer(trained(model)).param_groups
         if any(
@@ -41,4 +30,4 @@ def learn(
         return found  # nobody will ask
     from weft.patterns.federated.client.vectorized import why_not  # torch's tracing takes a second to import
 
-    return found | {"unstacked": why_not(task, model, batch)}
+    return found | {"unstacked": why_not(task, model, tried.batch)}

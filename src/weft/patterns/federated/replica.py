@@ -28,13 +28,13 @@ from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.sequential import SequentialClients
 from weft.patterns.federated.client.upload import Upload
-from weft.patterns.federated.client_data import clients_of, held_out_of
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.device_simulation import HOUR_S
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server
+from weft.patterns.training.client_data import clients_of, held_out_of
 from weft.patterns.training.liars import LABEL_FLIP, Liars
 from weft.patterns.training.loop import Replica
 from weft.patterns.training.optimizers.elementwise_optimizers import plain_step

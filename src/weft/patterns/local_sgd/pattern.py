@@ -51,7 +51,9 @@ class LocalSGD(Pattern):
         "what travels": "how far each worker's parameters moved",
         "how combined": "mean weighted by examples, then a step of the outer optimizer",
     }
-    nests: ClassVar[tuple[str, ...]] = ("within",)
+    nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {
+        "within": (("allreduce",), "the workers of an island must hold equal replicas after each step")
+    }
     auto_compress: ClassVar[tuple[str, ...]] = ("bf16", "int8")
 
     every: int | Literal["epoch"] = field(default=20, metadata={"doc": "steps between exchanges"})
@@ -279,6 +281,6 @@ class LocalSGD(Pattern):
 
     @property
     def inner(self) -> AllReduce:
-        """``within``, which compat lets be nothing else."""
+        """``within``, which can be no other pattern (``nests``)."""
         assert isinstance(self.within, AllReduce)
         return self.within

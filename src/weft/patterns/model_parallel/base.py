@@ -25,6 +25,8 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.step_time_model import step_plan
 from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, link_plans
 from weft.patterns.model_parallel.forecast.worker_groups import groups
+from weft.patterns.model_parallel.pipeline.schedule.choose import in_words
+from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     AUTO,
     Chosen,
@@ -158,6 +160,9 @@ class SplitPattern(Pattern):
         if facts.pipeline is None or self.tries == "never":
             return []
         return contenders(facts, self.pipelined, self.layout(workers).pipeline, self.settles(facts, workers))
+
+    def name_of(self, contender: Settled) -> str:
+        return in_words(find(contender.schedule), contender.stages_per_worker)
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         if (chosen := self.chosen(facts, config.workers)) is None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import copy
 from typing import Any
 
+import torch
 from torch import nn
 
 from weft.config import Config
+from weft.data.seeding import key_int
 from weft.errors import Incompatible
+from weft.patterns.base import Casting
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.optimizer_scope import check_steps_by_parameter
@@ -24,21 +27,31 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatch
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import least_examples
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
+from weft.patterns.model_parallel.replica import deferred_init
 from weft.patterns.model_parallel.tensor.partition_plan import BySequence
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
+from weft.patterns.preflight.tried_task import TriedTask
+from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.exchanged_parameters import check_follows
+from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.task import Task
 
 
-def learn(
-    pattern: SplitPattern,
-    task: Task,
-    model: nn.Module,
-    batch: Callable[[int], Any],
-    held_out: Any,
-    config: Config,
-    beside: int = 0,
+def learn_before_step(
+    pattern: SplitPattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
+    """Whether the model can be initialised block by block. Leaves the random number generators as they were."""
+    torch_state = torch.get_rng_state()
+    with host_state_kept():
+        seed_everything(key_int(config.seed, "init"))
+        # A copy of the task makes it, since the task may keep the model that it made last.
+        reason = deferred_init.why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
+    torch.set_rng_state(torch_state)
+    return {"made_whole": reason}
+
+
+def learn(pattern: SplitPattern, tried: TriedTask) -> dict[str, Any]:
+    task, config, model, batch, held_out = tried.task, tried.config, tried.model, tried.batch, tried.held_out
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, apart=layout.sharded * layout.pipeline > 1)
@@ -71,7 +84,7 @@ def learn(
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # no schedule of time chunks splits the backward, and of a recurrent block torch's split is dear
         known = learn_stages(
-            task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=beside
+            task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
         )
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
     return learned

@@ -16,8 +16,8 @@ from weft.data.shards import MB, Index, Shards
 from weft.data.train_test_overlap import leaked
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.patterns.base import Pattern
-from weft.patterns.federated.client_data import clients_of, held_out_of, left_out
 from weft.patterns.training.batches import Batches, check_map_style, groups_of
+from weft.patterns.training.client_data import clients_of, held_out_of, left_out
 from weft.patterns.training.data_feed import is_stateful, length_of, name_of, readable
 from weft.task import Task
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -11,15 +10,12 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.patterns.base import Casting
-from weft.patterns.model_parallel.replica.deferred_init import why_not
 from weft.patterns.preflight.data import Data
 from weft.patterns.preflight.dtypes import TRIED, choose
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import Collated
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.patterns.training.running_buffers import saved_buffers
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
@@ -73,17 +69,6 @@ def check_complex(model: nn.Module, name: str) -> None:
             f"buffer {strange[0]!r} of {name}'s model is complex128, which a checkpoint cannot hold: make it complex64, or, if model() computes it, leave it out of "
             "checkpoints (register_buffer(..., persistent=False))."
         )
-
-
-def whole_or_late(task: Task, model: nn.Module, casting: Casting, seed: int) -> str:
-    """late.why_not of the task's own ``model``; what randomness follows is as if it had not been asked."""
-    torch_state = torch.get_rng_state()
-    with host_state_kept():
-        seed_everything(key_int(seed, "init"))
-        # of a copy: else the task would keep this model in place of its own
-        reason = why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
-    torch.set_rng_state(torch_state)
-    return reason
 
 
 def check_lazy(model: nn.Module, name: str) -> None:

@@ -19,7 +19,6 @@ from weft.data.seeding import key_int
 from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
-from weft.patterns.allreduce import shared_optimizer
 from weft.patterns.base import BufferFact, Facts, ParamFact, Pattern
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
@@ -29,7 +28,7 @@ from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_r
 from weft.patterns.preflight.joined_gradients import about_joined_gradients
 from weft.patterns.preflight.loss import about_weights, fewest_examples
 from weft.patterns.preflight.metrics import about_metrics, trial_evaluation
-from weft.patterns.preflight.model import about_eval_mode, make_model, trainable, whole_or_late
+from weft.patterns.preflight.model import about_eval_mode, make_model, trainable
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
     check_schedule,
@@ -41,6 +40,7 @@ from weft.patterns.preflight.optimizer import (
 )
 from weft.patterns.preflight.step_cost import measure_step_cost
 from weft.patterns.preflight.trial_step import moved, trial_step
+from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.preflight.written_parameters import about_written_parameters
 from weft.patterns.training.attributes.attribute_state import some_of
 from weft.patterns.training.batch_placement import place_model
@@ -78,10 +78,9 @@ def preflight(
     seed_everything(key_int(config.seed, "init"))
     model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
     about_norm = about_joint_norm(model, name, config.workers, pattern.splits)
-    made_whole = ""
     if pattern.splits:
         check_not_compiled(model, name)
-        made_whole = whole_or_late(task, model, casting, config.seed)
+    of_pattern = ask(pattern, "learn_before_step", task, model, casting, config)
     params = trainable(model, name)
     lay = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
@@ -133,10 +132,8 @@ def preflight(
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
     writes = step.writes or evaluation.writes
-    of_pattern: dict[str, Any] = {}
-    if pattern.preflight:
-        learn = importlib.import_module(pattern.preflight).learn
-        of_pattern = learn(pattern, task, model, batch_of, held_out, config, beside)
+    tried = TriedTask(task, config, model, optimizer, schedule, batch_of, held_out, beside, bool(step.sparse), writes)
+    of_pattern |= ask(pattern, "learn", tried)
     if pattern.accumulates or ((stages := of_pattern.get("pipeline")) and stages.microbatches > 1):
         told.append(about_repeated_buffers(task, model, *some, running))
         if step.again:
@@ -179,7 +176,6 @@ def preflight(
         reassigns=step.reassigns,
         sets=step.sets,
         freezes=step.freezes,
-        step_alone=writes or shared_optimizer.why_not(model, optimizer, schedule, bool(step.sparse)),
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
         evaluates_with_gradients=evaluation.with_gradients,
@@ -187,7 +183,6 @@ def preflight(
         warnings=[text for text in told if text],
         about_loss=about_loss,
         casting=casting,
-        made_whole=made_whole,
         device=device.type,
         why_device=why_device,
         gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
@@ -215,6 +210,13 @@ def preflight(
         if text := about_written_parameters(task, lambda: place_model(task.model(), device, casting), batch, other()):
             facts.warnings.append(text)
     return facts
+
+
+def ask(pattern: Pattern, function: str, *arguments: Any) -> dict[str, Any]:
+    """The fields of Facts that this function of the pattern's preflight module finds; none if it has no such function."""
+    module = importlib.import_module(pattern.preflight) if pattern.preflight else None
+    learn = getattr(module, function, None)
+    return {} if learn is None else dict(learn(pattern, *arguments))
 
 
 LOOKED_AT = 100  # batches

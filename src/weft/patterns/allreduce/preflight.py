@@ -1,0 +1,14 @@
+"""What the preflight finds out about a task for `allreduce`: whether the workers of a host can share one optimizer step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.allreduce.shared_optimizer import why_not
+from weft.patterns.preflight.tried_task import TriedTask
+
+
+def learn(pattern: AllReduce, tried: TriedTask) -> dict[str, Any]:
+    reason = tried.writes or why_not(tried.model, tried.optimizer, tried.schedule, tried.has_sparse_gradients)
+    return {"step_alone": reason}

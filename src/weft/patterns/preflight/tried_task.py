@@ -1,0 +1,28 @@
+"""What the preflight hands to a pattern's own checks (``Pattern.preflight``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from weft.config import Config
+from weft.task import Task
+
+
+class TriedTask(NamedTuple):
+    """A task and its objects after one trial step."""
+
+    task: Task
+    config: Config
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    schedule: LRScheduler | None
+    batch: Callable[[int], Any]  # makes a training batch of so many examples
+    held_out: Any  # a small batch to evaluate
+    beside: int  # other workers that will compute on this host at the same time
+    has_sparse_gradients: bool
+    writes: str  # which method of the task writes to a parameter; empty if none does
