@@ -710,6 +710,7 @@ def test_without_a_word_there_are_some_clients(
     assert folder.config().pattern_options["clients"] == clients  # a resume deals them alike
     plan = json.loads((folder.path / "plan.json").read_text())
     assert any(f"dealt to {clients} clients {how}; -o clients=N" in note for note in plan["notes"])
+    assert plan["epochs"] == pytest.approx(2), "in each round every client goes through its examples once"
     told = weft.run(
         Regression("plain"),
         pattern_options={"rounds": 2, "clients": clients, **options},

@@ -94,7 +94,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
 
 
 def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[int]:
-    """Of a step; empty where a worker draws as many as the clients have that it plays."""
+    """The examples that each worker draws in a step; empty where that depends on the clients that it simulates."""
     if facts.owned:
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
     if facts.clients:
@@ -108,7 +108,10 @@ def epochs_of(updates: int, config: Config, facts: Facts, pattern: Pattern) -> f
     """Passes over the training set; None: a stream does not tell its length."""
     if not facts.train_examples:
         return None
-    batches = updates * pattern.examples_per_update(facts, config) / config.batch
+    examples = updates * pattern.examples_per_update(facts, config)
+    if pattern.deals is not None:  # a client's last, smaller batch is counted by its examples
+        return examples / facts.train_examples
+    batches = examples / config.batch
     return batches / config.steps_per_epoch(facts.train_examples)
 
 
