@@ -3,6 +3,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
+BENCHES ?= allreduce step balance reporting local_sgd codecs compression slowlink split ps late federated gossip liars forecast tune
 
 .PHONY: install demo test check bench clean
 
@@ -31,17 +32,7 @@ check: $(READY)
 	$(BIN)/pytest -q -n 2 -m "not slow and not multiprocess"
 
 bench: $(READY)
-	$(BIN)/python bench/allreduce.py --save
-	$(BIN)/python bench/step.py --save
-	$(BIN)/python bench/balance.py --save
-	$(BIN)/python bench/reporting.py --save
-	$(BIN)/python bench/local_sgd.py --save
-	$(BIN)/python bench/codecs.py --save
-	$(BIN)/python bench/split.py --save
-	$(BIN)/python bench/federated.py --save
-	$(BIN)/python bench/gossip.py --save
-	$(BIN)/python bench/liars.py --save
-	$(BIN)/python bench/tune.py --save
+	for name in $(BENCHES); do $(BIN)/python bench/$$name.py --save || exit; done
 
 # Runs (runs/) are the user's: they stay.
 clean:
