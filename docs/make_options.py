@@ -22,7 +22,7 @@ HEAD = """# Options
 
 Made by `python docs/make_options.py`. The same text is printed by `weft COMMAND --help`, `weft patterns NAME` and `weft tasks NAME`.
 
-In Python, options of `weft run` are arguments of `weft.run` (`--eval-every 10` is `eval_every=10`), and options of a pattern those of its class (`weft.AllReduce(clip_norm=1.0)`).
+In Python, options of `weft run` are arguments of `weft.run` (`--eval-every 10` is `eval_every=10`; `--deadline` is `deadline_s`), and options of a pattern those of its class (`weft.AllReduce(clip_norm=1.0)`).
 """
 
 
@@ -45,7 +45,13 @@ def of_command(command: Any) -> Iterator[list[str]]:
     for option in command.params:
         if option.param_type_name == "option" and not option.hidden:
             names = ", ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
-            yield [names, option.help or ""]
+            yield [names, f"{option.help or ''} {default_of(option)}".strip()]
+
+
+def default_of(option: Any) -> str:
+    """As --help shows it; empty for a flag, and where the help text says it."""
+    is_shown = option.show_default and not option.is_flag and option.default not in (None, "")
+    return f"[default: {option.default}]" if is_shown else ""
 
 
 def options_of(owner: type) -> list[list[str]]:

@@ -34,8 +34,8 @@ SETTINGS: dict[str, Setting] = {
     "steps": Setting("length in steps, each with one global batch", "the task's", resumes=False),
     "epochs": Setting("length in passes over the training set (instead of --steps)", "the task's", resumes=False),
     "batch": Setting("examples in a global batch, of all workers together", "the task's", resumes=False),
-    "seed": Setting("all randomness follows from it", resumes=False),
-    "dtype": Setting("of all numbers: float32 or float64; auto: as the task makes them", resumes=False),
+    "seed": Setting("seed of all random numbers", resumes=False),
+    "dtype": Setting("dtype of parameters and data: float32 or float64; auto: as the task makes them", resumes=False),
     "device": Setting("auto, cpu or cuda", resumes=False),
     "partition": Setting(
         "who gets which examples: shuffle (dealt anew each epoch), random, stratified, contiguous, dirichlet:0.3, ...",
@@ -44,10 +44,10 @@ SETTINGS: dict[str, Setting] = {
     "balance": Setting(
         "none: equal shares of a batch; auto: shares by each worker's measured speed, for the same update"
     ),
-    "link": Setting("what carries exchanges: auto, shm, tcp, gloo, nccl"),
+    "link": Setting("transport between workers: auto, shm, tcp, gloo, nccl"),
     "port": Setting("with --link tcp: worker r listens on port + r of the loopback address (0: any free)"),
     "collective": Setting(
-        "how messages all-reduce (--link tcp): direct, tree, ring, halving, or auto: by size, world and the link's speed"
+        "all-reduce algorithm (--link tcp): direct, tree, ring, halving, or auto: by size, number of workers and the link's speed"
     ),
     "threads": Setting("compute threads of each worker"),
     "deadline_s": Setting(
@@ -66,7 +66,7 @@ SETTINGS: dict[str, Setting] = {
         metavar="METRIC",
     ),
     "restarts": Setting(
-        "how often the run may come back by itself after a failure",
+        "how often the run restarts automatically after a failure",
         "0; under ps whenever a server is killed, a few times",
     ),
     "min_workers": Setting("with --max-workers: with fewer the run waits for others to join"),
@@ -80,9 +80,9 @@ SETTINGS: dict[str, Setting] = {
         "with --max-workers: a file from `weft key`. Only who holds it can join, and all is encrypted", metavar="FILE"
     ),
     "attack": Setting(
-        f"try how a run bears liars: {', '.join(ATTACK_NAMES)}; -o combine= says what bears them", resumes=False
+        f"simulate Byzantine workers: {', '.join(ATTACK_NAMES)}; -o combine= chooses the defence", resumes=False
     ),
-    "attackers": Setting("with --attack: how many lie, the last ones", resumes=False),
+    "attackers": Setting("with --attack: number of attackers (the last workers or clients)", resumes=False),
     "trace": Setting("record what each worker does when: trace.json, for Perfetto"),
     "tensorboard": Setting("short for --track tensorboard"),
     "track": Setting(

@@ -162,7 +162,7 @@ def _check_room(config: Config) -> None:
 
 
 def join_address(text: str) -> tuple[str, int]:
-    """Of "HOST" or "HOST:PORT", where an IPv6 host stands in brackets; nothing is a free port of the loopback address."""
+    """Parses "HOST" or "HOST:PORT", where an IPv6 host stands in brackets. Empty text means a free port of the loopback address."""
     host, port = text, ""
     if text.startswith("["):
         host, _, port = text[1:].partition("]")

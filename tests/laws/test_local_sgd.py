@@ -125,7 +125,7 @@ def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_say
     truth = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
     got = train(tmp_path, Odd(), 3, pattern=LocalSGD(every=every), steps=steps, batch=17)
     assert distance(got, truth) <= EQUAL
-    assert "the last meeting is the end" in (tmp_path / "run" / "plan.json").read_text()
+    assert "they average only at the end" in (tmp_path / "run" / "plan.json").read_text()
 
 
 @pytest.mark.parametrize("every", [1, 2, 5, 7, 14])
@@ -247,7 +247,7 @@ def test_the_plan_counts_the_meetings(
         run_dir=tmp_path / "run",
         **settings,
     )
-    assert f"in each of {met.count(0)} meetings" in plans[0].links[-1].what
+    assert f"in each of {met.count(0)} averaging rounds" in plans[0].links[-1].what
 
 
 def test_a_period_of_an_epoch(tmp_path: Path) -> None:

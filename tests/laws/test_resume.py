@@ -315,7 +315,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
             [
                 "the optimizers of the 3 workers are joined: all begin with the mean of their states",
                 "the momentum of the outer optimizer is dropped",
-                "what int8 held back of meetings is dropped",
+                "what int8 held back of parameter deltas is dropped",
             ],
         ),
         ((AllReduce(), 1), (LocalSGD(every=2), 2), ["goes on from step 4 of allreduce with 1 worker\n"]),

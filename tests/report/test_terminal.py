@@ -370,7 +370,7 @@ def test_closing_summary_of_a_finished_run() -> None:
         "900 kB in all · 1 kB to 2 kB a step from each",
         "1 saved, the last at step 300 (39 MB)",
         "run folder runs/a",
-        "weft diff runs/a OTHER_RUN",
+        "weft report runs/a",
     ):
         assert told in flat
     assert "weft resume" not in flat

@@ -84,11 +84,11 @@ def run(
 
     ``steps`` or ``epochs`` (one of them; default: the task's) count global batches of ``batch`` examples over all
     workers. ``save_every``: steps between checkpoints (None: a tenth of the run, 0: only at the end). ``deadline_s``
-    bounds every wait of one member for another. ``restarts``: how often the run may begin anew from its newest checkpoint after a failure (None: only
+    bounds every wait of one process for another. ``restarts``: how often the run may begin anew from its newest checkpoint after a failure (None: only
     after a server of ``ps`` was killed, a few times; 0: never, and no server is started again). ``balance="auto"``: each worker's share of a batch follows its measured
     speed, with the same update. ``collective``: how an exchange by messages travels (direct, tree, ring, halving; auto chooses by
     size, world and speed). ``max_workers``: others may join (``weft.join``), up to so many at once, where the run says (``join_at``: HOST or
-    HOST:PORT, by default on this host alone); with fewer than ``min_workers`` it waits; ``key``: the file that all must hold, from `weft key`. ``attack``: the last ``attackers`` workers or clients lie in this way, to try a robust rule. ``trace``: record what each member does when, into trace.json;
+    HOST:PORT, by default on this host alone); with fewer than ``min_workers`` it waits; ``key``: the file that all must hold, from `weft key`. ``attack``: the last ``attackers`` workers or clients lie in this way, to try a robust rule. ``trace``: record what each process does when, into trace.json;
     ``metrics_port``: serve Prometheus (0: any free port, -1: no). ``check_equivalence``: compare the gradients of so many steps
     (True: 3) with those of one process first, to ``tolerance`` (None: by dtype). ``faults``: from weft.testing, for trials of recovery.
 
@@ -99,7 +99,7 @@ def run(
     (``tensorboard=True`` is short for the last). ``observer``: a ``weft.Observer`` that hears every event; without one, the run's
     warnings are Python warnings. Progress is shown in a notebook, and on stderr if that is a terminal, unless ``quiet``.
 
-    Raises ConfigError, TaskError or DataError before any worker starts; NotEquivalent before the first step; MemberFailed when a member fails and no restart
+    Raises ConfigError, TaskError or DataError before any worker starts; NotEquivalent before the first step; MemberFailed when a process fails and no restart
     is left; Interrupted when the user stopped it (the run can be resumed).
 
         result = weft.run("digits", workers=2, epochs=3)

@@ -48,7 +48,7 @@ def tail_numel(world: int, num_params: int) -> int:
 
 
 def own_rows_numel(world: int) -> int:
-    """Numbers (float64) beside the deltas in a meeting: per rank a weight, a stop flag, and how many buffers it was the first to write to."""
+    """Numbers (float64) beside the deltas in an averaging round: per rank a weight, a stop flag, and how many buffers it was the first to write to."""
     return 3 * world
 
 
@@ -577,7 +577,7 @@ class Pattern(ABC):
         return ""
 
     def updates(self, facts: Facts, config: Config) -> int:
-        """Of a run: so many that as many examples are drawn as in that many global batches."""
+        """How many updates a run makes: enough to draw as many examples as its steps of global batches would."""
         if self.length is not None:
             return self.length
         batches = config.total_steps(facts.train_examples)

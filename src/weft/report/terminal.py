@@ -392,7 +392,7 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     rows += [
         ("checkpoints", _checkpoints(summary)),
         ("run folder", Text(result["run_dir"], "bold")),
-        ("go on", Text(_next_commands(result, plan), "cyan")),
+        ("next", Text(_next_commands(result, plan), "cyan")),
     ]
     done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
     return Group(_title(plan, Text(done, "bold green" if done == "done" else "bold yellow")), Facts(rows))
@@ -403,7 +403,7 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
 
 
 def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Of a resumed run what was done since, as is all below; then all of it."""
+    """The rows on speed. A resumed run has one for what was done since it resumed, which all rows below are about, and one for the whole."""
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
     rows = [("speed", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
@@ -436,14 +436,14 @@ def _sent(summary: Summary) -> str:
 
 
 def _memory(summary: Summary, plan: Plan) -> str:
-    """Of the member that took most."""
+    """The peak of the process that took most, beside the plan's prediction."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
     return f"{format_bytes(most)} at most in a step of one worker · {format_bytes(predicted)} predicted"
 
 
 def _shares_of_batch(summary: Summary) -> str:
-    """Of each batch, by worker; of many workers the least and the most."""
+    """Each worker's examples in a batch; with many workers, the least and the most."""
     shares = summary.balances[-1][1]
     shown = " + ".join(map(str, shares)) if len(shares) <= MAX_ROWS else f"{min(shares)} to {max(shares)}"
     times = f"{n} times" if (n := len(summary.balances)) > 1 else "once"
@@ -461,11 +461,11 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """A finished run is not resumed but exported or compared."""
+    """An unfinished run is resumed; a finished one is exported, or looked at."""
     run = Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)
-    return weft_command("export", run, "--best") if result.get("best_step") else weft_command("diff", run, "OTHER_RUN")
+    return weft_command("export", run, "--best") if result.get("best_step") else weft_command("report", run)
 
 
 # ------------------------------------------------------------------------------------------------------------ errors

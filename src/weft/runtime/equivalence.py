@@ -49,7 +49,7 @@ from weft.update import Update
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """Of a step of the layout, beside its gradients. ``names``: in their order."""
+    """What is saved with the gradients of a distributed step. ``names``: the parameters, in the order of the gradients."""
 
     names: list[str]
     loss: float
@@ -270,13 +270,13 @@ class OneProcess:
 
 
 def random_state() -> list[Tensor]:
-    """Of all generators that are seeded."""
+    """The states of all generators that are seeded."""
     on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
     return [torch.get_rng_state(), host_state(), *on_gpu]
 
 
 def square(tensor: Tensor) -> float:
-    """Of the norm, in float64."""
+    """The squared norm, in float64."""
     return (
         float(torch.linalg.vector_norm(tensor.coalesce().values() if tensor.is_sparse else tensor, dtype=torch.float64))
         ** 2
@@ -284,7 +284,7 @@ def square(tensor: Tensor) -> float:
 
 
 def difference(step: int, gradients: Mapping[str, Tensor], folder: Path, loss: float) -> StepFound:
-    """Of the layout's step from one process's ``gradients``. No gradient counts as zeros."""
+    """How far the distributed step is from one process's ``gradients``. A missing gradient counts as zeros."""
     about, theirs = kept(folder, step)
     squares = {name: square(gradient) for name, gradient in gradients.items()}
     shapes = {name: tuple(gradient.shape) for name, gradient in gradients.items()}

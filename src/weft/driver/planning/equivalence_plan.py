@@ -50,7 +50,7 @@ def microbatches_of(facts: Facts) -> int:
 
 
 def tolerance_of(config: Config, loop: Loop, facts: Facts) -> float:
-    """Of the difference of two gradients, relative to the norm of one process's.
+    """The largest allowed difference of two gradients, relative to the norm of one process's.
 
     Sums in another order: some ulps, far below the tolerances of float64 and float32. Under autocast the gradient g_i of each of n pieces
     of the global batch is rounded to bfloat16, by u |g_i| at most, where one process rounds their sum g, by u |g|: together

@@ -53,7 +53,7 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def values(self) -> dict[str, Any]:
-        """Of the event."""
+        """The values of the event that reports this result."""
         return {"text": self.text, "detail": in_detail(self), **msgspec.to_builtins(self)}
 
 
@@ -66,7 +66,7 @@ def at_most(value: float) -> str:
 
 
 def in_detail(found: Equivalence) -> str:
-    """Of the worst step."""
+    """Where the worst step differs, in words."""
     step = found.worst
     shape = "x".join(map(str, step.shape)) or "scalar"
     own = f"{at_most(step.own)} of its own" if math.isfinite(step.own) else "where one process has none"

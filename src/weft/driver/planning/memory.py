@@ -17,7 +17,7 @@ class Shortage:
 
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
-    """Of a worker, by purpose."""
+    """The predicted bytes of a worker, by purpose."""
     memory = pattern.memory(facts, config.workers, transport)
     if training := facts.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
@@ -35,7 +35,7 @@ def shortage_of(
 
 
 def memory_shortage(each: Mapping[str, int], workers: int, left: int, split: bool) -> Shortage | None:
-    """Of ``workers`` on one machine, each of which is predicted to take ``each`` by purpose, where ``left`` bytes are left. ``split``:
+    """What is lacking if ``workers`` on one machine, which has ``left`` bytes free, take ``each`` (bytes by purpose). ``split``:
     each holds but a part of the model already."""
     state = workers * sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
     whole = workers * sum(each.values())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -57,21 +57,26 @@ def prepare(
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
     config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
-    warnings: list[str] = []
-    if found:
-        notes = [*about_handover(found, choices.resolved.config), *notes]
-        if folder:
-            notes = [*notes, *about_changes(folder.config(), config, choices.resolved.pattern.metric_goals(facts))]
-        if folder and (other := about_samples(folder.origin().samples, facts.samples, config.cluster)):
-            notes, warnings = [other, *notes], [other]
-    prepared = plan(choices, [*notes, *choices.notes, *session.notes], warnings)
-    if isinstance(observer, Observers):
-        prepared.plan.choices.update(observer.choices)
+    notes, warnings = about_resuming(found, folder, config, choices.resolved, notes) if found else (notes, [])
+    shown = observer.choices if isinstance(observer, Observers) else {}
+    prepared = plan(choices, shown, [*notes, *choices.notes, *session.notes], warnings)
     observer.on_plan(prepared.plan)
     if folder is None:  # else the run tells them, and keeps them
         for text in prepared.warnings:
             observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
     return prepared
+
+
+def about_resuming(
+    found: NewestCheckpoint, folder: RunFolder | None, config: Config, resolved: Resolved, notes: Sequence[str]
+) -> tuple[list[str], list[str]]:
+    """The plan's notes, with what differs from the run so far, and those of them that are warnings."""
+    notes = [*about_handover(found, resolved.config), *notes]
+    if folder is None:
+        return notes, []
+    notes += about_changes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
+    other_data = about_samples(folder.origin().samples, resolved.facts.samples, config.cluster)
+    return ([other_data, *notes], [other_data]) if other_data else (notes, [])
 
 
 @dataclass(frozen=True)
@@ -135,7 +140,8 @@ def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     return dataclasses.replace(resolved, config=config, pattern=pattern), total
 
 
-def plan(choices: Choices, notes: Sequence[str], warnings: Sequence[str]) -> Prepared:
+def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warnings: Sequence[str]) -> Prepared:
+    """``shown``: what the run's observers have chosen, such as a tracker's address."""
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
@@ -143,7 +149,7 @@ def plan(choices: Choices, notes: Sequence[str], warnings: Sequence[str]) -> Pre
     plan = make_plan(config, facts, pattern, links, total, save_every, choices.transport.why, notes, resolved.tried_s)
     if choices.short:
         plan.notes.insert(0, choices.short.text)
-    plan.choices.update(choices.in_words)
+    plan.choices.update({**choices.in_words, **shown})
     if config.attackers and (borne := pattern.liars_borne(config)) and config.attackers > borne:
         too_many = f"attackers={config.attackers} are more than the {borne} that -o combine= bears here, so training may fail: raise combine.f, or give each more honest neighbours"
         warnings = [*warnings, too_many]

@@ -54,7 +54,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
-    """Of a step; 0: it does not say."""
+    """The predicted seconds of a step; 0 if the pattern predicts none."""
     links = links_of(resolved.pattern, resolved.facts, resolved.speed)
     step = resolved.pattern.predict(resolved.facts, resolved.config, bytes_by(links), links[0].transport)
     return step.whole_s if step is not None else 0.0
@@ -170,7 +170,7 @@ def links_beside(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[Li
 
 
 def group_beside(contender: int, name: str, aside: bool) -> str:
-    """Of a group of this name, what it is called where contenders are side by side."""
+    """The name of a contender's group while several contenders run side by side."""
     return f"{name} ({contender})" if aside else name
 
 

@@ -57,7 +57,7 @@ def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Se
     comes_and_goes = any(group.frames for group in pattern.groups(facts, config.workers))
     if comes_and_goes and config.link == cost.AUTO:
         transport = cost.transport_of_frames(transport)
-        why = "members may go while others stay"
+        why = "workers may leave during the run"
         if transport == "shm":
             why += "; all on one host: large payloads are read where they lie"
     validation.check_collective(config.collective, transport)

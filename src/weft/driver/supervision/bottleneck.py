@@ -178,7 +178,7 @@ def _latency(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
 
 def _cores(num_workers: int, setting: Setting, share: float) -> Diagnosis:
     """A line of shared memory is seen within a microsecond by whoever has a core: what looks like latency is the want of one."""
-    waited = f"in exchanges workers wait {_percent(share)} of the time for one whose turn it is not"
+    waited = f"in exchanges workers wait {_percent(share)} of the time for a worker that has no core"
     if setting.is_crowded(num_workers):
         threads = f"{setting.threads} thread{'s' * (setting.threads > 1)}"
         if setting.servers:

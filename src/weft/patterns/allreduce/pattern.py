@@ -46,7 +46,7 @@ ALLOWING: dict[str, dict[str, str]] = {
 
 
 def refusal(option: str, why: str, config: Config, transport: str, transports: Sequence[str]) -> Incompatible:
-    """Of ``option``, which goes with these ``transports``."""
+    """The error for ``option``, which works only over these ``transports``."""
     helps = ALLOWING[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
     return Incompatible(
         f"{option}=on is not possible: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it out (auto)."
@@ -238,7 +238,7 @@ class AllReduce(Pattern):
         steps: int = 0,
         early: Sequence[int] = (),
     ) -> LinkPlan | None:
-        """Of a group of this size; None if there is nobody to talk to. ``early``: bytes of buckets that leave by themselves."""
+        """The traffic in a group of this size; None if there is nobody to talk to. ``early``: bytes of buckets that leave by themselves."""
         if workers == 1:
             return None
         gradients = facts.gradient_bytes
@@ -263,7 +263,7 @@ class AllReduce(Pattern):
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
     def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
-        """Of a shared step: a worker reads the others' gradients of its part, and writes that part of the parameters."""
+        """The traffic of a shared step: a worker reads the others' gradients of its part, and writes that part of the parameters."""
         (dtype, gradients), *_ = facts.gradient_bytes.items()
         running = facts.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
@@ -273,10 +273,10 @@ class AllReduce(Pattern):
         nbytes = gradients + bytes_for(beside, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
-        what = f"gradients ({dtype}) of the part that it steps, read; that part of the parameters, written"
+        what = f"gradients ({dtype}) of its slice, which each worker reads, and the updated slice, which it writes back"
         what += ", running buffers" if running else ""
         return LinkPlan(
-            members=f"{workers} workers with one memory", transport=transport, bytes_per_step=nbytes, what=what
+            members=f"{workers} workers with shared parameters", transport=transport, bytes_per_step=nbytes, what=what
         )
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:

@@ -188,7 +188,7 @@ class SharedMean(JoinedMean):
                 )
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
-        """Of this rank's slices."""
+        """The averaged gradients of this rank's slices."""
         entries = self.entries
         if not all(presence):
             entries = {n: e for n, e in entries.items() if presence[self.position[n]]}

@@ -1,7 +1,7 @@
-"""Federated learning, simulated: clients train on examples that stay with them, a server joins how far they have moved (McMahan et al. 2017).
+"""Federated learning, simulated: clients train on examples that stay with them, a server averages their updates (McMahan et al. 2017).
 
-One rule: each client of a round takes the server's parameters and makes some steps of the task's optimizer on its own examples; the mean of how
-far they moved is a gradient for the server's optimizer. By its arguments it is
+One rule: each client of a round takes the server's parameters and makes some steps of the task's optimizer on its own examples; the mean of their
+updates is a gradient for the server's optimizer. By its arguments it is
   FedAvg                             local_epochs=E        (arXiv 1602.05629)
   FedProx                            prox=mu               (Li et al. 2020, arXiv 1812.06127)
   SCAFFOLD                           control=True          (Karimireddy et al. 2020, arXiv 1910.06378)
@@ -14,7 +14,7 @@ and any of these together. Where clients may lie, ``combine`` takes the place of
   FedBN                              norms                 (Li et al. 2021, arXiv 2102.07623)
   FedPer                             head                  (Arivazhagan et al. 2019, arXiv 1912.00818)
   Ditto                              ditto                 (Li et al. 2021, arXiv 2012.04221)
- Workers are processes that play the clients, each the same ones in every round: the numbers do not depend on how many there are.
+Workers are processes that simulate the clients, each the same ones in every round: the numbers do not depend on how many there are.
 """
 
 from __future__ import annotations
@@ -74,14 +74,14 @@ class Federated(FederatedOptions):
         "where do parameters live": "on the server; a round's clients borrow them",
         "who talks to whom": "the clients of a round with the server",
         "when": "after some steps of their own (`local_epochs`, `local_steps`)",
-        "what travels": "parameters down, how far each client moved up",
+        "what travels": "parameters to the clients, their updates back",
         "how combined": "mean weighted by examples, then a step of the server's optimizer",
     }
 
     bears_liars: ClassVar[bool] = True
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "plays its part of the clients, and steps the server's optimizer as all do"
+        does = "simulates its share of the clients, and holds a copy of the server"
         return (self.trains(workers, does),)
 
     def left_open(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
@@ -92,7 +92,7 @@ class Federated(FederatedOptions):
         clients = max(DEALT, self.sample, self.buffer)
         how = f"as --partition {partition} says" if dealt else "at random"
         return {"clients": clients}, (
-            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N deals them to others"
+            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N sets another number"
         )
 
     def shares(self, workers: int) -> int:
@@ -141,7 +141,7 @@ class Federated(FederatedOptions):
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             raise Incompatible(
-                f"clients send how far each parameter moved, and {sparse[0]!r} has sparse gradients: make it dense (sparse=False)."
+                f"clients send dense updates, and {sparse[0]!r} has sparse gradients: make it dense (sparse=False)."
             )
         if self.personal.rule != "none" and not facts.judged:
             raise TaskError(
@@ -155,7 +155,7 @@ class Federated(FederatedOptions):
             )
         if config.workers > self.drawn(num):
             raise ConfigError(
-                f"{config.workers} workers play the {self.drawn(num)} clients of a round: use {self.drawn(num)} workers at most."
+                f"{config.workers} workers cannot share the {self.drawn(num)} clients of a round: use {self.drawn(num)} workers at most."
             )
 
     def differs(self, facts: Facts, steps: int) -> str:
@@ -175,7 +175,7 @@ class Federated(FederatedOptions):
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
         each = trained * self.drawn(len(facts.clients)) * self.combine.robust
         nbytes = bytes_for(trained * (1 + self.corrects) + facts.running_bytes + tail + each, config.workers)
-        what = "how far the clients went that each has played, in sum" + ", and what corrects them" * self.corrects
+        what = "the sum of each worker's client updates" + ", and of their corrections" * self.corrects
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
 
     def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
@@ -190,7 +190,7 @@ class Federated(FederatedOptions):
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if self.combine.robust:
-            result["ways"] = 3 * trained * self.drawn(len(facts.clients))
+            result["client updates"] = 3 * trained * self.drawn(len(facts.clients))
         played = -(-len(facts.clients) // workers)
         if self.buffer:  # versions of the server's parameters with which clients are still under way
             under_way = self.under_way(len(facts.clients))
@@ -218,7 +218,7 @@ class Federated(FederatedOptions):
         if facts.unstacked:
             return facts.unstacked
         few = rounds * self.drawn(len(facts.clients)) < FEW
-        return "so few are soon trained" if self.stack == "auto" and few else ""
+        return "too few clients to gain from it" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
         """Clients that stand side by side, at most."""
@@ -283,7 +283,7 @@ class Federated(FederatedOptions):
             result.append(Kept(OWN, what, f"what {self.personal} has for each client is dropped"))
         if self.leaves_unsent:
             what = f"{self.compress} of {self.clients}"
-            result.append(Kept(UNSENT, what, parse(self.compress).dropped("how far each client went")))
+            result.append(Kept(UNSENT, what, parse(self.compress).dropped("client updates")))
         return result
 
     def sections(self, events: Iterable[Event]) -> Sequence[Section]:
@@ -293,8 +293,8 @@ class Federated(FederatedOptions):
 def factors(
     sizes: Sequence[int], weights: str, lengths: Sequence[float] | None = None
 ) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
-    """By what each client's way counts in the mean (K,): they add up to 1. With ``lengths`` of these ways, if all gradients were alike (FedNova), each
-    way is taken as if it had the mean length."""
+    """The weight of each client update in the mean (K,); they add up to 1. With the ``lengths`` that the updates would have if all gradients were alike (FedNova), each
+    update is taken as if it had the mean length."""
     share = np.asarray(sizes, np.float64) if weights == "examples" else np.ones(len(sizes))
     share /= share.sum()
     if lengths is not None:

@@ -28,7 +28,7 @@ class FederatedOptions(Pattern):
     clients: int = field(
         default=0,
         metadata={
-            "doc": f"to how many the examples are dealt, as --partition says (random by default); 0: as the task's client_of tells, or {DEALT}"
+            "doc": f"number of clients, to which the examples are dealt as --partition says (random by default); 0: as the task's client_of tells, or {DEALT}"
         },
     )
     sample: int = field(default=0, metadata={"doc": "clients drawn for each round; 0: all"})
@@ -63,7 +63,7 @@ class FederatedOptions(Pattern):
     dynamic: float = field(
         default=0.0,
         metadata={
-            "doc": "pulls clients back, too, and corrects each by what it came to last, which it keeps (FedDyn's alpha)"
+            "doc": "strength of FedDyn's regulariser (its alpha), for which each client keeps a correction between rounds"
         },
     )
     normalise: bool = field(
@@ -77,14 +77,15 @@ class FederatedOptions(Pattern):
     )
     compress: str = field(
         default=NONE,
-        metadata={
-            "doc": f"how far clients went, as they send it: {NONE}, {', '.join(ALONE)}; [:ARGUMENTS] as elsewhere"
-        },
+        metadata={"doc": f"codec for client updates: {NONE}, {', '.join(ALONE)}; [:ARGUMENTS] as elsewhere"},
     )
     compress_values: Literal["none", "bf16", "int8"] = field(
         default="none", metadata={"doc": "the parameters that clients receive; the server's stay whole"}
     )
-    server: Server = field(default=Server(), metadata={"doc": "what is done with the mean; or server.lr= and so on"})
+    server: Server = field(
+        default=Server(),
+        metadata={"doc": "the server's optimizer, which steps along the mean update; or server.lr= and so on"},
+    )
     combine: Combine = field(
         default=Combine(), metadata={"doc": "in place of the mean, where clients may lie; or combine.f= and so on"}
     )
@@ -204,7 +205,7 @@ class FederatedOptions(Pattern):
         return self.sample or clients
 
     def steps_of(self, examples: int, batch: int) -> int:
-        """Of a client with so many, in a round."""
+        """The steps that a client with so many examples takes in a round."""
         return self.local_steps or self.local_epochs * -(-examples // batch)
 
     def examples_of(self, examples: int, batch: int, steps: int = 0) -> int:

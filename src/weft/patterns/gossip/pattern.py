@@ -169,7 +169,7 @@ class Gossip(Pattern):
             )
 
     def pull_of(self, spec: CodecSpec) -> float:
-        """Of the way to what neighbours have: the less a codec tells of a model, the less of it at once."""
+        """The fraction of the distance to its neighbours' models that a peer moves. The more a codec leaves out, the smaller it is."""
         return self.pull or min(1.0, math.sqrt(spec.arguments.get("ratio", 1.0)))
 
     def roles(self, workers: int) -> tuple[Role, ...]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from weft.config import Config
 
 ISLAND = "island"
-MEETINGS = 10  # of a run, at the least, where nobody says how often workers meet
+LEAST_ROUNDS = 10  # of a run, at the least, where nobody says how often workers average
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class LocalSGD(Pattern):
     island: int = field(default=1, metadata={"doc": "workers next to each other that train as one"})
     compress: str = field(
         default=NONE,
-        metadata={"doc": "fewer bytes for a meeting: none, auto, " + ", ".join(usages(of_gradients=False))},
+        metadata={"doc": "fewer bytes for an averaging round: none, auto, " + ", ".join(usages(of_gradients=False))},
     )
     within: Pattern = field(default=AllReduce(), metadata={"doc": "how an island trains; within.clip_norm= and so on"})
 
@@ -76,15 +76,15 @@ class LocalSGD(Pattern):
             spec = parse(self.compress)
             if spec.choice.needs_momentum:
                 raise Incompatible(
-                    f"{spec.name} corrects the momentum of gradients, and a meeting exchanges parameters: use topk:RATIO."
+                    f"{spec.name} corrects the momentum of gradients, and an averaging round exchanges parameters: use topk:RATIO."
                 )
             if spec.asks_for_warmup:
                 raise Incompatible(
-                    f"compress={self.compress}: nothing warms up for meetings, which are few; leave the warm-up out, or write 0."
+                    f"compress={self.compress}: nothing warms up for averaging rounds, which are few; leave the warm-up out, or write 0."
                 )
         if isinstance(self.within, AllReduce) and self.within.compress != NONE:
             raise Incompatible(
-                f"within.compress={self.within.compress} would compress the quick links inside an island: compress the meetings, "
+                f"within.compress={self.within.compress} would compress the quick links inside an island: compress the averaging rounds, "
                 f"compress={self.within.compress}."
             )
         if isinstance(self.within, AllReduce) and self.within.combine.robust:
@@ -135,7 +135,7 @@ class LocalSGD(Pattern):
 
     def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
         total = config.total_steps(facts.train_examples)
-        return {"every": max(1, total // MEETINGS)} if total < MEETINGS * self.period(facts, config) else {}
+        return {"every": max(1, total // LEAST_ROUNDS)} if total < LEAST_ROUNDS * self.period(facts, config) else {}
 
     def check(self, facts: Facts, config: Config) -> None:
         self.within.check(facts, config)
@@ -172,7 +172,7 @@ class LocalSGD(Pattern):
         return result
 
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:
-        return self.meetings(facts, config) / config.total_steps(facts.train_examples)
+        return self.rounds(facts, config) / config.total_steps(facts.train_examples)
 
     def writer_for(self, rank: int) -> int:
         return rank if self.compress != NONE else rank - rank % self.island
@@ -186,7 +186,7 @@ class LocalSGD(Pattern):
         if self.outer.momentum:
             kept.append(Kept(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
         if self.compress != NONE and workers > 1:
-            kept.append(Kept(HELD_BACK, f"{self.compress} of meetings", parse(self.compress).dropped("meetings")))
+            kept.append(Kept(HELD_BACK, f"{self.compress} of deltas", parse(self.compress).dropped("parameter deltas")))
         return kept
 
     def links(
@@ -203,7 +203,7 @@ class LocalSGD(Pattern):
             return result
         running = facts.running_bytes
         nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * own_rows_numel(workers)
-        once, meetings = bytes_for(nbytes, workers), self.meetings(facts, config)
+        once, rounds = bytes_for(nbytes, workers), self.rounds(facts, config)
         if self.compress != NONE:
             beside = running + 8 * own_rows_numel(workers)
             once = CompressionPlan(self.compress, facts, of_gradients=False).bytes_sent(
@@ -211,8 +211,8 @@ class LocalSGD(Pattern):
             )
         dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
         how = f", compressed by {self.compress} but for small tensors" if self.compress != NONE else ""
-        what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {meetings} meetings"
-        sent = once * meetings
+        what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
+        sent = once * rounds
         if (begins := self.begins(facts)) and (together := self.inner.among(facts, workers, bytes_for, transport)):
             what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes a step"
             sent += together.bytes_per_step * begins
@@ -226,7 +226,7 @@ class LocalSGD(Pattern):
             ),
         ]
 
-    def meetings(self, facts: Facts, config: Config) -> int:
+    def rounds(self, facts: Facts, config: Config) -> int:
         """How often the workers meet: a period after they part or last met; before an evaluation or a save; at the end."""
         total, period = config.total_steps(facts.train_examples), self.period(facts, config)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
@@ -244,7 +244,7 @@ class LocalSGD(Pattern):
             result["error feedback"] = CompressionPlan(self.compress, facts, of_gradients=False).kept_bytes()
         if self.start and workers > 1:
             result["gradients"] += trained  # flat buffers of all workers, beside those of the island
-        return result | {"last meeting": trained * (3 if self.outer.momentum else 2)}  # where from, delta, momentum
+        return result | {"last average": trained * (3 if self.outer.momentum else 2)}  # where from, delta, momentum
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
@@ -252,31 +252,33 @@ class LocalSGD(Pattern):
             why = " (then the learning rate is half of its highest, or less)" if self.goes_by_rate else ""
             result.append(f"together, as allreduce, until step {begins}{why}; then apart")
         if facts.running:
-            result.append("running buffers (BatchNorm): averaged over workers, weighted by examples, at each meeting")
+            result.append(
+                "running buffers (BatchNorm): averaged over workers, weighted by examples, in each averaging round"
+            )
         if any(p.sparse for p in facts.params):
-            result.append("sparse parameters travel whole at each meeting, as the others do")
+            result.append("sparse parameters travel whole in each averaging round, as the others do")
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s): not exchanged, not optimised")
         if self.compress != NONE:
             result += CompressionPlan(self.compress, facts, of_gradients=False).notes(config.workers)
         if self.island == config.workers and self.outer == Outer.presets["average"]:
             result.append(
-                "all workers train as one: meetings change nothing, --pattern allreduce does the same and sends less"
+                "all workers train as one: averaging changes nothing, --pattern allreduce does the same and sends less"
             )
         period = self.period(facts, config)
         if self.begins(facts) + period > (total := config.total_steps(facts.train_examples)):
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
-                f"every={self.every}{long} does not end before the {total} steps of this run do: the last meeting is the end"
+                f"every={self.every}{long} does not end before the {total} steps of this run do: they average only at the end"
             )
         asked = {"evaluations": config.eval_every, "checkpoints": config.save_every or 0}
         for what, steps in asked.items():
             if steps and steps % period:
                 result.append(
-                    f"{what} every {steps} steps fall between the meetings: there the workers meet, too, and count anew, so "
+                    f"{what} every {steps} steps fall between the averaging rounds: there the workers average, too, and count anew, so "
                     "that the result depends on them"
                 )
-        result.append("Ctrl-C takes effect at the next meeting (twice: at once)")
+        result.append("Ctrl-C takes effect at the next averaging round (twice: at once)")
         return result
 
     @property

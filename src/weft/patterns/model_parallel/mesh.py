@@ -30,7 +30,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 class Mesh(SplitPattern):
     name: ClassVar[str] = "mesh"
     summary: ClassVar[str] = (
-        "sharded and tensor parallelism and copies of the model, composed: same result as one process; for models too large for one of them"
+        "data, sharded, tensor and pipeline parallelism combined: same result as one process; for models too large for one of them"
     )
     answers: ClassVar[dict[str, str]] = {
         "where do parameters live": "in parts over the axes tensor, sharded and pipeline, as far as these have several workers; on data, copies",

@@ -15,7 +15,7 @@ from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.rng_state import host_state_kept, random_state, seed_everything
 from weft.task import Task
 
-#: Of the gradients of each step: a norm that an optimizer bounds is surely exceeded. They point one way, by which rates that follow the gradients grow.
+#: The sizes of the gradients, step by step: a norm that an optimizer bounds is surely exceeded. They point one way, by which rates that follow the gradients grow.
 SIZES = (1.0, 1000.0, 1.0)
 SECOND_HALF = 10.0  # times the gradients of the first: what is made of one half is not what both would give
 FAR = 0.01  # of how far a parameter moves

@@ -156,7 +156,7 @@ class ParameterServer(ParameterServerOptions):
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:
-        """Of a sparse parameter rows are what is not cut."""
+        """The size of each parameter, in the units between which it may be cut: rows if it is sparse, else single numbers."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
             for p in facts.params
@@ -168,7 +168,7 @@ class ParameterServer(ParameterServerOptions):
         return not (self.runs_ahead or facts.writes)
 
     def borrowed_bytes(self, facts: Facts) -> int:
-        """Of those that lie on one server as a whole; others are put together in the worker's memory."""
+        """Bytes of the parameters that a worker reads in a server's memory. Only those that lie whole on one server count; others are put together in the worker's."""
         if not self.borrows(facts):
             return 0
         sizes, sparse = self.sizes(facts), {p.name for p in facts.params if p.sparse}

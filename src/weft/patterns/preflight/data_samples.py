@@ -27,8 +27,8 @@ DEPTH = 6  # of containers in containers
 
 
 def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]:
-    """Of a dataset with len() and [i]: from all over it, in an order that does not depend on how many there is time for.
-    ``first``: of a stream, what it begins with. Empty where an example cannot be had: whoever needs it says why.
+    """Samples from all over a dataset with len() and [i], in an order that does not depend on how many there is time for.
+    ``first``: the examples that a stream begins with. Empty where an example cannot be had: whoever needs it says why.
     """
     if first is not None:
         return [sample_of(example) for example in first[:NUM]]

@@ -95,7 +95,7 @@ class Trial:
         self.left, self.error = MOST_TRIES, ""  # of the newest that failed
 
     def most_of(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Of ``names`` as many as can stay: all, or, where that fails, one half after the other."""
+        """As many of ``names`` as can keep their type. All are tried at once and, where that fails, one half after the other."""
         if not names or self.works(names):
             return names
         whole = self.error

@@ -22,7 +22,7 @@ from weft.patterns.training.evaluation import evaluating
 from weft.task import Task, count_examples
 
 FAR = 0.001  # of what two parts' gradients differ by
-#: Of a gradient, what rounding may change: in float32, or where a part of it is computed in fewer bits.
+#: The part of a gradient that rounding may change: in float32, or where a part of it is computed in fewer bits.
 ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
 #: Modules that draw random numbers in training, or go by the whole batch, of which the plan tells by itself.
 OF_TRAINING = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
@@ -80,7 +80,7 @@ def rounded_by(found: Tensor, model: nn.Module) -> float:
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Place], training: bool) -> Tensor:
-    """Of all parameters, one after the other; of large ones some numbers."""
+    """The gradients of all parameters as one flat tensor; large ones are sampled."""
     params = [p for p in model.parameters() if p.requires_grad]
     with buffers_aside(model), as_it_was(params, changed), evaluating(model, gradients=True):
         if training:

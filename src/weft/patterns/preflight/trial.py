@@ -247,7 +247,7 @@ MAX_REPEATS, REPEAT_S = 3, 1.0
 
 
 def step_seconds(task: Task, model: nn.Module, batch: Any, optimizer: torch.optim.Optimizer) -> Seconds:
-    """Of a step that is not the first, which has made what is made once; the quickest of some, for whatever disturbs makes it longer."""
+    """The time of a step after the first, which has done the one-time set-up. The quickest of a few counts, since noise only makes a step longer."""
     found: list[Seconds] = []
     begin = time.perf_counter()
     while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:

@@ -78,7 +78,7 @@ def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
     names = list(split.facts.blocks)
     if names:
         shown = ", ".join(names[:3]) + (f", ... {names[-1]}" if len(names) > 3 else "")
-        yield f"gathered block by block: {len(names)} blocks ({shown}), and once what belongs to none"
+        yield f"gathered block by block: {len(names)} blocks ({shown}); parameters outside them are gathered once a step"
     else:
         yield "the model has no blocks: it is gathered as a whole at each step. Give the task blocks(model)"
 

@@ -43,7 +43,7 @@ def check_codec(compress: str, copies: str, number: int) -> None:
 
 
 def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPlan:
-    """Of ``params``, those that a worker compresses: of each its part."""
+    """How a worker compresses the gradients of its parts of ``params``."""
     parts = [split.held_part(p) for p in trainable(params) if p.name not in split.held_by_several]
     stays = "each worker's keeps that of its part"
     facts = msgspec.structs.replace(split.facts, params=parts, momentum=None, momentum_stays=stays)
