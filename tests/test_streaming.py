@@ -22,7 +22,7 @@ from weft.data import Shards
 from weft.errors import ConfigError, DataError, Incompatible, MemberFailed, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.training.batches import Batches
 from weft.patterns.training.data_feed import Streamed
 from weft.patterns.training.rng_state import host_state, seed_everything, set_host_state

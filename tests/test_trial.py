@@ -26,7 +26,7 @@ from weft.driver.planning.auto_choices import Resolved
 from weft.driver.request import make_config, open_cluster
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.pipeline.schedule_choice import MOST, WITHIN, Known, _rank, contenders
 from weft.report.exporters import Silent
 from weft.testing import kill

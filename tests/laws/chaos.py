@@ -26,7 +26,7 @@ from weft.config import Config, TaskRef
 from weft.driver.supervision.job import Job
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns import registry
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.work_queue import Share

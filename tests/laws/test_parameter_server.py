@@ -35,7 +35,7 @@ from weft.config import Config, RunFolder, TaskRef
 from weft.errors import CommError, ConfigError, Incompatible, MemberFailed
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import ParamFact
+from weft.patterns.facts import ParamFact
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.shard import Pushed, ShardCopy, moved
 from weft.patterns.parameter_server.sharding import Piece

@@ -19,7 +19,8 @@ from weft.config import Config, TaskRef
 from weft.errors import WeftError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.patterns.preflight.trial import preflight
 from weft.testing import raise_error
 

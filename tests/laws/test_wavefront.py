@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.base import PipelineFacts
+from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.backward import passed

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from weft.patterns.base import Facts, ItemFact, ParamFact, PipelineFacts, TensorFacts
+from weft.patterns.facts import Facts, ItemFact, ParamFact, PipelineFacts, TensorFacts
 
 MB = 1 << 20
 NUM_BLOCKS = 8

@@ -16,7 +16,7 @@ from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
 from weft.patterns import registry
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import Facts, ParamFact
+from weft.patterns.facts import Facts, ParamFact
 from weft.patterns.preflight import step_cost
 from weft.patterns.preflight.trial import preflight
 

@@ -12,7 +12,7 @@ from tests.laws.reference import Regression
 from torch import Tensor, nn
 
 import weft
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.preflight.dtypes import choose
 from weft.patterns.training.batch_placement import Placing, place_model
 from weft.patterns.training.batches import Collated

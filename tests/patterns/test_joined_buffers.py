@@ -12,7 +12,7 @@ from tests.laws.reference import Regression
 from torch import Tensor, nn
 
 import weft
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.model_parallel.pipeline.data_flow import follow_data
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.preflight.joined_buffers import about_joined_buffers

@@ -18,7 +18,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset
 import weft
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.preflight.joined_gradients import about_joined_gradients
 from weft.patterns.preflight.loss import about_weights, fewest_examples
 from weft.patterns.training.attributes.attribute_state import AttributeState

@@ -22,7 +22,7 @@ from weft.comm.link import DEADLINE_S, SoloLink
 from weft.config import Config, TaskRef
 from weft.errors import Incompatible, MemberFailed, PeerLost
 from weft.events import read_events
-from weft.patterns.base import Facts, ParamFact
+from weft.patterns.facts import Facts, ParamFact
 from weft.testing import kill
 from weft.trace_spans import SECOND_THREAD
 

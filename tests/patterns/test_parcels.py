@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from weft.codecs.spec import parse
-from weft.patterns.base import BufferFact
+from weft.patterns.facts import BufferFact
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import Flat

@@ -15,7 +15,7 @@ from weft.config import Config, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.driver.planning.auto_choices import Found, Order, Resolved, alike, resolve
 from weft.patterns import registry
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules

@@ -13,7 +13,8 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
-from weft.patterns.base import Facts, Pattern, tail_numel
+from weft.patterns.base import Pattern, tail_numel
+from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline

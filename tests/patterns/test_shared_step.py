@@ -27,7 +27,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.shared_optimizer import SharedMean, cut
-from weft.patterns.base import Context, Resume
+from weft.patterns.context import Context, Resume
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.loop import set_up, train
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large

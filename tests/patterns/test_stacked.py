@@ -11,7 +11,7 @@ from tests.laws.reference import Odd, Ragged, Regression
 from torch import Tensor, nn
 
 import weft
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.federated.client.vectorized import why_not
 from weft.patterns.training.batches import Batches
 from weft.tasks.digits import Digits, DigitsMLP

@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 import weft
 from weft.comm.process_group_backend import process_groups
-from weft.patterns.base import Casting, TensorFacts
+from weft.patterns.facts import Casting, TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.parallelize import computing

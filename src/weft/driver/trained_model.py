@@ -14,7 +14,7 @@ from weft.config import FIRST_PART, RunFolder, TaskRef
 from weft.data.seeding import key_int
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.patterns import registry
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.training.batch_placement import enter_training, place_model
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.resilience import checkpoint

@@ -3,37 +3,23 @@
 from __future__ import annotations
 
 import math
-import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
-
-import msgspec
 
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Settled
-from weft.cost import LinkSpeed, StepCost
-from weft.data.shards import Index
 from weft.errors import ConfigError, Incompatible
+from weft.patterns.facts import Facts
 from weft.plan import LinkPlan, StepPlan
-from weft.resilience.scoreboard import Scoreboard, Scores
-from weft.run_origin import Sample
 
 if TYPE_CHECKING:
-    import torch
-
-    from weft.comm.endpoint import Endpoint
-    from weft.comm.link import Link
-    from weft.comm.regroup import PeerGroup
     from weft.config import Config
-    from weft.data.load_balancing import Decision
     from weft.events import Event
     from weft.report_data import Section
     from weft.task import Task
-    from weft.trace_spans import Spans
-    from weft.update import Update
 
 Tier = Literal["stable", "beta", "contrib"]
 Trials = Literal["auto", "always", "never"]
@@ -50,124 +36,6 @@ def tail_numel(world: int, num_params: int) -> int:
 def own_rows_numel(world: int) -> int:
     """Numbers (float64) beside the deltas in an averaging round: per rank a weight, a stop flag, and how many buffers it was the first to write to."""
     return 3 * world
-
-
-class ParamFact(msgspec.Struct, frozen=True):
-    name: str
-    shape: tuple[int, ...]
-    dtype: str
-    nbytes: int
-    trainable: bool
-    sparse: bool
-
-
-class BufferFact(msgspec.Struct, frozen=True):
-    """``running``: changed by a training step (BatchNorm's statistics)."""
-
-    name: str
-    dtype: str
-    nbytes: int
-    running: bool
-
-
-class Casting(msgspec.Struct, frozen=True, kw_only=True):
-    """To which type the floating-point numbers of batches and model are cast (chosen in patterns/preflight/dtypes.py), and what stays as the task made it."""
-
-    dtype: str = "float32"
-    inputs: list[str] = []  # names of a batch's tensors that stay
-    model: list[str] = []  # parameters and buffers that stay
-
-
-class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """How a model's tensors can be cut over workers, as a dry run has shown (patterns/model_parallel/tensor/partition_plan.py)."""
-
-    styles: dict[str, str]  # by module: column, row, embedding, head
-    parameters: list[str]  # those that are cut
-    within: list[str] = []  # whole ones whose gradients come in parts, or as sums that are still to be made
-    exchanged: int  # bytes that a step all-reduces, forward and backward, for one share
-    gathered: int = 0  # of one worker's parts, bytes that it gathers
-    scattered: int = 0  # bytes of whose sums each worker keeps its part
-    exchanges: int
-    degree: int = 1  # workers over which they were cut
-    compute_s: float = 0.0  # of forward and backward on one of these, alone, for one share; 0: nobody asked
-    activation_bytes: int  # on one worker, for one share
-    left: dict[str, str] = {}  # large modules that stay whole, and why
-    parted: list[str] = []  # blocks whose result is in parts: no pipeline can be cut after them
-    spread: list[
-        str
-    ] = []  # rows whose result each worker has a part of, by the last dimension but one (the sequence's)
-    entered: list[str] = []  # blocks that may be given what is whole, and go on with parts
-    joined: list[str] = []  # blocks after which it is whole again
-
-    def in_words(self) -> list[str]:
-        """For the plan."""
-        by_style: dict[str, list[str]] = {}
-        for name, style in self.styles.items():
-            by_style.setdefault(style, []).append(name)
-        words = {
-            "column": "cut by columns",
-            "row": "cut by rows",
-            "embedding": "embeddings cut by rows",
-            "head": "head cut by classes",
-        }
-        result = [f"{words[style]}: {summed_up(names)}" for style, names in by_style.items()]
-        if self.spread:
-            result.append(
-                f"cut by the sequence, from row to column: what {summed_up(self.spread)} make; whole again after {summed_up(self.joined)}"
-            )
-        reasons: dict[str, list[str]] = {}
-        for name, why in self.left.items():
-            reasons.setdefault(why, []).append(name)
-        return result + [f"whole on every worker: {summed_up(names)} ({why})" for why, names in reasons.items()]
-
-
-class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
-    """What a part of a model between two possible cuts takes for one micro-batch."""
-
-    name: str
-    forward_s: float
-    input_gradient_s: float
-    weight_gradient_s: float  # of a whole backward, with the one above
-    split_s: float = 0.0  # what it takes more in two
-    output_bytes: int
-    activation_bytes: int
-
-
-class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a model can be cut into stages (patterns/model_parallel/pipeline/stage_runner.py)."""
-
-    items: list[ItemFact]
-    uses: dict[str, list[int]]  # at which items each parameter and buffer is used
-    made_of: list[Any]  # by block: what it returns, as stage_runner.made_of describes it
-    loss_aside: bool = False  # the task's evaluate does not give the loss: it takes a pass of its own
-    examples: int  # of a micro-batch as it was measured
-    microbatches: int = 0  # of a share
-    unsplit: str = ""  # why its backward cannot be split; empty: it can
-    recurrent: list[int] = []  # blocks that carry state through time, if there are any
-    chunks: list[int] = []  # time steps in each chunk, as measured; none: a sequence is taken whole
-    speeds: dict[str, LinkSpeed] = {}  # measured, by the name of a channel
-    settled: Settled | None = None  # what was chosen; None: nothing yet
-
-    @property
-    def through_time(self) -> range:
-        """The blocks that take one time chunk after the other."""
-        return range(self.recurrent[0], self.recurrent[-1] + 1) if self.chunks else range(0)
-
-    @property
-    def shares(self) -> list[list[float]]:
-        """By item, the part of its micro-batch that it computes at each time chunk: what comes before those blocks all at the first, what comes
-        after them all at the last. None: there are no chunks."""
-        if not self.chunks:
-            return []
-        inside, num = self.through_time, len(self.chunks)
-        first, last = [1.0] + [0.0] * (num - 1), [0.0] * (num - 1) + [1.0]
-        even = [steps / sum(self.chunks) for steps in self.chunks]
-        return [even if k in inside else first if k < inside.start else last for k in range(len(self.items))]
-
-
-def summed_up(names: Iterable[str]) -> str:
-    """ "blocks.*.up, blocks.*.down": names that differ in their numbers alone, once."""
-    return ", ".join(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
 
 # -- of options that several patterns have
@@ -206,104 +74,6 @@ def differs_by(compress: str) -> str:
     if compress == NONE:
         return ""
     return f"compress={compress} changes what a step is given: check without it, all else is the same"
-
-
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """What one trial step taught about the task, before any worker starts."""
-
-    params: list[ParamFact]
-    buffers: list[BufferFact]
-    train_examples: int | None  # None: a stream that does not tell its length
-    test_examples: int
-    optimizer_bytes: int
-    activation_bytes: int
-    sums: dict[str, tuple[int, ...]]  # shapes of what the task's evaluation adds up, by name
-    metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known
-    schedule_metric: str = ""  # the held-out metric that the task's schedule watches, if it goes by one
-    notes: dict[str, float]
-    device: str
-    why_device: str = ""  # for the plan
-    gpus: int = 0  # that the preflight's process sees
-    indexes: dict[str, Index] = {}  # of what is sharded: "training", "held-out"
-    samples: list[Sample] = []  # of the training set, to know it again
-    about_data: list[str] = []  # how it streams, in words, for the plan
-    warnings: list[str] = []  # what is probably not as the user means it
-    about_loss: str = ""  # of these, why the loss of a batch is not the mean of its parts' losses
-    owned: list[int] = []  # training examples of each worker, where shards make them unequal
-    clients: list[int] = []  # training examples of each, under a pattern that has clients
-    least_examples: int = 1  # that a client needs; fewer, and it takes no part
-    judged: int = 0  # clients that have held-out examples, too
-    own: list[str] = []  # parameters that each client has for itself
-    casting: Casting = Casting()
-    evaluates_with_gradients: bool = False  # the task takes a gradient itself, also in evaluation
-    plain_tensors: bool = False  # the training set is a TensorDataset, batched as torch does
-    unstacked: str = ""  # why these cannot be trained side by side (federated/client/vectorized.why_not); empty: they can, or nobody asked
-    rate_drops_at: int | None = (
-        None  # updates after which the learning rate is at most half of its highest; None: never
-    )
-
-    optimizer: str = ""  # the class of the task's
-    has_momentum: bool = False  # it steps by a running sum or mean of gradients, as SGD with momentum and Adam do
-    elementwise: bool = False  # it is known to treat each number by itself
-    between_hosts: bool = False  # workers talk over a network
-    hosts: list[list[int]] = []  # the workers on each, who share its cores, memory and GPUs; empty: nobody looked
-    cores: float = 1.0  # of a host, in such as a worker's threads take
-    memory_left: int = 0  # bytes of this machine or container, before any worker starts; 0: nobody looked
-    step_s: float = 0.0  # of one worker's share, computing alone; 0: nobody asked
-    optimizer_s: float = 0.0  # of that, in the optimizer
-    step_cost: StepCost | None = None  # how a step's seconds grow with its examples; None: it was not timed
-    speed: LinkSpeed | None = None  # of the slowest way between two workers, if it was measured
-    momentum: tuple[float, bool] | None = (
-        None  # its first moment, if it could as well be taken beforehand (preflight.momentum_before)
-    )
-    momentum_stays: str = ""  # why it could not, where there is none
-    blocks: dict[
-        str, int
-    ] = {}  # bytes of each, for a pattern that takes the model apart (patterns/model_parallel/blocks.py)
-    tensor: TensorFacts | None = None  # of a pattern that cuts tensors
-    pipeline: PipelineFacts | None = None  # of a pattern that cuts the model into stages
-    made_whole: str = (
-        ""  # why a worker has to make its model whole before it keeps a part (deferred_init.why_not); empty: it has not
-    )
-    writes: str = ""  # which method of the task writes to a parameter, if one does
-    changes: str = ""  # the same of a loss after which the parameter is another than before
-    moves: str = ""  # to which parameter the task's optimizer gives other memory when it is made
-    reassigns: str = ""  # the same of its step (p.data = ...)
-    freezes: str = ""  # which parameter the task's loss freezes
-    sets: str = ""  # which option of the optimizer the task's loss sets
-    step_draws: bool = False  # the optimizer draws random numbers in it
-    unsaved: str = ""  # what training changes and this pattern's checkpoints do not hold, in words
-    step_alone: str = "not looked at"  # why workers of a host cannot share its step (allreduce/shared_optimizer.why_not); empty: they can
-
-    @property
-    def running(self) -> list[BufferFact]:
-        """Buffers that a training step writes to (BatchNorm's statistics)."""
-        return [b for b in self.buffers if b.running]
-
-    @property
-    def running_bytes(self) -> int:
-        return sum(b.nbytes for b in self.running)
-
-    @property
-    def per_host(self) -> int:
-        """Workers on the host that has the most; 0: nobody looked."""
-        return max(map(len, self.hosts), default=0)
-
-    @property
-    def together(self) -> list[list[int]]:
-        """Workers who need no network to talk to each other."""
-        if self.between_hosts and len(self.hosts) == 1:  # one machine, on which each has a network of its own
-            return [[rank] for rank in self.hosts[0]]
-        return self.hosts
-
-    @property
-    def gradient_bytes(self) -> dict[str, int]:
-        """Dense gradients by dtype: what a step exchanges."""
-        result: dict[str, int] = {}
-        for p in self.params:
-            if p.trainable and not p.sparse:
-                result[p.dtype] = result.get(p.dtype, 0) + p.nbytes
-        return result
 
 
 @dataclass(frozen=True)
@@ -364,105 +134,6 @@ def fate_of(role: Role) -> str:
 def numbered(roles: Iterable[Role]) -> list[tuple[int, Role]]:
     """Every member's number and role: those of the first role are 0, 1, ..., the others follow."""
     return list(enumerate(role for role in roles for _ in range(role.count)))
-
-
-@dataclass
-class Context:
-    """Everything a role gets. Rank, world, clock and seed arrive here, never from the environment."""
-
-    task: Task
-    pattern: Pattern
-    config: Config
-    facts: Facts
-    rank: int
-    world: int
-    total_steps: int
-    device: torch.device
-    link: Link  # of all workers
-    stop_requested: Callable[[], bool]
-    groups: Mapping[str, Link] = field(default_factory=dict)  # the smaller groups it stands in, by name
-    endpoint: Endpoint | None = None  # of a pattern whose members exchange frames; ``link`` then joins nobody
-    save_every: int = 0  # as the run was told: 0 is only at the end
-    pause_at: int = 0  # the step at which it is saved and evaluated, and stops; 0: none
-    tell: Callable[..., None] = lambda kind, **values: None  # an event
-    resume: Resume | None = None
-    scoreboard: Scoreboard = field(default_factory=Scoreboard)
-    joins: bool = False  # it came later, and may leave when it is asked to
-    comes: bool = False  # the others may have trained before it was there
-    form: Callable[[PeerGroup], Link] | None = (
-        None  # joins those of them that go on together, where members come and go
-    )
-    data: tuple[Any, Any] | None = None  # the task's, where they have been loaded
-    keep: Callable[[bytes], None] = lambda data: None  # for the one that takes this member's place, if it is killed
-    before: bytes | None = None  # what the one before has kept; None: there was none
-    spans: Spans | None = None  # of a traced run
-    watch: Callable[[Any, Any, Update], None] | None = (
-        None  # with replica and exchange; sees each step's joined update before it is applied
-    )
-
-
-@dataclass(frozen=True)
-class Resume:
-    """What a checkpoint gives back to a role."""
-
-    step: int
-    world: int
-    parts: Mapping[str, Mapping[str, Any]]  # by name; FIRST_PART is what all workers held alike
-    meta: Mapping[str, Any]
-
-
-@dataclass(slots=True)
-class StepReport:
-    """One update as this member saw it. Times are this member's seconds.
-
-    ``losses`` (sums over examples) and ``weights`` (their counts, as the task counts) are those of the ranks whose
-    gradients were joined: of all, of an island, or this member's alone. ``examples``: drawn by all ranks in this step.
-    """
-
-    losses: list[float] = field(default_factory=list)
-    weights: list[float] = field(default_factory=list)
-    examples: int = 0
-    data_s: float = 0.0
-    compute_s: float = 0.0
-    exchange_s: float = 0.0
-    wait_s: float = 0.0
-    skew_s: float = 0.0  # of wait_s: until the slowest rank had computed
-    hidden_s: float = 0.0  # of exchanges beside these, while backward went on
-    bytes_sent: int = 0  # since the last report
-    bytes_between: int = 0  # of these, for an evaluation or a save before the step
-    sent: dict[str, int] = field(default_factory=dict)  # the same by group, for a member of several
-    messages: int = 0
-    balance: Decision | None = None  # the shares change
-    memory: tuple[int, int] | None = None  # bytes taken at the peak of the first steps, and between steps
-    staleness: list[int] = field(default_factory=list)  # of each share that was joined: updates since it read
-
-
-class Deposed(Exception):
-    """Raised where a member evaluates or saves for all, and finds that another leads meanwhile: there it is done."""
-
-
-@dataclass(slots=True)
-class SafePoint:
-    """The role's state is consistent: the driver may save, evaluate, stop here. ``stop``: all members agreed to stop.
-
-    ``parts`` (by all members together): what this member writes to a checkpoint, by name; ``joint``: others than rank 0
-    write, too. ``follows``: where another member leads, who alone evaluates, saves and stops; here is only what was done. ``leads``: whether it is this
-    one, where who leads may change. ``link``: of those that evaluate and save together, where these may change; when it breaks, the role goes on with another.
-    ``scored``: hears of an evaluation that counts, before the run is saved here.
-    """
-
-    version: int
-    stop: bool
-    ended: bool
-    report: StepReport
-    parts: Callable[[], dict[str, Any]]
-    joint: bool
-    meta: Callable[[], dict[str, Any]]
-    evaluate: Callable[[], dict[str, float]]
-    scored: Callable[[Scores], None] = lambda scores: None
-    follows: bool = False
-    leads: bool | None = None
-    link: Link | None = None
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,8 @@ from weft.driver.planning.auto_choices import Order, pair_name
 from weft.driver.planning.schedule_trial import Trial, going_on, group_beside, with_settled
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
-from weft.patterns.base import Facts, ParamFact, SafePoint
+from weft.patterns.context import SafePoint
+from weft.patterns.facts import Facts, ParamFact
 from weft.patterns.training.compressed_buffers import bytes_per_exchange
 from weft.patterns.training.devices import choose_device, identity, own_device
 from weft.runtime.first_steps import first_steps, joined, own_groups

@@ -27,7 +27,7 @@ from weft.data.shards import Shards
 from weft.driver.planning.equivalence_plan import Order
 from weft.driver.planning.equivalence_result import Equivalence, StepFound
 from weft.patterns import registry
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed

@@ -12,7 +12,9 @@ from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
 from weft.config import Config
 from weft.patterns import registry
-from weft.patterns.base import Context, Facts, Group, SafePoint
+from weft.patterns.base import Group
+from weft.patterns.context import Context, SafePoint
+from weft.patterns.facts import Facts
 from weft.patterns.training.devices import own_device
 from weft.patterns.training.loop import Exchange, Replica
 from weft.resilience.task_faults import strike_task

@@ -30,8 +30,9 @@ from weft.errors import CheckpointError, CommError, PeerFailed, RunFolderError
 from weft.events import Event
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.patterns.base import Context, Deposed, Pattern, Resume, SafePoint, StepReport, left_behind
+from weft.patterns.base import Pattern, left_behind
 from weft.patterns.checkpoint_conversion import without
+from weft.patterns.context import Context, Deposed, Resume, SafePoint, StepReport
 from weft.patterns.preflight.data_samples import check_same
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import own_device

@@ -14,7 +14,7 @@ from weft.codecs.spec import NONE
 from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import Resume
+from weft.patterns.context import Resume
 from weft.patterns.training.collected_gradients import put_back
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import all_finite

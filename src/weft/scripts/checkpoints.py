@@ -16,8 +16,9 @@ from weft.comm.link import tell_all
 from weft.config import FIRST_PART, part_of
 from weft.errors import CheckpointError
 from weft.patterns import registry
-from weft.patterns.base import INNER, Resume, left_behind
+from weft.patterns.base import INNER, left_behind
 from weft.patterns.checkpoint_conversion import without
+from weft.patterns.context import Resume
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,

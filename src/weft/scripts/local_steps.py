@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from weft.errors import Incompatible
-from weft.patterns.base import Resume
+from weft.patterns.context import Resume
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD

@@ -16,7 +16,8 @@ from weft.errors import RunFolderError
 from weft.events import Event, EventLog
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.patterns.base import Facts, StepReport
+from weft.patterns.context import StepReport
+from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 from weft.report.exporters import Observer, Silent, exported
 from weft.resilience import checkpoint

@@ -15,7 +15,8 @@ from weft.comm.link import Link
 from weft.config import Config
 from weft.errors import Incompatible
 from weft.patterns import registry
-from weft.patterns.base import BufferFact, Context, Facts, ParamFact, StepReport
+from weft.patterns.context import Context, StepReport
+from weft.patterns.facts import BufferFact, Facts, ParamFact
 from weft.patterns.gossip.mixing import PeerModel
 from weft.patterns.training.collected_gradients import collect
 from weft.patterns.training.optimizers.optimizer_state import dtype_name

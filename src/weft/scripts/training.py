@@ -19,7 +19,8 @@ from torch.utils.hooks import RemovableHandle
 from weft.comm.link import WORLD, Link
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, Mismatch
-from weft.patterns.base import Facts, Resume, StepReport
+from weft.patterns.context import Resume, StepReport
+from weft.patterns.facts import Facts
 from weft.patterns.training.loop import Meter
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch

@@ -7,7 +7,8 @@ import dataclasses
 from weft.codec_choice import format_time
 from weft.config import Config
 from weft.driver.planning import replica_forecast
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.plan import Alternative, StepPlan
 
 CLEARLY = 1.25  # times as quick; predictions are good to about a quarter

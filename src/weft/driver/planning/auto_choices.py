@@ -25,7 +25,8 @@ from weft.driver.planning.facts import learn_facts
 from weft.driver.temporary_workers import call_all
 from weft.errors import ConfigError
 from weft.patterns import registry
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 ALL_PAIRS = 8  # in a larger world, and where all pairs are alike, the neighbours in the ring are measured

@@ -8,7 +8,8 @@ import msgspec
 
 from weft.config import Config
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 
 TOLERANCES = {"float64": 1e-9, "float32": 1e-5}
 F16 = 2.0**-8  # float16, whose sums lose some of its 11 bits

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from weft.driver.planning.equivalence_plan import Loop
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 
 
 class StepFound(msgspec.Struct, frozen=True, kw_only=True):

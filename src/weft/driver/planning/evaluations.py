@@ -7,7 +7,8 @@ from collections.abc import Mapping
 import msgspec
 
 from weft.config import Config
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
 
 EVALUATIONS = 20  # of a run that has fewer epochs

@@ -9,7 +9,7 @@ import msgspec
 from weft.clusters.base import LinkSpec, Session
 from weft.config import Config
 from weft.driver.temporary_workers import call, call_all
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 

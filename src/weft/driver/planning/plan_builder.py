@@ -13,7 +13,8 @@ from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
-from weft.patterns.base import Facts, Pattern, numbered
+from weft.patterns.base import Pattern, numbered
+from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 
 BALANCE_AUTO = "equal shares at first, then by each worker's measured speed; who takes more examples needs more memory for activations"

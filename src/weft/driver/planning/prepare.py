@@ -25,7 +25,8 @@ from weft.driver.planning.transport import TransportChoice, choose_transport
 from weft.errors import ConfigError
 from weft.events import Event
 from weft.patterns import registry
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers
 

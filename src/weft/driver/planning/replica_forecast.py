@@ -16,7 +16,8 @@ from weft.config import Config
 from weft.driver.planning.memory import memory_of
 from weft.errors import WeftError
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.plan import Alternative
 
 LOOP_S = 0.2e-3  # of the training loop's own work in a step

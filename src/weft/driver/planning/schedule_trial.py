@@ -25,7 +25,8 @@ from weft.driver.planning.auto_choices import Resolved
 from weft.driver.temporary_workers import call_all
 from weft.errors import DeadlineExceeded, MemberFailed
 from weft.events import Event
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
 TURNS = 16  # at most

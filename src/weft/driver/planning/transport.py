@@ -10,7 +10,8 @@ from weft.clusters import pick_transport
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.patterns.base import Facts, Pattern, numbered
+from weft.patterns.base import Pattern, numbered
+from weft.patterns.facts import Facts
 
 HEAP_SLACK = 1 << 20
 

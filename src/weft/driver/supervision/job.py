@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from weft.config import Config
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 from weft.run_origin import Surroundings
 
 

@@ -16,7 +16,6 @@ from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, cut_bu
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.base import (
     HELD_BACK,
-    Facts,
     Group,
     Kept,
     Pattern,
@@ -27,6 +26,7 @@ from weft.patterns.base import (
     differs_by,
     tail_numel,
 )
+from weft.patterns.facts import Facts
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 

@@ -17,7 +17,7 @@ from weft.codecs.error_feedback import Momentum, RunningMomentum
 from weft.comm.link import Link
 from weft.config import FIRST_PART, part_of
 from weft.errors import TaskError
-from weft.patterns.base import Resume
+from weft.patterns.context import Resume
 from weft.patterns.training.compressed_buffers import STATE, take_momentum, taken_velocity
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars, fill, flattened

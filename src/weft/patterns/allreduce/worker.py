@@ -6,7 +6,7 @@ from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
 from weft.patterns.allreduce.shared_optimizer import SharedMean
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.training.equal_copies import EqualCopies
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import Exchange, Replica

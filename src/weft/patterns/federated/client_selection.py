@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.federated.device_simulation import HOUR_S, Round, Tally
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import calendar, moved

@@ -24,7 +24,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
 from weft.update import Update
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Resume
+    from weft.patterns.context import Resume
 
 
 class ClientMean(JoinedMean):

@@ -7,9 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from weft.errors import ConfigError
-from weft.patterns.base import (
-    Facts,
-)
+from weft.patterns.facts import Facts
 from weft.patterns.federated.device_simulation import Round, Tally, lasting
 from weft.patterns.federated.rounds import calendar, moved
 from weft.patterns.federated.settings import FederatedOptions

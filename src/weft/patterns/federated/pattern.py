@@ -29,19 +29,8 @@ import numpy as np
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.base import (
-    CLIENTS,
-    OWN,
-    PAST,
-    SERVED,
-    SET_BY_STEPS,
-    UNSENT,
-    Facts,
-    Group,
-    Kept,
-    Role,
-    tail_numel,
-)
+from weft.patterns.base import CLIENTS, OWN, PAST, SERVED, SET_BY_STEPS, UNSENT, Group, Kept, Role, tail_numel
+from weft.patterns.facts import Facts
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import mean_stragglers, moved

@@ -20,7 +20,7 @@ from typing import Any, cast
 
 import torch
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.federated.aggregation import UpdateSum, client_weights
 from weft.patterns.federated.client.client_evaluation import ClientEvaluation
 from weft.patterns.federated.client.control_variates import make_corrections

@@ -12,9 +12,7 @@ import msgspec
 
 from weft.codecs.spec import NONE
 from weft.data.seeding import keyed
-from weft.patterns.base import (
-    Facts,
-)
+from weft.patterns.facts import Facts
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.settings import FederatedOptions
 from weft.patterns.training.compression_plan import CompressionPlan

@@ -9,10 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import ALONE, AUTO, NONE, parse
 from weft.errors import ConfigError, Incompatible, UnknownName
-from weft.patterns.base import (
-    Facts,
-    Pattern,
-)
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 

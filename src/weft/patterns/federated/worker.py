@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.federated.exchange import ClientMean
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.replica import FederatedReplica

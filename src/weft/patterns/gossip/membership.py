@@ -17,7 +17,7 @@ from weft.comm.link import Link, SoloLink, tell_all
 from weft.comm.regroup import PeerGroup, regroup
 from weft.config import FIRST_PART
 from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
-from weft.patterns.base import Context, Resume, SafePoint
+from weft.patterns.context import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica

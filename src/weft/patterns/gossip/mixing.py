@@ -33,7 +33,7 @@ from weft.patterns.training.pictures import has_picture, show
 from weft.update import Update, multiply
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Resume
+    from weft.patterns.context import Resume
     from weft.patterns.gossip.pattern import Gossip
 
 #: Among an evaluation's metrics: the root mean square over peers of how far each is from their mean, as a part of its norm; the part of all local batches

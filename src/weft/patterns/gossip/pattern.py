@@ -26,18 +26,8 @@ from weft.codecs.spec import parse as parse_codec
 from weft.codecs.spec import usages as usages_of_codecs
 from weft.comm.link import WORLD
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import (
-    INNER,
-    OWN,
-    Facts,
-    Group,
-    Kept,
-    Pattern,
-    Role,
-    check_accumulate,
-    check_autocast,
-    check_clip_norm,
-)
+from weft.patterns.base import INNER, OWN, Group, Kept, Pattern, Role, check_accumulate, check_autocast, check_clip_norm
+from weft.patterns.facts import Facts
 from weft.patterns.gossip.graph import (
     AGREED,
     AUTO,

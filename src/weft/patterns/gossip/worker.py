@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip

@@ -21,7 +21,8 @@ from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.comm.link import WORLD
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import HELD_BACK, INNER, OUTER, Facts, Group, Kept, Pattern, Role, own_rows_numel
+from weft.patterns.base import HELD_BACK, INNER, OUTER, Group, Kept, Pattern, Role, own_rows_numel
+from weft.patterns.facts import Facts
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan

@@ -19,7 +19,7 @@ from weft.patterns.training.optimizers.optimizer_state import load_optimizer_sta
 from weft.update import Update
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Resume
+    from weft.patterns.context import Resume
     from weft.patterns.training.optimizers.outer_optimizer import Outer
 
 WEIGHT, STOP, LATE = range(3)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import cast
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.local_sgd.pattern import ISLAND, LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
 from weft.patterns.training.loop import Exchange, Replica

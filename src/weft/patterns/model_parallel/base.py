@@ -17,7 +17,8 @@ import msgspec
 from weft.codecs.spec import NONE, parse
 from weft.config import Settled
 from weft.errors import ConfigError
-from weft.patterns.base import HELD_BACK, Facts, Group, Kept, Pattern, Role, check_clip_norm, differs_by
+from weft.patterns.base import HELD_BACK, Group, Kept, Pattern, Role, check_clip_norm, differs_by
+from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.device_mesh import AXES, PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.forecast import compatibility, plan_notes
 from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory

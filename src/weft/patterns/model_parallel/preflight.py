@@ -11,7 +11,7 @@ from torch import nn
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.errors import Incompatible
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.optimizer_scope import check_steps_by_parameter

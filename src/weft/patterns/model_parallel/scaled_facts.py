@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from weft.codec_choice import format_rate
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 
 
 def on_host(facts: Facts, workers: int) -> int:

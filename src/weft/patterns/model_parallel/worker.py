@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica

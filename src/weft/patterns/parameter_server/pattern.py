@@ -21,13 +21,13 @@ from weft.patterns.base import (
     OTHER_WRITES,
     SET_BY_STEPS,
     WRITE_IN_PLACE,
-    Facts,
     Group,
     Role,
     check_accumulate,
     check_autocast,
     differs_by,
 )
+from weft.patterns.facts import Facts
 from weft.patterns.parameter_server import sharding
 from weft.patterns.parameter_server.report import about_lateness
 from weft.patterns.parameter_server.settings import ParameterServerOptions

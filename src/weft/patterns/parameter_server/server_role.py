@@ -16,7 +16,7 @@ from weft.comm.endpoint import Arrival, Joined, Lost, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes
 from weft.errors import CommError, DeadlineExceeded, PeerLost
-from weft.patterns.base import Context, SafePoint
+from weft.patterns.context import Context, SafePoint
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
 from weft.patterns.parameter_server.coordination.replication import Replication

@@ -16,7 +16,8 @@ from weft.comm.send_buffers import Buffers, Bytes
 from weft.config import FIRST_PART
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError
-from weft.patterns.base import Context, Facts
+from weft.patterns.context import Context
+from weft.patterns.facts import Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows, held_of
 from weft.patterns.training.attributes.extra_state import tensors_of

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from weft.comm.send_buffers import Bytes
-from weft.patterns.base import BufferFact, Facts
+from weft.patterns.facts import BufferFact, Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.sharding import Piece
 

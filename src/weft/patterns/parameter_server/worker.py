@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from weft.errors import TaskError
-from weft.patterns.base import Context, SafePoint, StepReport
+from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup

@@ -13,7 +13,7 @@ from weft.config import FIRST_PART
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.training.attributes.extra_state import load_extra_state
 from weft.patterns.training.data_feed import Feed, make_feed

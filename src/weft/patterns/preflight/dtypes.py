@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from weft.cost import AUTO
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.preflight.loss import leaving_no_trace
 from weft.patterns.training.batch_placement import MOST_PLACES, Placing, dtype_of, held, joined, place_in
 from weft.patterns.training.evaluation import evaluated_first

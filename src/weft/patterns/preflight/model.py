@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from weft.errors import TaskError
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.preflight.data import Data
 from weft.patterns.preflight.dtypes import TRIED, choose
 from weft.patterns.training.batch_placement import place_model

@@ -14,7 +14,7 @@ from torch import nn
 
 from weft.config import Config
 from weft.cost import StepCost
-from weft.patterns.base import Facts
+from weft.patterns.facts import Facts
 from weft.task import Task
 
 MIN_STEPS = 50  # timing would add noticeably to a shorter run

@@ -19,7 +19,8 @@ from weft.data.seeding import key_int
 from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
-from weft.patterns.base import BufferFact, Facts, ParamFact, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import BufferFact, Facts, ParamFact
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
 from weft.patterns.preflight.data import Data, load_data, some_examples, without_small

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.task import MADE_OF, OTHERS, examples_of
 
 MOST_PLACES = 8  # of a list: what comes later has the name of the last of these, for a list may be as long as the batch

@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset, default_collate
 from weft.data.partition import Indices, Partitioner
 from weft.data.shards import Reader
 from weft.errors import TaskError
-from weft.patterns.base import Casting
+from weft.patterns.facts import Casting
 from weft.patterns.training.batch_placement import Placing, place_in, tensors_in
 from weft.task import MADE_OF, Task
 

@@ -20,7 +20,8 @@ from weft.errors import TaskError
 from weft.patterns.training.loop import FlatBuffers, WorkerModel
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Facts, Resume
+    from weft.patterns.context import Resume
+    from weft.patterns.facts import Facts
 
 STATE = "compress"
 

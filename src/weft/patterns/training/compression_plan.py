@@ -10,7 +10,7 @@ from weft.codecs.spec import is_compressed, parse
 from weft.cost import all_gather_bytes
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Facts, ParamFact
+    from weft.patterns.facts import Facts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to be compressed, so all travel whole"
 

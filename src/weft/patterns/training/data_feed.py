@@ -19,7 +19,7 @@ from weft.data.seeding import key_int
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
 from weft.errors import ConfigError, DataError
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.training.batches import Batches, groups_of
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
 

@@ -11,7 +11,8 @@ from weft.comm.torch_distributed import has_nccl
 from weft.config import Config
 from weft.cost import HIERARCHICAL
 from weft.errors import ConfigError
-from weft.patterns.base import Facts, Pattern
+from weft.patterns.base import Pattern
+from weft.patterns.facts import Facts
 
 IN_MAIN_MEMORY = ("shm", "tcp", "inproc", HIERARCHICAL)  # links that do not move what lies on a GPU
 

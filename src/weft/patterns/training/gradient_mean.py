@@ -31,7 +31,7 @@ from weft.task import Task
 from weft.update import Dense, Entry, Rows, Update, multiply
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Resume
+    from weft.patterns.context import Resume
     from weft.patterns.training.equal_copies import EqualCopies
 
 

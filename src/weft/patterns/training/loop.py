@@ -29,7 +29,8 @@ from weft.data.sampler import Draw
 from weft.data.seeding import key_int
 from weft.errors import CheckpointError, DataError, TaskError
 from weft.machine.resource_usage import PeakMemory
-from weft.patterns.base import Context, Pattern, Resume, SafePoint, StepReport
+from weft.patterns.base import Pattern
+from weft.patterns.context import Context, Resume, SafePoint, StepReport
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.batch_placement import place_model

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import TaskError
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from weft.codec_choice import format_time
 from weft.codecs.spec import NONE, is_compressed
-from weft.patterns.base import summed_up
+from weft.patterns.facts import summed_up
 from weft.patterns.model_parallel.device_mesh import TENSOR
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression

@@ -13,7 +13,7 @@ import msgspec
 
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.errors import Incompatible
-from weft.patterns.base import ParamFact
+from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.training.compression_plan import CompressionPlan
 

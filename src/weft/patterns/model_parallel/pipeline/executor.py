@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from weft.comm.channel import Channel, close_all, fail_together
 from weft.comm.link import Link
 from weft.errors import CommError, PeerLost
-from weft.patterns.base import PipelineFacts
+from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.pipeline.backward import input_gradient, passed, whole_backward
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input

@@ -12,7 +12,7 @@ from weft.codec_choice import format_size
 from weft.config import Settled
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.errors import ConfigError
-from weft.patterns.base import Facts, ItemFact, PipelineFacts
+from weft.patterns.facts import Facts, ItemFact, PipelineFacts
 from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, channel_order
 from weft.patterns.model_parallel.pipeline.schedule.choose import Ranked, best, in_words, rank_schedules, why
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, by_chunk, by_stage

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from weft.errors import Incompatible
 from weft.machine.child_processes import company
 from weft.machine.resource_usage import keep_what_is_freed
-from weft.patterns.base import ItemFact, PipelineFacts
+from weft.patterns.facts import ItemFact, PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.backward import input_gradient, passed, whole_backward
 from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, follow_data

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map
 
 from weft.errors import Incompatible, TaskError
-from weft.patterns.base import PipelineFacts
+from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.pipeline.backward import take_grad, whole_backward
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
 from weft.task import Task

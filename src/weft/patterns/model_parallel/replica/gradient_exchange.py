@@ -23,7 +23,7 @@ from weft.patterns.training.loop import FlatBuffers
 from weft.update import ClipNorm, Dense, Update, multiply
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Resume
+    from weft.patterns.context import Resume
 
 
 class SplitMean(JoinedMean):

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
 from weft.comm.process_group_backend import process_groups
-from weft.patterns.base import TensorFacts
+from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors

@@ -38,7 +38,7 @@ from weft.patterns.training.loop import Replica, check_inputs, first_names
 from weft.update import Update
 
 if TYPE_CHECKING:
-    from weft.patterns.base import Context
+    from weft.patterns.context import Context
 
 
 class SplitReplica(Replica):

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.link import tell_all
-from weft.patterns.base import ParamFact
+from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distributed_like, local, placed_like, whole
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
 from weft.errors import CommError, Incompatible
-from weft.patterns.base import TensorFacts
+from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.patterns.model_parallel.tensor.dtensor_patches import WritesArrive

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from weft.errors import Incompatible, TaskError, WeftError
-from weft.patterns.base import TensorFacts
+from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import one_line
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run

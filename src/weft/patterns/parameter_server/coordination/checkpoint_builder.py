@@ -10,7 +10,7 @@ import torch
 
 from weft.config import FIRST_PART
 from weft.data.seeding import key_int
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.parameter_server.shard import Built, whole_state
 from weft.patterns.parameter_server.tensor_layout import Flat
 from weft.patterns.training.data_feed import make_feed

@@ -11,7 +11,7 @@ import msgspec
 
 from weft.comm.endpoint import Lost, Silent
 from weft.errors import Incompatible, PeerLost
-from weft.patterns.base import Deposed, SafePoint, StepReport
+from weft.patterns.context import Deposed, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
 from weft.patterns.parameter_server.coordination.checkpoint_builder import CheckpointBuilder

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-from weft.patterns.base import Context
+from weft.patterns.context import Context
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View

@@ -9,7 +9,7 @@ from typing import Any, cast
 from weft.comm.endpoint import Lost
 from weft.comm.send_buffers import Bytes
 from weft.errors import CommError
-from weft.patterns.base import Context, SafePoint, StepReport
+from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import Told, Voter, first_view

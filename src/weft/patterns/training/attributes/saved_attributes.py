@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from weft.config import FIRST_PART, part_of
-from weft.patterns.base import Context, Resume
+from weft.patterns.context import Context, Resume
 from weft.patterns.training.attributes.attribute_state import AttributeState, about_begun_anew, about_lost
 
 ATTRIBUTES = "attributes"  # their name in a checkpoint
