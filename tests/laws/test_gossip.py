@@ -15,6 +15,7 @@ from tests.laws.reference import Odd, Regression, cast, distance, seed, train_pl
 from tests.laws.test_allreduce import EQUAL
 from tests.laws.test_allreduce import train as train_under
 from tests.laws.test_compression import everything_is_large
+from tests.variants import rest_slow
 from torch import Tensor
 
 import weft
@@ -299,7 +300,7 @@ def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, com
 
 
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", ["int8", "sign", "topk:0.1", "qsgd", "blocks:0.5"])
+@pytest.mark.parametrize("compress", rest_slow(["int8", "sign", "topk:0.1", "qsgd", "blocks:0.5"]))
 def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str) -> None:
     """And on their mean."""
 
@@ -374,7 +375,7 @@ LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
 
 
 @pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
-@pytest.mark.parametrize("attack", ["sign_flip", "alie", "nan"])
+@pytest.mark.parametrize("attack", rest_slow(["sign_flip", "alie", "nan"]))
 def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, pattern: Any, attack: str) -> None:
     def loss(name: str, combine: weft.Combine, **more: Any) -> float:
         how = pattern(combine=combine)
