@@ -148,7 +148,7 @@ def test_plan_is_compact_and_tells_what_travels() -> None:
         "codelm · allreduce · 2 workers · local · stable",
         "3.26M parameters · float32 · 98,765 examples to train on, 7,654 held out",
         "who talks to whom all workers with all",
-        "12.5 MB a step from each: gradients (float32), 2 workers, over shm",
+        "12.5 MB a step from each: gradients (float32) · 2 workers, over shm",
         "52 MB each: parameters 13 MB + gradients 13 MB + optimizer 26 MB",
         "300 steps of 16 examples = 0.43 epochs",
         "link = shm: all workers are on this host",
@@ -284,7 +284,7 @@ def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
 def test_the_picture_shows_progress_loss_evaluation_speed_and_every_member() -> None:
     clock = Clock()
     view = LiveView(make_plan(), Console(file=io.StringIO()), interactive=False, clock=clock)
-    assert "starting: 0 of 2 members are up" in text_of(view._picture())
+    assert "starting: 0 of 2 processes are up" in text_of(view._picture())
     for step in range(1, 151):
         view.on_event(ticks(0, step))
         view.on_event(ticks(1, step, compute_s=0.9, wait_s=0.0))

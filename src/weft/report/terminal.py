@@ -97,7 +97,7 @@ def _link_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
         who = links[0].members
         if len(links) > 1:
             who += f" … {links[-1].members} ({len(links)} links)"
-        way = f" over {transport}" if brief else f": {what}, {who}, over {transport}"
+        way = f" over {transport}" if brief else f": {what} · {who}, over {transport}"
         text = Text.assemble((format_bytes(num_bytes), "bold"), f" a step from each{way}")
         if num_bytes and transport not in SAME_MEMORY:
             slow, fast = (format_seconds(8 * num_bytes / bits_per_s) for bits_per_s in (100e6, 1e9))
@@ -273,7 +273,7 @@ class LiveView:
         s, steps = self.summary, self.plan.steps
         title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} so far", "dim"))
         if not s.members:
-            up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} members are up", "dim")
+            up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} processes are up", "dim")
             return Group(title, up, *self._unfinished())
         done = format_share(s.step / max(1, steps))
         left = self._left()

@@ -106,7 +106,7 @@ class LocalSGD(Pattern):
                 raise ConfigError(f"{name}={value} is not possible: give a whole number of {least} or more.")
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "holds the whole model, trains on its share of each batch, meets the others now and then"
+        does = "holds the whole model, trains on its share of each batch, averages with the others now and then"
         return (self.trains(workers, does),)
 
     @property

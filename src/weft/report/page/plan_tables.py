@@ -44,7 +44,7 @@ def _roles(plan: Plan) -> Markup:
         (format_members(m.role, [m.member]), m.device, m.does, m.examples_per_step or "")
         for m in plan.members[:MAX_ROWS]
     ]
-    return html_table(["member", "device", "does", "examples a step"], rows, "Who does what")
+    return html_table(["process", "device", "does", "examples a step"], rows, "Who does what")
 
 
 def _memory(plan: Plan, members: Mapping[Who, Member]) -> Markup:
@@ -52,7 +52,7 @@ def _memory(plan: Plan, members: Mapping[Who, Member]) -> Markup:
         (*_predicted_memory(planned), *_measured_memory(members.get((planned.role, planned.member))))
         for planned in plan.members[:MAX_ROWS]
     ]
-    columns = ["member", "predicted", "of which", "measured: in a step", "between steps", "whole process"]
+    columns = ["process", "predicted", "of which", "measured: in a step", "between steps", "whole process"]
     return html_table(columns, rows, "Memory")
 
 

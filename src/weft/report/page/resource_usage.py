@@ -34,7 +34,7 @@ class ProcessUsage(NamedTuple):
 def resource_usage(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
     processes = _by_process(members)
     if not processes:
-        return note("No member has told what it uses.")
+        return note("No process has reported its use of processor and memory.")
     charts = []
     for key, title, text in CHARTS:
         lines = [line for process in processes if (line := _line(process, key)).xs]

@@ -26,7 +26,7 @@ def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
     """Bars and a table of the whole run, and an area chart over time for each of the first processes."""
     reporting = {who: member for who, member in members.items() if member.ticks}
     if not reporting:
-        return note("No member has told of its time yet.")
+        return note("No process has reported its times yet.")
     bars, rows = [], []
     for (role, number), member in reporting.items():
         label, shares = format_members(role, [number]), _shares(member, timeline.seconds)
@@ -36,7 +36,7 @@ def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
         EXPLANATION
         + share_legend([*SHARES, OTHER])
         + share_bars(bars)
-        + html_table(["member", *SHARES, OTHER], rows, "Time by member")
+        + html_table(["process", *SHARES, OTHER], rows, "Time by process")
         + Markup("<h3>Over time</h3>")
         + timeline.mark_legend()
         + _charts_over_time(reporting, timeline)
@@ -69,7 +69,7 @@ def _charts_over_time(members: Mapping[Who, Member], timeline: Timeline) -> Mark
     ]
     left_out = len(members) - len(charts)
     return Markup('<div class="many">{}</div>').format(Markup("").join(charts)) + (
-        note(f"{left_out} more members are in the table only.") if left_out > 0 else Markup("")
+        note(f"{left_out} more processes are in the table only.") if left_out > 0 else Markup("")
     )
 
 

@@ -17,7 +17,7 @@ def traffic(members: Mapping[Who, Member], links: Sequence[LinkPlan], timeline: 
     """``links``: those that were planned, to compare with what was measured."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
     if not any(member.num_bytes for member in labelled.values()):
-        return note("Nothing travelled between members.")
+        return note("Nothing travelled between processes.")
     lines = [
         timeline.rate_line(label, ((t.begin, t.end, t.num_bytes) for t in member.ticks))
         for label, member in labelled.items()
@@ -44,7 +44,7 @@ def _members_table(labelled: Mapping[str, Member]) -> Markup:
         for label, m in labelled.items()
     ]
     rows.append(("all", format_bytes(sum(m.num_bytes for m in labelled.values())), "", ""))
-    return html_table(["member", "sent", "a step", "steps done"], rows, "Bytes by member")
+    return html_table(["process", "sent", "a step", "steps done"], rows, "Bytes by process")
 
 
 def _range(bytes_per_step: Sequence[float]) -> str:

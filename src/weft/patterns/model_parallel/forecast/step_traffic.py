@@ -114,7 +114,7 @@ def _between_stages(split: ModelSplit, transport: str) -> list[LinkPlan]:
     assert split.facts.pipeline is not None
     return [
         LinkPlan(
-            members=f"stage worker {k} of {split.layout.pipeline}",
+            members=f"pipeline worker {k} of {split.layout.pipeline}",
             transport=transport,
             bytes_per_step=nbytes,
             what="activations to the next stage, gradients to the one before",
