@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import pytest
@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from weft.cli import app
 from weft.clusters import pick_cluster
 from weft.driver.supervision.bottleneck import Setting, Spent, diagnose
+from weft.driver.supervision.results import Totals
+from weft.events import Event
 from weft.options import describe
 from weft.patterns.registry import PATTERNS
 
@@ -177,6 +179,21 @@ def test_the_limit_is_named(name: str) -> None:
     assert found.text.startswith(kind)
     assert re.search(text, found.text), found.text
     assert "\n" not in found.text
+
+
+def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
+    """The waiting that new shares have taken away is no bottleneck any more, however long it lasted."""
+    totals = Totals(2 * STEPS + 1)
+
+    def kind_after(first: int, workers: list[Spent]) -> str:
+        for member, spent in enumerate(workers):
+            values = asdict(spent) | {"first": first, "last": first + STEPS - 1, "examples": 96 * STEPS}
+            totals.add(Event(kind="ticks", member=member, step=values["last"], values=values))
+        return diagnose(list(totals.spent.values()), HERE).kind
+
+    assert kind_after(2, SLOW) == "waiting"
+    totals.add(Event(kind="balance", member=0, step=STEPS + 1, values={"shares": [41, 41, 14], "reason": ""}))
+    assert kind_after(STEPS + 2, [worker(compute=13)] * 3) == "compute"
 
 
 TIMES = st.floats(0, 1e3)
