@@ -22,3 +22,11 @@ def test_no_collective_is_named_before_one_is_picked(pattern: Pattern) -> None:
     words = " ".join([*pattern.answers.values(), *(link.members for link in links)]).split()
     assert links
     assert not set(words) & set(COLLECTIVES)
+
+
+def test_a_preflight_module_without_learn_is_not_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The plan would lack what the pattern had to find out, and nobody would be told."""
+    monkeypatch.delattr(f"{AllReduce.preflight}.learn")
+    config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=20)
+    with pytest.raises(AttributeError, match="allreduce.preflight' has no attribute 'learn'"):
+        preflight(Regression(), AllReduce(), config)

@@ -220,6 +220,10 @@ class Pattern(ABC):
         """Whether each worker computes its share in several micro-batches."""
         return int(getattr(getattr(self, "within", self), "accumulate", 1)) > 1
 
+    def has_microbatches(self, facts: Facts) -> bool:
+        """Whether a worker calls the task's loss several times in a step."""
+        return self.accumulates
+
     def share_of(self, rank: int, workers: int) -> int:
         """Which share this worker draws."""
         return rank
@@ -241,6 +245,11 @@ class Pattern(ABC):
     def examples_per_update(self, facts: Facts, config: Config) -> float:
         """Drawn by all workers together."""
         return config.batch
+
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
+        """Passes that so many updates make over a training set of so many examples, whose last batch may be smaller."""
+        batches = updates * self.examples_per_update(facts, config) / config.batch
+        return batches / config.steps_per_epoch(examples)
 
     @property
     def leaves(self) -> str:

@@ -48,7 +48,7 @@ def make_plan(
         answers=pattern.answers,
         cluster=config.cluster,
         steps=total_steps,
-        epochs=epochs_of(total_steps, config, facts, pattern),
+        epochs=pattern.epochs_in(total_steps, facts.train_examples, facts, config) if facts.train_examples else None,
         batch=round(pattern.examples_per_update(facts, config)),
         num_parameters=sum(math.prod(p.shape) for p in facts.params),
         num_trainable=sum(math.prod(p.shape) for p in facts.params if p.trainable),
@@ -103,17 +103,6 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
     num = pattern.shares(config.workers)
     shares = (pattern.share_of(rank, config.workers) for rank in range(config.workers))
     return [config.batch * (share + 1) // num - config.batch * share // num for share in shares]
-
-
-def epochs_of(updates: int, config: Config, facts: Facts, pattern: Pattern) -> float | None:
-    """Passes over the training set; None: a stream does not tell its length."""
-    if not facts.train_examples:
-        return None
-    examples = updates * pattern.examples_per_update(facts, config)
-    if pattern.deals is not None:  # a client's last, smaller batch is counted by its examples
-        return examples / facts.train_examples
-    batches = examples / config.batch
-    return batches / config.steps_per_epoch(facts.train_examples)
 
 
 def how_messages_travel(specs: Sequence[LinkSpec]) -> dict[str, str]:

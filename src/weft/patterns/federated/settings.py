@@ -215,6 +215,10 @@ class FederatedOptions(Pattern):
         each = [self.examples_of(n, config.batch) for n in facts.clients]
         return self.drawn(len(each)) * sum(each) / len(each)
 
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
+        """A client's last, smaller batch is counted by its examples."""
+        return updates * self.examples_per_update(facts, config) / examples
+
     def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
         if self.updates(facts, config) >= ROUNDS:
             return {}

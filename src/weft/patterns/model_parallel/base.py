@@ -114,6 +114,9 @@ class SplitPattern(Pattern):
     def cuts_batches(self, workers: int) -> bool:
         return super().cuts_batches(workers) or self.layout(workers).pipeline > 1
 
+    def has_microbatches(self, facts: Facts) -> bool:
+        return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)
+
     def share_of(self, rank: int, workers: int) -> int:
         return self.layout(workers).share_of(rank)
 

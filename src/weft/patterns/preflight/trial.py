@@ -20,7 +20,7 @@ from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.patterns.base import Pattern
-from weft.patterns.facts import BufferFact, Facts, ParamFact
+from weft.patterns.facts import BufferFact, Casting, Facts, ParamFact
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
 from weft.patterns.preflight.data import Data, load_data, some_examples, without_small
@@ -81,7 +81,7 @@ def preflight(
     about_norm = about_joint_norm(model, name, config.workers, pattern.splits)
     if pattern.splits:
         check_not_compiled(model, name)
-    of_pattern = ask(pattern, "learn_before_step", task, model, casting, config)
+    of_pattern = learned_before_step(pattern, task, model, casting, config)
     params = trainable(model, name)
     lay = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
@@ -134,13 +134,7 @@ def preflight(
     beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
     writes = step.writes or evaluation.writes
     tried = TriedTask(task, config, model, optimizer, schedule, batch_of, held_out, beside, bool(step.sparse), writes)
-    of_pattern |= ask(pattern, "learn", tried)
-    if pattern.accumulates or ((stages := of_pattern.get("pipeline")) and stages.microbatches > 1):
-        told.append(about_repeated_buffers(task, model, *some, running))
-        if step.again:
-            told.append(
-                f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
-            )
+    of_pattern |= learned_after_step(pattern, tried)
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)
@@ -191,6 +185,13 @@ def preflight(
         memory_left=left,
         **of_pattern,
     )
+    if pattern.has_microbatches(facts):
+        if text := about_repeated_buffers(task, model, *some, running):
+            facts.warnings.append(text)
+        if step.again:
+            facts.warnings.append(
+                f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
+            )
     pattern.check(facts, config)
     mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
     facts = msgspec.structs.replace(facts, schedule_metric=watched_metric(task, mode, pattern.metric_goals(facts)))
@@ -213,11 +214,18 @@ def preflight(
     return facts
 
 
-def ask(pattern: Pattern, function: str, *arguments: Any) -> dict[str, Any]:
-    """The fields of Facts that this function of the pattern's preflight module finds; none if it has no such function."""
+def learned_before_step(
+    pattern: Pattern, task: Task, model: nn.Module, casting: Casting, config: Config
+) -> dict[str, Any]:
+    """The fields of Facts that the pattern finds in the untrained model. Few patterns look there."""
     module = importlib.import_module(pattern.preflight) if pattern.preflight else None
-    learn = getattr(module, function, None)
-    return {} if learn is None else dict(learn(pattern, *arguments))
+    learn = getattr(module, "learn_before_step", None)
+    return {} if learn is None else dict(learn(pattern, task, model, casting, config))
+
+
+def learned_after_step(pattern: Pattern, tried: TriedTask) -> dict[str, Any]:
+    """The fields of Facts that the pattern finds after the trial step. A preflight module must have ``learn``."""
+    return dict(importlib.import_module(pattern.preflight).learn(pattern, tried)) if pattern.preflight else {}
 
 
 LOOKED_AT = 100  # batches
