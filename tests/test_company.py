@@ -36,7 +36,10 @@ def work():
     time.sleep(0.01)
     print("nobody shall read this")
 with company(int(sys.argv[2]), work):
-    time.sleep(0.3)
+    until = time.monotonic() + 30
+    while time.monotonic() < until and sum(m.stat().st_size > 1 for m in os.scandir(marks)) < int(sys.argv[2]):
+        time.sleep(0.01)
+    time.sleep(0.1)  # one too many would show itself
     print("beside", len(os.listdir(marks)), flush=True)
     exec(sys.argv[3])
 print("alone", flush=True)

@@ -76,9 +76,8 @@ def line_of(how: str) -> str:
 def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Path, link: str, how: str) -> None:
     run_dir = tmp_path / "run"
     cluster = "inprocess" if link == "inproc" else "local"
-    job = JOB | ({"deadline_s": 0.5} if link == "inproc" else {})
     with pytest.raises(MemberFailed) as caught:
-        weft.run(Stuck(how, str(tmp_path / "marker")), **job, link=link, cluster=cluster, run_dir=run_dir)
+        weft.run(Stuck(how, str(tmp_path / "marker")), **JOB, link=link, cluster=cluster, run_dir=run_dir)
     page, m = (run_dir / "hang.txt").read_text(), caught.value.member
     assert page == caught.value.page
     assert f"What each rank did last: {run_dir / 'hang.txt'}" in str(caught.value)

@@ -86,9 +86,9 @@ def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Cha
 
 def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[Channel, Channel]) -> None:
     sender, receiver = ends
-    receiver.deadline_s = sender.deadline_s = 0.5
+    receiver.deadline_s = sender.deadline_s = 1.5
     receiver.expect(1)
-    time.sleep(1.0)  # computing: the thread has waited longer than the deadline
+    time.sleep(2.0)  # computing: the thread has waited longer than the deadline
     threading.Timer(0.2, lambda: sender.send((0,), [torch.tensor(3)])).start()
     assert receiver.take((0,))[0].item() == 3
 

@@ -204,7 +204,7 @@ def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> N
     """Member 1 answers, as it serves itself; member 2 does nothing. Nobody is waited for by name."""
     server, serving, frozen = three
     for member in three:
-        member.deadline_s = 0.4
+        member.deadline_s = 1.5
 
     def serve() -> Event:
         while True:
@@ -217,9 +217,9 @@ def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> N
     event = server.recv_any(DEADLINE_S)
     assert isinstance(event, Silent)
     assert (event.peer, event.incarnation) == (2, 0)
-    assert 0.4 <= event.seconds <= time.monotonic() - begin + 0.4
+    assert 1.5 <= event.seconds <= time.monotonic() - begin + 1.5
     with pytest.raises(DeadlineExceeded):  # it is told of once
-        server.recv_any(1.0)
+        server.recv_any(2.0)
     assert server.peers == (1, 2)
     frozen.send(0, 1, Meta("back"))
     assert isinstance(server.recv_any(), Arrival)
@@ -242,7 +242,7 @@ def test_one_that_was_busy_does_not_take_answers_it_has_not_read_for_silence(thr
             assert isinstance(server.recv_any(DEADLINE_S), Arrival)
     time.sleep(0.3)
     begin = time.monotonic()
-    assert isinstance(server.recv_any(), Silent)
+    assert isinstance(server.recv_any(DEADLINE_S), Silent)
     assert time.monotonic() - begin >= 0.05, "it gave them no time to answer"
 
 

@@ -164,7 +164,7 @@ def test_throttle_needs_sockets() -> None:
 def test_a_delay_adds_to_the_waiting_of_all() -> None:
     def fn(link: Link) -> tuple[float, float, float]:
         begin = time.monotonic()
-        FaultyLink(link, [delay(rank=1, seconds=0.2)], lambda: 0).all_reduce([torch.ones(1)])
+        FaultyLink(link, [delay(rank=1, seconds=1.5)], lambda: 0).all_reduce([torch.ones(1)])
         return link.traffic.wait_s, link.traffic.busy_s, time.monotonic() - begin
 
     for outcome in TRANSPORTS["inproc"](2)(fn):

@@ -288,7 +288,7 @@ def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: LocalSGD, 
 
 class Unhurried(Regression):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        time.sleep(0.005)
+        time.sleep(0.1)
         return super().loss(model, batch)
 
 
@@ -305,14 +305,14 @@ class StopAfterTheFirstSave:
 @pytest.mark.multiprocess
 def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 70, "batch": 24, "save_every": 14}
-    calm = weft.run(Unhurried(), LocalSGD(every=7), run_dir=tmp_path / "calm", **settings)
+    calm = weft.run(Regression(), LocalSGD(every=7), run_dir=tmp_path / "calm", **settings)
     with pytest.raises(weft.Interrupted, match="weft resume"):
         weft.run(Unhurried(), LocalSGD(every=7), run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
     stopped = [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "stopped"]
     assert len(stopped) == 1
     assert stopped[0] < 70
     assert stopped[0] % 7 == 0
-    assert weft.resume(tmp_path / "run", task=Unhurried()).steps == 70
+    assert weft.resume(tmp_path / "run", task=Regression()).steps == 70
     a, b = final_parameters(calm.run_dir), final_parameters(tmp_path / "run")
     assert all(torch.equal(a[n], b[n]) for n in a)
 

@@ -1021,7 +1021,7 @@ class Unhurried(Augmented):
     """Noise from all generators, and time for a signal."""
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        time.sleep(0.005)
+        time.sleep(0.1)
         return super().loss(model, batch)
 
 
@@ -1039,12 +1039,12 @@ def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path) -> None:
     """Whoever computes a share: its random numbers are its own."""
     settings: dict[str, Any] = {"workers": 3, "steps": 60, "batch": 24, "save_every": 10, "eval_every": 20}
     pattern = ParameterServer(servers=2)
-    calm = weft.run(Unhurried(), pattern, run_dir=tmp_path / "calm", **settings)
+    calm = weft.run(Augmented(), pattern, run_dir=tmp_path / "calm", **settings)
     with pytest.raises(weft.Interrupted, match="weft resume"):
         weft.run(Unhurried(), pattern, run_dir=tmp_path / "run", observer=StopAfterTheFirstSave(), **settings)
     (stopped,) = [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "stopped"]
     assert 10 <= stopped < 60
-    result = weft.resume(tmp_path / "run", task=Unhurried())
+    result = weft.resume(tmp_path / "run", task=Augmented())
     assert (result.steps, result.loss) == (60, calm.loss)
     a, b = final_parameters(calm.run_dir), final_parameters(tmp_path / "run")
     assert all(torch.equal(a[n], b[n]) for n in a)

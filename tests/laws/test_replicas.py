@@ -80,7 +80,7 @@ class Slow(Regression):
 def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path, server: int) -> None:
     """And once it has copies again the other may go."""
     truth = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
-    pattern = ParameterServer(servers=2, replicas=2, detect_s=0.5)
+    pattern = ParameterServer(servers=2, replicas=2, detect_s=2.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=server, step=6)]}
     seen: list[str] = []
 

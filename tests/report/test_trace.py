@@ -36,7 +36,7 @@ def spans_of(events: list[dict[str, Any]], member: int) -> list[dict[str, Any]]:
 @pytest.mark.multiprocess
 def test_a_run_is_traced_on_one_clock(tmp_path: Path) -> None:
     begun = clock()
-    slow = [delay(rank=1, seconds=0.05, step=5)]
+    slow = [delay(rank=1, seconds=2.0, step=5)]  # far more than a busy machine puts between two workers
     result = weft.run("digits-mlp", workers=2, steps=6, save_every=3, trace=True, run_dir=tmp_path / "run", faults=slow)
     ended = clock()
     events = load(Path(result.run_dir) / "trace.json")

@@ -108,5 +108,5 @@ def test_slow_loading_sleeps_once_a_batch(clock: Clock) -> None:
 def test_own_time_goes_on_while_a_thread_sleeps() -> None:
     """Work that waits for a device or a disk is work."""
     begun = own_time()
-    time.sleep(0.05)
+    time.sleep(0.5)
     assert own_time() - begun > 0.025
