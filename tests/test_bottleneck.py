@@ -61,7 +61,7 @@ SLOW_WORKER = slow(rank=2, factor=SLOW_S / COMPUTE_S + 1)
 CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
     "compute": (Sleeper(compute_s=2 * SLOW_S), [], "compute: "),  # a loss of a fifth of the time would be named
     "latency": (Sleeper(), [delay(rank=1, seconds=SLOW_S)], "latency: "),
-    "latency of all": (Sleeper(), [delay(rank=r, seconds=SLOW_S / 2) for r in range(3)], "latency: "),
+    "latency of all": (Sleeper(), [delay(rank=r, seconds=SLOW_S) for r in range(3)], "latency: "),
     "bandwidth": (Sleeper(width=512), [throttle(rank=r, bytes_per_s=3_000_000) for r in range(3)], "bandwidth: "),
     "slow loader": (Sleeper(), [slow_loading(rank=1, seconds=SLOW_S)], f"loading: worker 1 takes {SLOW_MS}"),
     "slow loaders": (Sleeper(), [slow_loading(rank=r, seconds=SLOW_S) for r in range(3)], "loading: fetching examples"),

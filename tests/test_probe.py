@@ -305,6 +305,6 @@ def test_between_hosts_auto_compresses_and_says_why(tmp_path: Path) -> None:
         assert (code, other_code) == (0, 0), err + other_err
     config = RunFolder(tmp_path / "run").config()
     assert config.measured is not None
-    assert 0 < config.measured.bytes_per_s < 1.5 * HUNDRED_MBIT  # a busy machine only makes it less
+    assert HUNDRED_MBIT / 7 < config.measured.bytes_per_s < 1.5 * HUNDRED_MBIT  # a busy machine only makes it less
     assert config.pattern_options["compress"] != "none"
     assert " Mbit/s " in plan_of(tmp_path / "run")["choices"]["compress"]

@@ -169,7 +169,7 @@ def test_a_delay_adds_to_the_waiting_of_all() -> None:
 
     for outcome in TRANSPORTS["inproc"](2)(fn):
         wait_s, busy_s, elapsed_s = outcome.get()
-        assert wait_s > 0.1  # also of the rank whose messages leave late
+        assert wait_s > 0.5  # also of the rank whose messages leave late
         assert busy_s > 0
         assert wait_s + busy_s <= elapsed_s
 

@@ -70,7 +70,7 @@ class Slow(Regression):
     """Long enough that a server is missed, followed, and back before the end."""
 
     def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
-        time.sleep(0.02 if torch.is_grad_enabled() else 0.0)
+        time.sleep(0.06 if torch.is_grad_enabled() else 0.0)
         return super().loss(model, batch)
 
 

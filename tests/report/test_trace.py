@@ -59,7 +59,7 @@ def test_a_run_is_traced_on_one_clock(tmp_path: Path) -> None:
     (late,) = [s for s in spans_of(events, 1) if s["name"] == "all_reduce" and s["args"]["step"] == 5]
     waits = [s for s in spans_of(events, 0) if s["name"] == "wait" and s["args"]["step"] == 5]
     longest = max(waits, key=lambda s: s["dur"])
-    assert longest["dur"] >= 40_000
+    assert longest["dur"] >= 1_000_000
     assert longest["ts"] < late["ts"] <= longest["ts"] + longest["dur"] + SLACK_US
     assert {e["name"] for e in events if e["ph"] == "i"} >= {"saved", "finished"}
     assert {e["name"] for e in events if e["ph"] == "C"} >= {"cpu_percent", "rss_bytes"}

@@ -109,4 +109,4 @@ def test_own_time_goes_on_while_a_thread_sleeps() -> None:
     """Work that waits for a device or a disk is work."""
     begun = own_time()
     time.sleep(0.5)
-    assert own_time() - begun > 0.025
+    assert own_time() - begun > 0.25
