@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow.parquet
 import pytest
 import torch
-from tests.laws.reference import Regression, distance
+from tests.support.reference import Regression, distance
 from torch import Tensor, nn
 from typer.testing import CliRunner
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.variants import rest_slow
+from tests.support.tiers import rest_slow
 
 import weft
 from weft.finished_run.difference import final_parameters

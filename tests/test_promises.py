@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.command_line import weft_command
+from tests.support.command_line import weft_command
 
 pytestmark = pytest.mark.multiprocess
 

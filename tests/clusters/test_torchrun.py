@@ -19,9 +19,10 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from tests.laws.reference import distance
-from tests.test_origin import TASK as WORDS
-from tests.test_origin import two_folders
+from tests.support.origin import TASK as WORDS
+from tests.support.origin import two_folders
+from tests.support.reference import distance
+from tests.support.torchrun import LIMIT_S, TORCHRUN, finished, on_host, on_two_hosts, torchrun
 
 import weft
 from weft.cli.exit_status import FIRST_WORD_S
@@ -31,12 +32,10 @@ from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
-from weft.testing.hosts import Host, hosts
+from weft.testing.hosts import hosts
 
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 JOB = {"steps": 60, "batch": 60, "save_every": 20, "seed": 5, "dtype": "float64"}
 GONE_S = 20.0
-LIMIT_S = 100.0
 
 WHOLE = {
     "RANK": "1",
@@ -180,26 +179,6 @@ def weft_run(run_dir: Path, *extra: str, **settings: object) -> list[str]:
     return ["run", "digits-mlp", *arguments(**{**JOB, **settings}), "--run-dir", str(run_dir), *extra]
 
 
-def torchrun(*command: str, nproc: int = 2, options: tuple[str, ...] = (), **more: object) -> subprocess.Popen[str]:
-    """One host. --standalone takes a free port."""
-    return subprocess.Popen(
-        [*TORCHRUN, "--standalone", "--nproc-per-node", str(nproc), *options, *command],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        **more,
-    )
-
-
-def finished(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    try:
-        out, err = process.communicate(timeout=LIMIT_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        raise
-    return process.returncode, out, err
-
-
 def assert_bit_equal(run_dir: Path, truth: dict[str, torch.Tensor]) -> None:
     got = final_parameters(run_dir)
     assert got.keys() == truth.keys()
@@ -243,20 +222,6 @@ def test_one_host_ends_with_the_parameters_of_local(tmp_path: Path, truth: dict,
     assert result["steps"] == 60
     assert (tmp_path / "run" / "result.json").exists()
     assert_bit_equal(tmp_path / "run", truth)
-
-
-def on_two_hosts(pair: list[Host], arguments_: list[str], *options: str, nproc: int = 1) -> list[subprocess.Popen[str]]:
-    return [on_host(pair, k, arguments_, *options, nproc=nproc) for k in range(2)]
-
-
-def on_host(
-    pair: list[Host], k: int, arguments_: list[str], *options: str, nproc: int = 1, nodes: str = "2", **more: object
-) -> subprocess.Popen[str]:
-    """torchrun on one of them; the names of these hosts are not known to each other, so addresses are given."""
-    meet = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{pair[0].address}:29400", "--rdzv-id", "two"]
-    conf = ["--rdzv-conf", f"is_host={int(k == 0)},last_call_timeout=1", "--local-addr", pair[k].address]
-    command = [*TORCHRUN, "--nnodes", nodes, "--nproc-per-node", str(nproc), *meet, *conf, *options, *arguments_]
-    return pair[k].popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **more)
 
 
 def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:

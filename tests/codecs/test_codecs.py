@@ -10,7 +10,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.codecs.exchanged import exchange_all
+from tests.support.codec_exchange import exchange_all
 from torch import Tensor
 
 from weft.codecs.base import Codec, Keys

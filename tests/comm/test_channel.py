@@ -13,7 +13,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.comm.test_links import connect_inproc
+from tests.support.links import connect_inproc
 
 from weft.comm.channel import Channel, close_all, fail_together, packed, unpacked
 from weft.comm.collectives import RingLink

@@ -11,9 +11,9 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.comm import test_links
-from tests.comm.test_links import TRANSPORTS, connect_inproc, connect_tcp, inproc
-from tests.variants import rest_slow
+from tests.support import links
+from tests.support.links import TRANSPORTS, connect_inproc, connect_tcp, inproc
+from tests.support.tiers import rest_slow
 
 from weft import cost
 from weft.comm import collectives
@@ -164,7 +164,7 @@ def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str, sends: int) -> N
 
     def connect(rank: int, world: int, listeners: Any, deadline_s: float) -> Link:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(test_links, "TcpEndpoint", DyingEndpoint)
+            patch.setattr(links, "TcpEndpoint", DyingEndpoint)
             return connect_tcp(rank, world, listeners, deadline_s, algorithm)
 
     def fn(link: Link) -> tuple[tuple[int, ...], float]:

@@ -8,73 +8,21 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
-from typing import Any
 
 import pytest
+from tests.support.endpoints import DEADLINE_S, Mesh, in_thread, kill
 
 from weft.comm import endpoint as endpoint_module
 from weft.comm import framing, tcp_connection
 from weft.comm.endpoint import Arrival, Endpoint, Event, Joined, Lost, Silent
 from weft.comm.framing import HEADER_BYTES, Head, Kind, Meta
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.shm import Region, ShmEndpoint
 from weft.comm.tcp import TcpEndpoint, listen
-from weft.comm.tls import make_key
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
-
-DEADLINE_S = 20.0
-
-
-def in_thread(fn: Callable[[], Any]) -> Callable[[], Any]:
-    """Start fn; the function returned waits for its result."""
-    result: list[Any] = []
-
-    def go() -> None:
-        try:
-            result.append(fn())
-        except BaseException as error:
-            result.append(error)
-
-    thread = threading.Thread(target=go, daemon=True)
-    thread.start()
-
-    def wait() -> Any:
-        thread.join(DEADLINE_S)
-        assert result, "hangs"
-        if isinstance(result[0], BaseException):
-            raise result[0]
-        return result[0]
-
-    return wait
-
-
-class Mesh:
-    """TCP endpoints of one process, and their addresses; with a heap each of ``heap`` bytes, if that is given."""
-
-    def __init__(self, num_members: int, heap: int = 0, key: str = "") -> None:
-        self.key = key
-        listeners = [listen() for _ in range(num_members)]
-        self.region = Region.create(num_members, heap) if heap else None
-        self.addresses = {k: sock.getsockname() for k, sock in enumerate(listeners)}
-        waits = [in_thread(lambda k=k: self.join(k, listeners[k])) for k in range(num_members)]
-        self.members: list[TcpEndpoint] = [wait() for wait in waits]
-
-    def join(self, member: int, listener: socket.socket, incarnation: int = 0, rejoin: bool = False) -> TcpEndpoint:
-        if self.region is not None:
-            ranks = {k: k for k in self.addresses}
-            return ShmEndpoint(member, listener, self.addresses, self.region, ranks, DEADLINE_S, incarnation, rejoin)
-        return TcpEndpoint(member, listener, self.addresses, DEADLINE_S, incarnation, rejoin, key=self.key)
 
 
 def tcp_endpoints(num_members: int) -> list[Endpoint]:
     return list(Mesh(num_members).members)
-
-
-@pytest.fixture(scope="session")
-def key(tmp_path_factory: pytest.TempPathFactory) -> str:
-    path = tmp_path_factory.mktemp("key") / "swarm.key"
-    make_key(path)
-    return str(path)
 
 
 @pytest.fixture(params=["inproc", "tcp", "shm", "tls"])
@@ -89,14 +37,6 @@ def three(request: pytest.FixtureRequest, key: str) -> Iterator[list[Endpoint]]:
     yield members
     for member in members:
         member.close()
-
-
-def kill(endpoint: Endpoint) -> None:
-    """What the kernel does when the process of a TCP endpoint is killed."""
-    assert isinstance(endpoint, TcpEndpoint)
-    for connection in endpoint._connected.values():
-        connection.sock.close()
-    endpoint._listener.close()
 
 
 def test_a_server_hears_all_and_answers(three: list[Endpoint]) -> None:

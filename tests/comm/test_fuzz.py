@@ -12,8 +12,8 @@ from contextlib import closing, suppress
 import psutil
 import pytest
 import torch
-from tests.comm.fuzz import frame, mutate, streams
-from tests.variants import rest_slow
+from tests.support.fuzz import frame, mutate, streams
+from tests.support.tiers import rest_slow
 
 from weft.comm import framing
 from weft.comm.collectives import RingLink

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed
-from tests.variants import rest_slow
+from tests.support.tiers import rest_slow
 
 from weft.comm.collectives import RingLink
 from weft.comm.hierarchical import HierarchicalLink, join_hosts

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.comm.kills import Trial, commit, standing
-from tests.variants import rest_slow
+from tests.support.link_kills import Trial, commit, standing
+from tests.support.tiers import rest_slow
 
 from weft.comm.shm import supported
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.comm.test_endpoint import DEADLINE_S, Mesh, in_thread
+from tests.support.endpoints import DEADLINE_S, Mesh, in_thread
 
 from weft.comm import framing
 from weft.comm.endpoint import Arrival, Endpoint, Joined, Lost, Place, Sending

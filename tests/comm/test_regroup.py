@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from tests.comm.test_endpoint import Mesh, in_thread, kill
+from tests.support.endpoints import Mesh, in_thread, kill
 
 from weft.comm.endpoint import Endpoint
 from weft.comm.inproc import inproc_endpoints

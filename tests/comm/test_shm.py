@@ -14,7 +14,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.variants import rest_slow
+from tests.support.tiers import rest_slow
 
 from weft.comm.link import Link
 from weft.comm.shm import Region, ShmLink, plan, supported

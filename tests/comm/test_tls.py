@@ -9,15 +9,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.comm.test_endpoint import Mesh, in_thread, key
+from tests.support.endpoints import Mesh, in_thread
 
 from weft.comm.collectives import RingLink
 from weft.comm.endpoint import Endpoint
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.comm.tls import context_of, make_key
 from weft.errors import ConfigError, DeadlineExceeded
-
-__all__ = ["key"]  # the fixture
 
 
 @pytest.mark.parametrize("numel", [1, 1000, 3_000_000])

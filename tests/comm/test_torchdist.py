@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from tests.comm.test_links import TRANSPORTS
+from tests.support.links import TRANSPORTS
 
 from weft.comm.link import Link
 from weft.comm.torch_distributed import INLINE_BYTES, TorchDistLink

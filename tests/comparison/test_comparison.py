@@ -6,41 +6,17 @@ import math
 
 import msgspec
 import pytest
+from tests.support.comparisons import evaluation, row, trial
 
 from weft.comparison.advice import advise
 from weft.comparison.entries import parse_entries, parse_entry
 from weft.comparison.goal import asked_goal, implied_goal, parse_target
 from weft.comparison.length import steps_of, steps_within
 from weft.comparison.measure import read_trial
-from weft.comparison.results import Evaluation, Goal, Row, Trial
+from weft.comparison.results import Goal, Trial
 from weft.errors import ConfigError, UnknownName
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
-
-
-def evaluation(seconds: float, **metrics: float) -> Evaluation:
-    return Evaluation(
-        step=round(10 * seconds), examples=round(100 * seconds), seconds=seconds, bytes=0, metrics=metrics
-    )
-
-
-def trial(*evaluations: Evaluation, bytes_per_worker: float = 1000.0, waiting: float = 0.1) -> Trial:
-    last = evaluations[-1]
-    return Trial(
-        run_dir="",
-        steps=last.step,
-        examples=last.examples,
-        seconds=last.seconds,
-        examples_per_s=last.examples / last.seconds,
-        bytes_per_worker=bytes_per_worker,
-        peak_memory=0,
-        time={"compute": 1 - waiting, "communication": 0.0, "waiting": waiting, "data": 0.0},
-        evaluations=list(evaluations),
-    )
-
-
-def row(entry: str, *trials: Trial) -> Row:
-    return Row(entry=entry, pattern=entry, trials=list(trials))
 
 
 def rising(seconds: float, end: float = 0.9) -> Trial:

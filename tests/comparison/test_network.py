@@ -11,7 +11,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.laws.reference import distance
+from tests.support.reference import distance
 
 import weft
 from weft.comparison import shaped_network

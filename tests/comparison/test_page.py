@@ -14,10 +14,10 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.command_line import weft_command
-from tests.comparison.test_comparison import evaluation, row, trial
-from tests.laws.reference import Regression
-from tests.report.browser import CHROMIUM, browser
+from tests.support.browser import CHROMIUM, browser
+from tests.support.command_line import weft_command
+from tests.support.comparisons import evaluation, row, trial
+from tests.support.reference import Regression
 
 import weft
 from weft.comparison.advice import advise

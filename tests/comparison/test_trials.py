@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.command_line import weft_command
-from tests.laws.reference import Regression
+from tests.support.command_line import weft_command
+from tests.support.reference import Regression
 from torch import Tensor, nn
 
 import weft
@@ -112,7 +112,7 @@ def test_after_an_interruption_the_same_call_goes_on(tmp_path: Path) -> None:
 def test_a_task_that_has_changed_begins_anew(tmp_path: Path) -> None:
     """What was measured of the old one does not stand beside what comes of the new one."""
     file = tmp_path / "task.py"
-    file.write_text("from tests.laws.reference import Regression\n\n\nclass Mine(Regression):\n    pass\n")
+    file.write_text("from tests.support.reference import Regression\n\n\nclass Mine(Regression):\n    pass\n")
     how: dict[str, Any] = {"rounds": 1, "checks": False, "run_dir": tmp_path / "all", **SETTINGS}
     weft.compare(str(file), "allreduce", **how)
     file.write_text(file.read_text() + "    rate = 2\n")

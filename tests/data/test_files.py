@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+from tests.support.table_files import german, spreadsheet
 
 from weft.data import Shards
 from weft.data.formats import Csv
@@ -39,10 +40,6 @@ def table(
     return "".join(separator.join(row) + end for row in ([[*names]] if names else []) + rows)
 
 
-def german(x: float) -> str:
-    return f"{x:,.2f}".translate(str.maketrans(",.", ".,"))
-
-
 def read(path: Path, **options: Any) -> Any:
     shards = Shards(path, **options)
     reader = Reader(shards, shards.scan())
@@ -62,32 +59,6 @@ def zstd(text: str) -> bytes:
     with pa.CompressedOutputStream(out, "zstd") as stream:
         stream.write(text.encode())
     return out.getvalue().to_pybytes()
-
-
-def spreadsheet(rows: list[tuple[Any, ...]]) -> bytes:
-    """The least that is an .xlsx file."""
-    main, kinds = "http://schemas.openxmlformats.org/", "application/vnd.openxmlformats-officedocument.spreadsheetml."
-    relation = f"{main}officeDocument/2006/relationships"
-
-    def cell(value: Any) -> str:
-        if isinstance(value, str):
-            return f'<c t="inlineStr"><is><t>{value}</t></is></c>'
-        return f"<c><v>{value}</v></c>"
-
-    body = "".join(f"<row>{''.join(map(cell, row))}</row>" for row in rows)
-    files = {
-        "[Content_Types].xml": f'<Types xmlns="{main}package/2006/content-types"><Default Extension="rels" ContentType="application/vnd.openxmlformats-package.relationships+xml"/>'
-        f'<Override PartName="/xl/workbook.xml" ContentType="{kinds}sheet.main+xml"/><Override PartName="/xl/worksheets/sheet1.xml" ContentType="{kinds}worksheet+xml"/></Types>',
-        "_rels/.rels": f'<Relationships xmlns="{main}package/2006/relationships"><Relationship Id="r1" Type="{relation}/officeDocument" Target="xl/workbook.xml"/></Relationships>',
-        "xl/workbook.xml": f'<workbook xmlns="{main}spreadsheetml/2006/main" xmlns:r="{relation}"><sheets><sheet name="Data" sheetId="1" r:id="r1"/></sheets></workbook>',
-        "xl/_rels/workbook.xml.rels": f'<Relationships xmlns="{main}package/2006/relationships"><Relationship Id="r1" Type="{relation}/worksheet" Target="worksheets/sheet1.xml"/></Relationships>',
-        "xl/worksheets/sheet1.xml": f'<worksheet xmlns="{main}spreadsheetml/2006/main"><sheetData>{body}</sheetData></worksheet>',
-    }
-    out = io.BytesIO()
-    with zipfile.ZipFile(out, "w") as archive:
-        for name, text in files.items():
-            archive.writestr(name, text)
-    return out.getvalue()
 
 
 def page(head: str = "", *, closed: bool = True) -> str:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.laws.reference import Regression
+from tests.support.reference import Regression
 from torch.utils.data import TensorDataset
 
 from weft import AllReduce

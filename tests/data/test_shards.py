@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.data.streaming import FORMATS, ids_of, write, write_shards
+from tests.support.streaming import FORMATS, ids_of, write, write_shards
 
 from weft.data import Shards
 from weft.data.formats import Csv, Lines, Windows

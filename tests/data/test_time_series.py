@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.data.test_files import german, spreadsheet
+from tests.support.table_files import german, spreadsheet
 
 from weft.data.series.missing_values import Missing
 from weft.errors import ConfigError, DataError, UnknownName

@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.laws.reference import Odd, Ragged, Regression, distance, seed, train_plainly
-from tests.variants import rest_slow
+from tests.support.reference import Odd, Ragged, Regression, distance, seed, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL, STEPS, OneTwoFive, train
 from torch import Tensor, nn
 
 import weft
@@ -22,22 +23,6 @@ from weft.finished_run.difference import final_parameters
 from weft.resilience import checkpoint
 from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
-
-STEPS = 12
-EQUAL = 1e-9
-
-
-def train(tmp_path: Path, task: weft.Task, workers: int, **settings: Any) -> dict[str, Tensor]:
-    settings = {
-        "cluster": "inprocess",
-        "dtype": "float64",
-        "steps": STEPS,
-        "seed": 3,
-        "run_dir": tmp_path / "run",
-    } | settings
-    result = weft.run(task, workers=workers, **settings)
-    return final_parameters(result.run_dir)
-
 
 TASKS = {
     "regression": (lambda: Regression(), 24),
@@ -75,15 +60,6 @@ def test_float32_after_five_sgd_steps(tmp_path: Path) -> None:
 
 
 # -- the weight law
-
-
-class OneTwoFive(partition.Partitioner):
-    """Three shards of 1:2:5."""
-
-    name = "one-two-five"
-
-    def _owners(self, groups: Any, shards: int, rng: np.random.Generator) -> Any:
-        return rng.choice(np.repeat(np.arange(3), (1, 2, 5)), size=len(groups))
 
 
 def joined_batches(task: weft.Task, workers: int, batch: int, spec: str, run_seed: int) -> Any:
@@ -157,7 +133,7 @@ def test_batchnorm_statistics_are_the_weighted_mean(tmp_path: Path, monkeypatch:
     """One step from the same start: the joined statistics are the mean of each share's, weighted by its examples."""
     monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
     got = train(tmp_path, Normed(), 3, batch=40, steps=1, partition="one-two-five")
-    from tests.laws.reference import seed
+    from tests.support.reference import seed
 
     from weft.data.seeding import key_int
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Augmented, Odd, Ragged, Regression, distance, train_plainly
+from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_plainly
 
 import weft
 from weft.data import load_balancing

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import distance
-from tests.variants import rest_slow
+from tests.support.reference import distance
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 
 import weft

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, seed
+from tests.support.reference import Regression, distance, seed
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typer.testing import CliRunner

@@ -9,15 +9,14 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Odd, Regression, distance, train_apart, train_plainly
-from tests.laws.test_allreduce import EQUAL, train
-from tests.variants import rest_slow
+from tests.support.reference import Odd, Regression, distance, train_apart, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL, train
 from torch import Tensor, nn, optim
 from torch.optim import lr_scheduler
 
 import weft
 from weft import AllReduce, LocalSGD
-from weft.codecs import spec
 from weft.config import Config, TaskRef
 from weft.errors import ConfigError, Incompatible, MemberFailed, UnknownName
 from weft.events import read_events
@@ -32,11 +31,6 @@ STEPS = 12
 #: these leave nothing out, at full rate or full rank
 LOSSLESS = ["topk:1:full", "randomk:1", "blocks:1", "powersgd:64"]
 BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5", "powersgd:2"]
-
-
-@pytest.fixture
-def everything_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spec, "MIN_NUMEL", 2)
 
 
 def parameters(result_dir: Path) -> dict[str, Tensor]:

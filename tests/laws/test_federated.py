@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.laws.reference import Regression, cast, distance, seed, train_plainly
-from tests.laws.test_allreduce import EQUAL, train
-from tests.variants import rest_slow
+from tests.support.reference import Regression, cast, distance, seed, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL, train
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,34 +10,24 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.laws.reference import Odd, Regression, cast, distance, seed, train_plainly
-from tests.laws.test_allreduce import EQUAL
-from tests.laws.test_allreduce import train as train_under
-from tests.laws.test_compression import everything_is_large
-from tests.variants import rest_slow
-from torch import Tensor
+from tests.support.gossip import STEPS, mean_of, train, train_peers
+from tests.support.reference import Odd, Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL
+from tests.support.training import train as train_under
 
 import weft
 from weft import Gossip
 from weft.config import RunFolder
-from weft.data.sampler import Sampler
-from weft.data.seeding import key_int
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import OWN
-from weft.patterns.gossip.graph import KINDS, Graph, make_graph
+from weft.patterns.gossip.graph import KINDS, make_graph
 from weft.resilience import checkpoint
 from weft.testing import raise_error
 
-__all__ = ["everything_is_large"]  # the fixture
-
-STEPS = 14
 RULES = ("atc", "dpsgd", "tracking", "push-sum")
-
-
-def train(tmp_path: Path, task: weft.Task, workers: int, pattern: Gossip, **settings: Any) -> dict[str, Tensor]:
-    return train_under(tmp_path, task, workers, pattern=pattern, steps=STEPS, **{"batch": 24, **settings})
 
 
 # -- graphs
@@ -167,70 +156,6 @@ def test_all_with_all_is_allreduce_for_sgd(tmp_path: Path, rule: Any, workers: i
     truth = train_plainly(Regression("plain"), steps=STEPS, batch=24, run_seed=3)
     got = train(tmp_path, Regression("plain"), workers, Gossip(graph="complete", rule=rule))
     assert distance(got, truth) <= EQUAL
-
-
-def train_peers(
-    task: weft.Task, graph: Graph, rule: str, *, every: int = 1, steps: int = STEPS, batch: int = 24, run_seed: int = 3
-) -> list[dict[str, Tensor]]:
-    """Each rule as its paper has it, in one process: all peers' parameters in a matrix, mixed by another."""
-    n = graph.peers
-    seed(key_int(run_seed, "data"))
-    train, _ = task.data()
-    collate = task.collate or torch.utils.data.default_collate
-    models = []
-    for _ in range(n):
-        seed(key_int(run_seed, "init"))
-        models.append(task.model().double())
-    params = [[p for p in model.parameters() if p.requires_grad] for model in models]
-    optimizers = [task.optimizer(own) for own in params]
-    schedules = [task.schedule(optimizer, steps) for optimizer in optimizers]
-    samplers = [Sampler(len(train), batch, rank, n, run_seed) for rank in range(n)]
-
-    def rows(of: Sequence[Sequence[Tensor]]) -> Tensor:
-        return torch.stack([torch.cat([t.detach().flatten() for t in own]) for own in of])
-
-    def put(matrix: Tensor, into: Sequence[Sequence[Tensor]]) -> None:
-        for row, own in zip(matrix, into, strict=True):
-            for t, part in zip(own, row.split([t.numel() for t in own]), strict=True):
-                t.data.copy_(part.view(t.shape))
-
-    weight = torch.ones(n, 1, dtype=torch.float64)
-    pushed, before = rows(params), rows(params)  # x, and z as of the last round
-    tracked = last = torch.zeros_like(pushed)
-    for step in range(steps):
-        mixing = torch.from_numpy(graph.rounds[step // every % len(graph.rounds)])
-        drawn = [sampler.next().indices for sampler in samplers]
-        for own, model, optimizer, indices in zip(params, models, optimizers, drawn, strict=True):
-            optimizer.zero_grad(set_to_none=False)
-            data = cast(collate([train[int(k)] for k in indices]), torch.float64)
-            task.loss(model, data).backward()
-            for p in own:
-                p.grad = torch.zeros_like(p) if p.grad is None else p.grad * (len(indices) * n / sum(map(len, drawn)))
-        gradients = rows([[p.grad for p in own] for own in params])
-        if rule == "tracking":
-            tracked = tracked + gradients - last
-            last = gradients
-            put(tracked, [[p.grad for p in own] for own in params])
-        due = (step + 1) % every == 0
-        if rule == "dpsgd" and due:
-            put(mixing @ rows(params), params)
-        for optimizer, schedule in zip(optimizers, schedules, strict=True):
-            optimizer.step()
-            schedule.step()
-        if rule == "push-sum" and due:
-            pushed = mixing @ (pushed + rows(params) - before)
-            weight = mixing @ weight
-            put(pushed / weight, params)
-            before = rows(params)
-        elif rule != "dpsgd" and due:
-            put(mixing @ rows(params), params)
-            tracked = mixing @ tracked
-    return [{name: t.detach() for name, t in model.state_dict().items()} for model in models]
-
-
-def mean_of(models: Sequence[dict[str, Tensor]], weights: Sequence[float] = ()) -> dict[str, Tensor]:
-    weights = weights or [1 / len(models)] * len(models)
-    return {name: sum(w * m[name] for w, m in zip(weights, models, strict=True)) for name in models[0]}
 
 
 @pytest.mark.parametrize(

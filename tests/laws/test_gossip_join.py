@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.laws.reference import Odd, Regression
-from tests.laws.test_join import OtherData, OtherModel, Watcher, events_of
+from tests.support.joining import OtherData, OtherModel, Watcher, events_of
+from tests.support.reference import Odd, Regression
 from torch import Tensor, nn
 
 import weft

@@ -13,10 +13,10 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.laws.reference import Regression, distance
-from tests.laws.test_allreduce import EQUAL
-from tests.laws.test_gossip import STEPS, mean_of, train, train_peers
-from tests.laws.test_join import Watcher, events_of
+from tests.support.gossip import STEPS, mean_of, train, train_peers
+from tests.support.joining import Watcher, events_of
+from tests.support.reference import Regression, distance
+from tests.support.training import EQUAL
 
 import weft
 from weft import Gossip

@@ -15,11 +15,11 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from tests.laws.gossip_kills import PRELOAD, run_with_kills
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_allreduce import EQUAL
-from tests.laws.test_join import Joiners, Watcher, events_of, helpers
-from tests.variants import rest_slow
+from tests.support.gossip_kills import PRELOAD, run_with_kills
+from tests.support.joining import Joiners, Watcher, events_of
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL
 from torch import Tensor, nn
 
 import weft
@@ -38,7 +38,6 @@ from weft.tasks.digits import DigitsMLP
 from weft.testing import freeze, kill, raise_error
 from weft.testing.hosts import hosts
 
-__all__ = ["helpers"]  # the fixture
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3}
 
 
@@ -239,7 +238,7 @@ def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, patt
 @pytest.mark.slow
 @pytest.mark.multiprocess
 def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) -> None:
-    """A little of what ``python -m tests.laws.gossip_chaos`` does."""
+    """A little of what ``python -m tests.support.gossip_chaos`` does."""
     with weft.warm(PRELOAD):
         for seed, pattern in enumerate([Gossip(), Gossip(rule="adpsgd")]):
             outcome = run_with_kills(pattern, "tcp", 5, seed, tmp_path / pattern.rule)

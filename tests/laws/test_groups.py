@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_unusual import Stack
-from tests.variants import rest_slow
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tasks import Stack
+from tests.support.tiers import rest_slow
 from torch import nn
 from torch.utils.data import Dataset, Subset
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws import chaos
-from tests.laws.reference import Odd, Regression, distance, train_plainly
-from tests.variants import rest_slow
+from tests.support import chaos
+from tests.support.reference import Odd, Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
 from torch import nn
 
 from weft.errors import DeadlineExceeded, PeerLost

@@ -10,73 +10,33 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 import pytest
-from tests.laws.reference import Odd, Regression, distance, train_plainly
-from tests.laws.test_parameter_server import EQUAL
-from tests.variants import rest_slow
-from torch import nn
-from torch.utils.data import Dataset, TensorDataset
+from tests.support.joining import Joiners, OtherData, OtherModel, Watcher, events_of
+from tests.support.parameter_server import EQUAL
+from tests.support.reference import Odd, Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
 
 import weft
 from weft import ParameterServer
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.config import Config, RunFolder, TaskRef
-from weft.driver.join_client import Stay, Visit
+from weft.config import Config, TaskRef
+from weft.driver.join_client import Visit
 from weft.driver.supervision.entrance import Hello, Refusal
 from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_server import JoinServer, Offer
 from weft.driver.supervision.stopping import Interrupts
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
-from weft.events import Event, read_events
+from weft.events import Event
 from weft.finished_run.difference import final_parameters
-from weft.report.exporters import Silent
 from weft.testing import kill
 from weft.validation import join_address
 
 STEPS = 60
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3, "steps": STEPS}
-
-
-class Watcher(Silent):
-    """Calls ``on[kind]`` once, with the event, as soon as there is one."""
-
-    def __init__(self, **on: Callable[[Event], object]) -> None:
-        self.on = on
-
-    def on_event(self, event: Event) -> None:
-        if found := self.on.pop(event.kind, None):
-            found(event)
-
-
-def events_of(run_dir: Path, *kinds: str) -> list[Event]:
-    return [e for e in read_events(RunFolder(run_dir).events) if e.kind in kinds]
-
-
-@pytest.fixture
-def helpers() -> Any:
-    with ThreadPoolExecutor(4) as pool:
-        yield pool
-
-
-class Joiners:
-    """Join the run at the address that it tells, with a task of their own."""
-
-    def __init__(self, pool: ThreadPoolExecutor, task: Callable[[], weft.Task | None], count: int = 1) -> None:
-        self.pool, self.task, self.count = pool, task, count
-        self.stays: list[Future[Stay]] = []
-
-    def __call__(self, opened: Event) -> None:
-        address = opened.values["address"]
-        self.stays = [self.pool.submit(weft.join, address, task=self.task()) for _ in range(self.count)]
-
-    def ends(self) -> list[Stay]:
-        return [stay.result(60) for stay in self.stays]
 
 
 def worked(run_dir: Path, member: int) -> int:
@@ -214,7 +174,7 @@ def test_a_run_that_is_resumed_is_joined_where_it_is(tmp_path: Path, helpers: An
 
 SLOW = """
 import time
-from tests.laws.reference import Regression
+from tests.support.reference import Regression
 
 class Slow(Regression):
     def loss(self, model, batch):
@@ -254,24 +214,6 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
     assert [e.values["cause"] for e in events_of(tmp_path / "run", "left")] == ["it was asked to leave"]
     assert [stay.ended for stay in after.ends()] == [True]
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-
-
-class OtherModel(Regression):
-    """Goes by the name of the run's task, has its data, and trains another model."""
-
-    def model(self) -> nn.Module:
-        return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1))
-
-
-class OtherData(Regression):
-    """Goes by the name of the run's task, has its model, and other examples."""
-
-    def data(self) -> tuple[Dataset, Dataset]:
-        train, held_out = super().data()
-        return TensorDataset(*(-part for part in train.tensors)), held_out
-
-
-OtherModel.__name__ = OtherData.__name__ = "Regression"
 
 
 @pytest.mark.slow

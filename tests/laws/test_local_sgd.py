@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.laws.reference import Odd, Ragged, Regression, distance, train_apart, train_plainly
-from tests.laws.test_allreduce import EQUAL, OneTwoFive, train
-from tests.variants import rest_slow
+from tests.support.reference import Odd, Ragged, Regression, distance, train_apart, train_plainly
+from tests.support.tiers import rest_slow
+from tests.support.training import EQUAL, OneTwoFive, train
 from torch import Tensor, nn
 
 import weft
@@ -343,7 +343,7 @@ def test_running_statistics_are_averaged_at_meetings(tmp_path: Path) -> None:
     got = train(tmp_path, Normed(), 2, pattern=LocalSGD(every=1), steps=1, batch=25)
     alone = []
     for rank, share in ((0, slice(0, 12)), (1, slice(12, 25))):
-        from tests.laws.reference import seed
+        from tests.support.reference import seed
 
         from weft.data.seeding import key_int
 

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from tests.laws.reference import NarrowLM, distance, train_plainly
-from tests.laws.test_split import Dropped, Wide
-from tests.variants import rest_slow
+from tests.support.reference import NarrowLM, distance, train_plainly
+from tests.support.split import Dropped, Wide
+from tests.support.tiers import rest_slow
 from torch import nn
 
 import weft

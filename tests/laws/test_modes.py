@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_plainly
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 

@@ -20,11 +20,12 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.data.streaming import write_shards
-from tests.laws.reference import Augmented, Odd, Ragged, Regression, distance, train_ahead, train_plainly
-from tests.patterns.predicted import facts_of
-from tests.streaming_task import Watched
-from tests.variants import rest_slow
+from tests.support.facts import facts_of
+from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train, train_under
+from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_ahead, train_plainly
+from tests.support.streaming import write_shards
+from tests.support.streaming_task import Watched
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 
 import weft
@@ -45,22 +46,7 @@ from weft.tasks.digits import Digits, DigitsMLP
 from weft.tasks.recommend import Recommend
 from weft.testing import delay, freeze, kill, slow
 
-STEPS = 12
 TABLE = ParamFact("table", (9, 2), "float32", 72, True, True)
-EQUAL = 1e-9
-
-
-def train(
-    tmp_path: Path, task: weft.Task, workers: int, pattern: ParameterServer, **settings: Any
-) -> dict[str, Tensor]:
-    settings = {
-        "cluster": "inprocess",
-        "dtype": "float64",
-        "steps": STEPS,
-        "seed": 3,
-        "run_dir": tmp_path / "run",
-    } | settings
-    return final_parameters(weft.run(task, pattern, workers=workers, **settings).run_dir)
 
 
 def lateness(run_dir: Path) -> dict[int, int]:
@@ -142,16 +128,6 @@ def test_running_buffers_and_micro_batches_are_as_under_allreduce(tmp_path: Path
     assert distance(mine, truth) <= EQUAL
 
 
-def train_under(run_dir: Path, pattern: Any) -> dict[str, Tensor]:
-    settings: dict[str, Any] = {"cluster": "inprocess", "dtype": "float64", "steps": 6, "batch": 24, "seed": 3}
-    return final_parameters(weft.run(Normed(), pattern, workers=3, run_dir=run_dir, **settings).run_dir)
-
-
-class Normed(Regression):
-    def model(self) -> nn.Module:
-        return nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 1))
-
-
 class Smoothed(nn.Linear):
     """Keeps a running mean of what it makes, and takes no care that no graph comes with it."""
 
@@ -214,20 +190,6 @@ def lengthened(run_dir: Path) -> Path:
 
 
 # -- who is ahead, and who is late
-
-
-class Constant(Regression):
-    """Gradients that do not depend on the parameters: whatever was read, each share counts once or the result is another."""
-
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        x, _ = batch
-        return sum(((p * x.mean()).sum() for p in model.parameters()), torch.zeros((), dtype=x.dtype))
-
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.05, momentum=0.5)
-
-    def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> None:
-        return None
 
 
 @pytest.mark.parametrize("staleness", [1, 4])
@@ -577,28 +539,6 @@ def test_what_one_worker_cannot_encode_alone_is_refused(compress: str) -> None:
 
 
 # -- payloads that are read where they lie
-
-
-class Roomy(Regression):
-    """Half a megabyte of numbers. ``lent``: its workers must be lent them, or not; None: nobody looks."""
-
-    def __init__(self, lent: bool | None = None) -> None:
-        super().__init__()
-        self.lent = lent
-
-    def model(self) -> nn.Module:
-        take, lent = worker.ParameterTransfer.take, self.lent
-
-        def watched(transfer: worker.ParameterTransfer, servers: Any) -> None:
-            assert all(values.flags.owndata is not lent for values in transfer.connection.values.values())
-            take(transfer, servers)
-
-        if lent is not None and take.__name__ != "watched":  # in a worker's process
-            worker.ParameterTransfer.take = watched  # type: ignore[method-assign]
-        return nn.Sequential(nn.Linear(6, 8000), nn.Tanh(), nn.Linear(8000, 1))
-
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=1e-3, momentum=0.9)
 
 
 @pytest.mark.multiprocess

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_parameter_server import EQUAL
+from tests.support.parameter_server import EQUAL
+from tests.support.reference import Regression, distance, train_plainly
 
 import weft
 from weft.config import RunFolder

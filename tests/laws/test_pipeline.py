@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import NarrowLM, Regression, distance, train_plainly
-from tests.laws.test_sharded import Deep
-from tests.variants import rest_slow
+from tests.support.pipeline import STEPS, MaskedNet, train
+from tests.support.reference import NarrowLM, Regression, distance, train_plainly
+from tests.support.tasks import Deep
+from tests.support.tiers import rest_slow
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -28,16 +29,9 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import names
 from weft.tasks.digits import Digits
 from weft.testing import kill, throttle
 
-STEPS = 5
 EQUAL = 1e-9
 
 pytestmark = pytest.mark.multiprocess
-
-
-def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings: Any) -> dict[str, torch.Tensor]:
-    settings = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "cluster": "local"} | settings
-    result = weft.run(task, workers=workers, pattern=pattern, run_dir=path, **settings)
-    return final_parameters(result.run_dir)
 
 
 class Masked(Regression):
@@ -45,30 +39,6 @@ class Masked(Regression):
 
     def model(self) -> nn.Module:
         return MaskedNet()
-
-
-class Two(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.a, self.b = nn.Linear(6, 6), nn.Linear(6, 6)
-
-    def forward(self, x: torch.Tensor, y: torch.Tensor, mask: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, None]:
-        return torch.tanh(self.a(x)) * mask, torch.tanh(self.b(y)) + x, None
-
-
-class MaskedNet(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.scale = nn.Parameter(torch.ones(6))  # used before the first block and after the last
-        self.blocks = nn.ModuleList([Two() for _ in range(4)])
-        self.end = nn.Linear(6, 1)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        mask = (x.abs() < 2).to(x.dtype)
-        x, y = x * self.scale, x
-        for block in self.blocks:
-            x, y, _ = block(x, y, mask)
-        return self.end((x + y) * self.scale)
 
 
 @pytest.mark.parametrize(
@@ -204,7 +174,7 @@ def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When it is resumed the link is quick: who measured again would find another. Whether it is worth measuring depends on how quick this
-    machine is (tests/patterns/test_pipelined.py tells the seconds); here it always is."""
+    machine is (tests/patterns/model_parallel/pipeline/test_schedule_choice.py tells the seconds); here it always is."""
     monkeypatch.setattr(importlib.import_module("weft.patterns.model_parallel.base"), "goes_by_link", lambda *_: True)
     job: dict[str, Any] = {"batch": 200, "steps": 6, "save_every": 2, "link": "tcp"}
     slow = [throttle(rank, 2_000_000) for rank in range(2)]

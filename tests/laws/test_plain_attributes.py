@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import distance
+from tests.support.reference import distance
 from torch import Tensor, nn
 
 import weft

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.pretrained import FAMILIES, save_model, save_texts
-from tests.laws.reference import distance, train_apart, train_plainly
+from tests.support.pretrained import FAMILIES, save_model, save_texts
+from tests.support.reference import distance, train_apart, train_plainly
 from typer.testing import CliRunner
 
 import weft

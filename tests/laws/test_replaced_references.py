@@ -10,7 +10,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.laws.reference import distance, train_on_all
+from tests.support.reference import distance, train_on_all
 from torch import Tensor, nn
 
 import weft

@@ -12,22 +12,19 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Odd, Regression, distance, train_ahead, train_plainly
-from tests.laws.test_parameter_server import EQUAL, STEPS, Normed, train, train_under
-from tests.variants import rest_slow
+from tests.support.joining import events_of
+from tests.support.parameter_server import EQUAL, STEPS, Normed, train, train_under
+from tests.support.reference import Odd, Regression, distance, train_ahead, train_plainly
+from tests.support.tiers import rest_slow
 from torch import nn
 
 import weft
 from weft import AllReduce, ParameterServer
 from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible, MemberFailed
-from weft.events import Event, read_events
+from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import drop, freeze, kill
-
-
-def events_of(run_dir: Path, kind: str) -> list[Event]:
-    return [e for e in read_events(RunFolder(run_dir).events) if e.kind == kind]
 
 
 @pytest.mark.parametrize(("servers", "replicas"), rest_slow([(2, 2), (3, 2), (3, 3)], keep=2))

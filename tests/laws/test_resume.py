@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file, load_model
-from tests.laws.reference import Regression, distance, seed, train_apart, train_plainly
+from tests.support.reference import Regression, distance, seed, train_apart, train_plainly
 from torch import Tensor, nn
 
 import weft

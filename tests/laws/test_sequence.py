@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.variants import rest_slow
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 
 import weft

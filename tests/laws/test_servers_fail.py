@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.disks import small
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train
-from tests.laws.test_replicas import events_of
-from tests.variants import rest_slow
+from tests.support.disks import small
+from tests.support.joining import events_of
+from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 
 import weft

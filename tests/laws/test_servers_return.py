@@ -12,11 +12,10 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_join import Joiners
-from tests.laws.test_parameter_server import EQUAL, STEPS, train
-from tests.laws.test_replicas import events_of
-from tests.variants import rest_slow
+from tests.support.joining import Joiners, events_of
+from tests.support.parameter_server import EQUAL, STEPS, train
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 
 from weft import ParameterServer

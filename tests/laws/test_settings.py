@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 import torch
-from tests.laws.reference import Regression
+from tests.support.reference import Regression
 
 import weft
 from weft.config import Config, RunFolder
@@ -296,4 +296,4 @@ def test_threads_are_seen(tmp_path: Path) -> None:
     assert "threads: 3" in (tmp_path / "run" / "logs" / "worker-0.log").read_text()
 
 
-# The deadline, faults, restarts and the local cluster are seen in tests/test_recovery.py.
+# The deadline, faults, restarts and the local cluster are seen in tests/driver/supervision/test_recovery.py.

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.variants import rest_slow
-from torch import Tensor, nn
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tasks import Deep
+from tests.support.tiers import rest_slow
+from torch import Tensor
 
 import weft
 from weft.errors import ConfigError, Incompatible, MemberFailed
@@ -23,27 +24,6 @@ STEPS = 12
 EQUAL = 1e-9
 
 pytestmark = pytest.mark.multiprocess
-
-
-class Deep(Regression):
-    """Blocks of odd sizes, which no number of workers divides; one frozen, one parameter outside all blocks."""
-
-    def model(self) -> nn.Module:
-        return DeepNet()
-
-
-class DeepNet(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.scale = nn.Parameter(torch.ones(6))
-        self.layers = nn.ModuleList([nn.Linear(6, 7), nn.Linear(7, 5), nn.Linear(5, 5), nn.Linear(5, 1)])
-        self.layers[2].requires_grad_(False)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = x * self.scale
-        for layer in self.layers:
-            x = torch.tanh(layer(x))
-        return x
 
 
 def train(tmp_path: Path, task: weft.Task, workers: int, **settings: Any) -> dict[str, Tensor]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
+from tests.support.reference import Regression, distance, train_plainly
 from torch import Tensor, nn
 
 import weft

@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 import pytest
 import torch
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.laws.test_split import train
-from tests.patterns.predicted import facts_of
-from tests.variants import rest_slow
+from tests.support.facts import facts_of
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.split import train
+from tests.support.tiers import rest_slow
 from torch import nn
 
 import weft

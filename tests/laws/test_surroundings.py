@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import distance
+from tests.support.reference import distance
 
 import weft
 from weft import AllReduce, Federated, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded

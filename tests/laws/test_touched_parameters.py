@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import distance, train_on_all
+from tests.support.reference import distance, train_on_all
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 

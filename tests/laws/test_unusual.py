@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.variants import rest_slow
+from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tasks import Residual, Stack
+from tests.support.tiers import rest_slow
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -32,29 +33,6 @@ pytestmark = pytest.mark.multiprocess
 def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings: Any) -> weft.RunResult:
     settings = {"dtype": "float64", "steps": 6, "batch": 24, "seed": 3, "cluster": "local"} | settings
     return weft.run(task, workers=workers, pattern=pattern, run_dir=path, **settings)
-
-
-class Residual(nn.Module):
-    def __init__(self, width: int = 6) -> None:
-        super().__init__()
-        self.up, self.down = nn.Linear(width, 2 * width), nn.Linear(2 * width, width)
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x + self.down(F.gelu(self.up(x)))
-
-
-class Stack(nn.Module):
-    """``out`` stands before what computes first."""
-
-    def __init__(self, block: Callable[[], nn.Module] = Residual, out: int = 1) -> None:
-        super().__init__()
-        self.out, self.blocks, self.first = nn.Linear(6, out), nn.ModuleList(block() for _ in range(4)), nn.Linear(6, 6)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x = self.first(x)
-        for block in self.blocks:
-            x = block(x)
-        return self.out(x)
 
 
 class Stacked(Regression):

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.reference import Regression, distance, train_on_all
+from tests.support.reference import Regression, distance, train_on_all
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 

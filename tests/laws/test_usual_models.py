@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.reference import Merging, Regression, distance, train_plainly
+from tests.support.reference import Merging, Regression, distance, train_plainly
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
 

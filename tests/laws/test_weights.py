@@ -6,43 +6,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-import torch.nn.functional as F
-from tests.laws.reference import Regression, distance, train_plainly
-from tests.variants import rest_slow
-from torch import Tensor, nn
-from torch.utils.data import Dataset, TensorDataset
+from tests.support.reference import distance, train_plainly
+from tests.support.tasks import Masked
+from tests.support.tiers import rest_slow
 
 import weft
 from weft import AllReduce, Federated, LocalSGD, ParameterServer, Pipeline, Sharded
 from weft.finished_run.difference import final_parameters
 
 STEPS, BATCH = 6, 6
-
-
-class Masked(Regression):
-    """Of an example up to four values count, and often none: the mean over nothing is not a number, and neither are its gradients. The first examples have
-    none, nor has the last half of those held out."""
-
-    def model(self) -> nn.Module:
-        return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 4))
-
-    def data(self) -> tuple[Dataset, Dataset]:
-        generator = torch.Generator().manual_seed(2)
-        x = torch.randn(90, 6, generator=generator)
-        counts = torch.rand(90, 4, generator=generator) < 0.3 * (torch.rand(90, 1, generator=generator) < 0.5)
-        counts[:2], counts[2], counts[80:] = False, True, False
-        return TensorDataset(x[:70], x[:70, :4], counts[:70]), TensorDataset(x[70:], x[70:, :4], counts[70:])
-
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        x, y, counts = batch
-        return (F.mse_loss(model(x), y, reduction="none") * counts).sum() / counts.sum()
-
-    def num_examples(self, batch: Any) -> int:
-        return int(batch[2].sum())
-
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.1)
 
 
 def check(tmp_path: Path, cluster: str, workers: int, pattern: Any) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.report.browser import CHROMIUM, browser
-from tests.report.runs import event, make_folder, whole_run
-from tests.report.test_html import SECTIONS
+from tests.support.browser import CHROMIUM, browser
+from tests.support.recorded_runs import event, make_folder, whole_run
+from tests.support.report_page import SECTIONS
 
 from weft.report.html import write_report
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from tests.report.runs import event, make_plan, tick
+from tests.support.recorded_runs import event, make_plan, tick
 
 import weft
 from weft.config import Config, RunFolder, TaskRef

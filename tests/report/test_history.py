@@ -7,7 +7,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.report.runs import event, tick, usage, whole_run
+from tests.support.recorded_runs import event, tick, usage, whole_run
 
 from weft.report.history import History, downsample, means, spread
 

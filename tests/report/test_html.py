@@ -14,7 +14,8 @@ import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.report.runs import event, make_folder, tick, usage, whole_run
+from tests.support.recorded_runs import event, make_folder, tick, usage, whole_run
+from tests.support.report_page import SECTIONS
 
 import weft
 from weft.config import LOCK, TaskRef
@@ -26,15 +27,6 @@ from weft.report.charts import make_axis, round_step, time_axis
 from weft.report.html import render, write_report
 from weft.report_data import Chart, Line, Section, Table
 
-SECTIONS = [
-    "Learning",
-    "Where time went",
-    "What travelled",
-    "Processor and memory",
-    "What happened",
-    "The plan",
-    "Settings in full",
-]
 VOID = {"meta", "link", "br"}
 
 

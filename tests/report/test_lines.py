@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
-from tests.report.test_terminal import Clock, make_plan
+from tests.support.live_view import Clock, make_plan
 
 from weft.clusters.worker_output import Printed, output_pipe
 from weft.report.lines import Lines

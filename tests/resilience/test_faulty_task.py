@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import Regression
+from tests.support.reference import Regression
 from torch import Tensor, nn
 
 from weft.resilience import task_faults

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 import torch
-from tests.laws.reference import distance
-from tests.scripts.workers import on_workers
-from tests.variants import rest_slow
+from tests.support.reference import distance
+from tests.support.script_workers import on_workers
+from tests.support.tiers import rest_slow
 
 ROOT = Path(__file__).parents[2]
 SHORT = {"classifier": "--epochs 2", "gpt": "--steps 10 --no-amp", "accelerate": "--epochs 2"}

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.laws.reference import distance
-from tests.scripts.workers import on_workers
+from tests.support.reference import distance
+from tests.support.script_workers import on_workers
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, TensorDataset, WeightedRandomSampler

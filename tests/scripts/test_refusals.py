@@ -6,8 +6,8 @@ from pathlib import Path
 from textwrap import dedent
 
 import pytest
-from tests.command_line import weft_command
-from tests.scripts.workers import on_workers
+from tests.support.command_line import weft_command
+from tests.support.script_workers import on_workers
 
 from weft.config import RunFolder
 from weft.errors import ConfigError, WeftError

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.laws.reference import distance, train_plainly
+from tests.support.reference import distance, train_plainly
 
 import weft
 from weft.errors import ConfigError, TaskError, UnknownName

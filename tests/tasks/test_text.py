@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from tests.command_line import weft_command
+from tests.support.command_line import weft_command
 
 from weft.data.shards import Reader
 from weft.errors import DataError

@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.laws.reference import distance, train_plainly
+from tests.support.reference import distance, train_plainly
 from torch.utils.data import TensorDataset
 
 import weft

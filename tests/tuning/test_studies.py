@@ -20,11 +20,11 @@ from typing import Any
 import optuna
 import pytest
 import torch
-from tests import disks
-from tests.laws.reference import Regression, distance
-from tests.laws.test_join import events_of
-from tests.report.browser import CHROMIUM, browser
-from tests.variants import rest_slow
+from tests.support import disks
+from tests.support.browser import CHROMIUM, browser
+from tests.support.joining import events_of
+from tests.support.reference import Regression, distance
+from tests.support.tiers import rest_slow
 from typer.testing import CliRunner
 
 import weft

@@ -1,7 +1,7 @@
 """torch's process groups on Weft's links, so that fully_shard, DTensor and pipelines move their data over whatever transport joins the
 workers, and are counted, traced, checked and given deadlines as all else is.
 
-The one place that knows how a backend is made: torch calls it stable only for C++. tests/comm/test_torch_backend.py holds it to
+The one place that knows how a backend is made: torch calls it stable only for C++. tests/comm/test_process_group_backend.py holds it to
 what the split patterns need. Calls are done when they return, so a Work is a future that is there.
 """
 

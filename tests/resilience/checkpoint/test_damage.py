@@ -17,7 +17,7 @@ import safetensors.torch
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.resilience.checkpoint.same import assert_same
+from tests.support.state_equality import assert_same
 
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience.checkpoint import list_checkpoints, load, newest_good, read_manifest, save, verify

@@ -15,7 +15,7 @@ import safetensors.torch
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.resilience.checkpoint.same import assert_same
+from tests.support.state_equality import assert_same
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 

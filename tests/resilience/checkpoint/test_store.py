@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.disks import small
-from tests.resilience.checkpoint.same import assert_same
+from tests.support.disks import small
+from tests.support.state_equality import assert_same
 
 from weft.errors import CheckpointError, ConfigError
 from weft.resilience.checkpoint import (

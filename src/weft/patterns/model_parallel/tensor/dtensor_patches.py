@@ -2,7 +2,7 @@
 
 torch lacks some operations on CPUs, or lets each worker see only its part: attention, random numbers, values read in Python. Others it gets wrong without an error
 (torch 2.13): sums along a dim, gradients of means, lookups, convolutions, a loss beside the usual one. Importing this module registers the corrections;
-tests/patterns/test_dtensor_ops.py and test_tensors.py check them.
+tests/patterns/model_parallel/tensor/test_dtensor_patches.py and test_tensors.py check them.
 """
 
 from __future__ import annotations

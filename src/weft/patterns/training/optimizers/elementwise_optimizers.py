@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor, optim
 from torch.optim import optimizer as torchs
 
-#: At every step, in all their ways (loop, foreach, fused); tests/patterns/test_shared_step.py holds them to it, to the bit.
+#: At every step, in all their ways (loop, foreach, fused); tests/patterns/allreduce/test_shared_optimizer.py holds them to it, to the bit.
 #: Trying out a few steps of an unknown optimizer would prove nothing: some begin to mix numbers (Shampoo, LAMB) or to
 #: quantise them in blocks (8-bit Adam) only later, or in large tensors. So it is exactly these, and no subclass.
 ELEMENTWISE: tuple[type[optim.Optimizer], ...] = (

@@ -1,0 +1,249 @@
+"""A mistake on the command line gets one short paragraph that names the value, what was possible and what to do.
+
+The commands run in this process, which the run's workers are forked for as for any other.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.support.disks import small
+from tests.support.recorded_runs import make_folder, whole_run
+from tests.support.reference import Regression
+
+from weft import Local, cli, run
+from weft.errors import MemberFailed
+from weft.events import Event, EventLog, read_events
+from weft.patterns.registry import PATTERNS
+from weft.tasks import TASKS
+
+Weft = Callable[[str], tuple[int, str, str]]
+
+
+@pytest.fixture
+def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Weft]:
+    """``weft("run digits")`` -> exit status, stdout, stderr; in an empty folder."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "80")
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+
+    def call(line: str) -> tuple[int, str, str]:
+        monkeypatch.setattr(sys, "argv", ["weft", *shlex.split(line)])
+        capfd.readouterr()
+        with pytest.raises(SystemExit) as ended:
+            cli.main()
+        out, err = capfd.readouterr()
+        return int(ended.value.code or 0), out, err
+
+    yield call
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("rnu digits", ["'rnu'", "'run'", "weft --help"]),
+        ("run", ["'task'", "weft run --help"]),
+        ("run digits --worker 2", ["--worker", "--workers", "weft run --help"]),
+        ("run digits --steps 1e3", ["--steps '1e3'", "valid integer", "weft run --help"]),
+        ("run digits --steps=1e3", ["--steps '1e3'"]),
+        ("run digits -w two", ["--workers 'two'", "valid integer"]),
+        ("run digits --deadline 5s", ["--deadline '5s'", "valid number"]),
+        ("run digits --threads 1000000", ["threads=1000000", "at most"]),
+        ("ckpt lst", ["'lst'", "'list'", "weft ckpt --help"]),
+        ("ckpt list", ["'run_dir'", "weft ckpt list --help"]),
+        ("run digits -o accumulate", ["'accumulate'", "-o accumulate=VALUE"]),
+        ("run digits -t =3", ["'=3'", "-t key=VALUE"]),
+        ("run digits -o accumulate=two", ["accumulate='two'", "valid integer"]),
+        ("tasks digitz", ["'digitz'", "'digits'"]),
+        ("patterns alreduce", ["'alreduce'", "'allreduce'"]),
+        ("resume nowhere", ["'nowhere'", "does not exist", "runs/"]),
+    ],
+)
+def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) -> None:
+    status, out, err = weft(line)
+    assert (status, out) == (2, "")
+    assert err.startswith("error: ")
+    assert err.count("\n") == 1
+    for word in words:
+        assert word in err
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("run text --data noen.txt", "noen.txt cannot be read: No such file"),
+        ("run text -t data=noen.txt", "noen.txt cannot be read: No such file"),
+        ("run text -t data=no*.csv", "no file matches 'no*.csv'"),
+        ("explain series --data noen.txt", "noen.txt cannot be read: No such file"),
+        ("run wordvec -t text=noen.txt", "noen.txt cannot be read: No such file"),
+        ("run mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
+        ("compare mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
+    ],
+)
+def test_a_file_that_is_not_there_is_told_before_anything_starts(
+    weft: Weft, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, words: str
+) -> None:
+    (tmp_path / "none.txt").write_text("some text")
+    (tmp_path / "mine.py").write_text("import weft\nclass Mine(weft.Task): ...\nraise SystemExit('not to be run')")
+    monkeypatch.setattr(Local, "open", lambda *_: pytest.fail("processes were started"))
+    status, out, err = weft(line)
+    assert (status, out) == (2, "")
+    assert words in err
+    assert ("did you mean" in err) == ("*" not in line)
+
+
+def test_it_is_json_where_that_is_asked_for(weft: Weft) -> None:
+    status, out, _ = weft("run digits --steps many --json")
+    assert status == 2
+    assert '"kind": "UsageError"' in out
+    assert "--steps 'many'" in out
+
+
+def test_help_fits_a_terminal_and_leaves_nothing_out(weft: Weft) -> None:
+    for line in ("--help", "ckpt --help", ""):
+        _, out, err = weft(line)
+        text = out + err
+        assert "Commands:" in text
+        assert "..." not in text.partition("Commands:")[2]
+        assert max(map(len, text.splitlines())) <= 80
+
+
+def test_one_task_or_pattern_can_be_looked_up(weft: Weft) -> None:
+    for what, names in (("tasks", TASKS), ("patterns", PATTERNS)):
+        _, out, _ = weft(f"{what} {next(iter(names))}")
+        heads = [line.split()[0] for line in out.splitlines() if line[:1].strip()]
+        assert heads == [next(iter(names))]
+
+
+def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
+    make_folder(tmp_path / "runs" / "digits-1", whole_run())
+    for given in ("runs", "runs/digits-2", "runs/digits-1/checkpoints"):
+        status, _, err = weft(f"resume {given}")
+        assert status == 2
+        assert "Did you mean 'runs/digits-1'?" in err
+
+
+def test_who_does_not_answer_as_a_run_does(weft: Weft) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        hangs_up = threading.Thread(target=lambda: server.accept()[0].close())
+        hangs_up.start()
+        status, _, err = weft(f"join 127.0.0.1:{server.getsockname()[1]}")
+        hangs_up.join(20)
+    assert status in (1, 2)
+    assert err.startswith("error: ")
+    assert "Traceback" not in err
+
+
+def test_a_reader_that_goes_away_is_no_error(tmp_path: Path) -> None:
+    command = f"{shlex.quote(sys.executable)} -m weft patterns | true; echo ${{PIPESTATUS[0]}}"
+    done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=60, check=True)
+    assert done.stderr == ""
+    assert done.stdout.strip() in ("0", "141")  # it may have written all before
+
+
+def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Path) -> None:
+    make_folder(tmp_path / "ü", whole_run())
+    environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
+    command = [sys.executable, "-m", "weft", "ckpt", "list", str(tmp_path / "ü" / "x")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=environment)
+    assert done.returncode == 2
+    assert "Did you mean" in done.stderr
+
+
+def test_a_full_disk_keeps_the_log_whole(tmp_path: Path) -> None:
+    with small(tmp_path / "disk", "64k") as disk:
+        log = EventLog(disk / "events.jsonl")
+        event = Event(kind="warning", values={"text": "x" * 1000})
+        with pytest.raises(OSError, match="No space left"):
+            deque(log.write(event) for _ in range(100))
+        log.close()
+        assert (disk / "events.jsonl").read_bytes().endswith(b"}\n")
+        assert len(list(read_events(disk / "events.jsonl"))) > 10
+
+
+class FillsTheDisk:
+    """As soon as a worker is up."""
+
+    def __init__(self, disk: Path) -> None:
+        self.disk, self.told = disk, list[str]()
+
+    def on_plan(self, plan: Any) -> None: ...
+    def on_output(self, member: int, text: str) -> None: ...
+    def on_idle(self) -> None: ...
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "warning":
+            self.told.append(event.values["text"])
+        if event.kind == "started":
+            with suppress(OSError), (self.disk / "ballast").open("wb", buffering=0) as file:
+                while file.write(bytes(4096)):
+                    pass
+
+
+def test_a_disk_that_fills_up_is_told_in_words(tmp_path: Path) -> None:
+    """The run goes on without its log; a checkpoint that finds no room ends it."""
+    with small(tmp_path / "disk", "512k") as disk:
+        observer = FillsTheDisk(disk)
+        with pytest.raises(MemberFailed, match="No space left on device .* Free space"):
+            run(Regression(), steps=4, cluster="inprocess", run_dir=disk / "run", observer=observer)
+        assert sum("The run goes on" in text for text in observer.told) == 1
+
+
+PRINTS = """
+import logging, sys, warnings
+from tests.support.reference import Regression
+
+class Prints(Regression):
+    def loss(self, model, batch):
+        print("printed", "word " * 40 + "end")
+        sys.stderr.write("\\r 50%|##"); sys.stderr.flush()
+        logging.warning("logged " + "word " * 40 + "end")
+        sys.stderr.write("\\r100%|####\\n"); sys.stderr.flush()
+        print("no newline", end="")
+        return super().loss(model, batch)
+"""
+
+
+@pytest.mark.multiprocess
+def test_what_workers_print_at_once_stays_in_whole_lines(tmp_path: Path) -> None:
+    (tmp_path / "prints.py").write_text(PRINTS)
+    command = [sys.executable, "-m", "weft", "run", str(tmp_path / "prints.py"), "--workers", "2", "--steps", "5"]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110, cwd=tmp_path, env=environment)
+    assert done.returncode == 0, done.stderr
+    for worker in (0, 1):
+        lines = [line[3:] for line in done.stdout.splitlines() if line.startswith(f"{worker}| ")]
+        words = "word " * 40 + "end"
+        printed = [line for line in lines if "printed" in line]
+        assert printed == [f"{'no newline' * (k > 0)}printed {words}" for k in range(len(printed))]
+        assert [line for line in lines if "logged" in line] == [f"WARNING:root:logged {words}"] * len(printed)
+        assert lines.count("100%|####") == len(printed) >= 5
+        assert lines[-1] == "no newline"
+
+
+@pytest.mark.multiprocess
+def test_a_run_whose_reader_goes_away_stops_and_saves(tmp_path: Path) -> None:
+    run_ = f"{shlex.quote(sys.executable)} -m weft run digits-mlp --steps 1000000 --save-every 50 --run-dir 'a run'"
+    done = subprocess.run(
+        ["bash", "-c", f"{run_} | grep -m 1 'step 50: saved'"],
+        capture_output=True,
+        text=True,
+        timeout=110,
+        cwd=tmp_path,
+    )
+    assert "Traceback" not in done.stderr
+    assert "and saved. Go on with: weft resume 'a run'" in done.stderr

@@ -1,0 +1,130 @@
+"""The advice to take fewer workers where each has the whole model: from facts that are told, and from a clock that the task itself moves."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tests.support.facts import MB, facts_of
+from tests.support.reference import Regression
+
+from weft.clusters.base import LinkSpec
+from weft.config import Config, TaskRef
+from weft.cost import LinkSpeed, StepCost
+from weft.driver.planning.advice import advise
+from weft.driver.planning.plan_builder import make_plan
+from weft.patterns import registry
+from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.facts import Facts, ParamFact
+from weft.patterns.preflight import step_cost
+from weft.patterns.preflight.trial import preflight
+
+PATTERNS = ["allreduce", "localsgd", "gossip", "ps"]
+TINY = StepCost(0.3e-3, 1e-6, 0.1e-3)
+DIVISIBLE = StepCost(0.0, 0.02, 0.0)  # 1.28 s for 64 examples
+HALF_FIXED = StepCost(0.64, 0.02, 0.0)
+
+
+def config_of(pattern: str = "allreduce", workers: int = 4, **settings: Any) -> Config:
+    return Config(task=TaskRef("none"), pattern=pattern, workers=workers, **{"batch": 64, "steps": 5000} | settings)
+
+
+def small(cost: StepCost, cores: float = 2.0, **known: Any) -> Facts:
+    params = [ParamFact("weight", (8, 8), "float32", 256, True, False)]
+    return facts_of(params=params, optimizer_bytes=0, step_cost=cost, cores=cores, **known)
+
+
+def advised(facts: Facts, *args: Any, transport: str = "shm", **settings: Any) -> str:
+    config = config_of(*args, **settings)
+    pattern = registry.build(config.pattern, config.pattern_options).suited_to(facts, config)
+    return advise(pattern, facts, config, transport, config.total_steps(None), None)
+
+
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_a_tiny_step_is_quickest_in_one_process(pattern: str) -> None:
+    advice = advised(small(TINY), pattern)
+    assert "4 workers share a host that has cores for 2" in advice
+    assert advice.endswith(f"use {'--pattern allreduce ' * (pattern != 'allreduce')}--workers 1.")
+
+
+def test_exchanges_dominate_a_tiny_step_unless_they_are_rare() -> None:
+    assert "exchanges" in advised(small(TINY, cores=8.0))
+    assert advised(small(TINY, cores=8.0), "localsgd") == ""
+
+
+@pytest.mark.parametrize("pattern", PATTERNS)
+def test_workers_that_share_cores_repeat_the_fixed_part(pattern: str) -> None:
+    """Four on two cores: 2 x (0.64 + 0.32). Two: 0.64 + 0.64. One: 0.64 + 1.28."""
+    advice = advised(small(HALF_FIXED), pattern)
+    assert "1.28 s a step instead of 1.92 s" in advice
+    assert advice.endswith("use --workers 2.")
+    assert advised(small(HALF_FIXED, cores=4.0), pattern) == ""
+    assert advised(small(DIVISIBLE), pattern) == ""
+
+
+def test_it_names_no_number_that_the_options_refuse() -> None:
+    assert advised(small(HALF_FIXED), "localsgd", pattern_options={"island": 4}) == ""
+
+
+def test_a_slow_network_counts_where_it_was_measured_and_one_host_has_the_memory() -> None:
+    def over(**known: Any) -> str:
+        facts = facts_of(step_cost=DIVISIBLE, per_host=1, between_hosts=True, **known)
+        return advised(facts, transport="tcp", cluster="torchrun")
+
+    slow = LinkSpeed(1e-3, 1e7)
+    assert over(speed=slow).endswith("use --workers 1 in a single process.")
+    assert over() == ""
+    assert over(speed=slow, memory_left=900 * MB) == "", "320 MB of state, and 4 x 160 MB of activations"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"workers": 1},
+        {"steps": 100},
+        {"pattern": "gossip", "partition": "contiguous"},
+        {"pattern": "ps", "max_workers": 8},
+        {"attackers": 1},
+        {"pattern_options": {"combine": "median"}},
+        {"check_equivalence": 3},
+    ],
+    ids=str,
+)
+def test_it_is_silent_where_little_is_gained_or_workers_are_the_point(settings: dict[str, Any]) -> None:
+    assert advised(small(TINY), **settings) == ""
+
+
+def test_it_says_what_one_process_would_refuse() -> None:
+    advice = advised(small(TINY), "gossip", link="tcp", pattern_options={"every": 2, "clip_norm": 1.0})
+    assert advice.endswith("--workers 1 without -o every and --link.")
+
+
+class Clocked(Regression):
+    """A loss takes 0.64 s, and 0.02 s for each example."""
+
+    now, most = 0.0, 64
+
+    def loss(self, model: Any, batch: Any) -> Any:
+        assert len(batch[0]) <= self.most
+        self.now += 0.64 + 0.02 * len(batch[0])
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize("light_bytes", [0, step_cost.LIGHT_BYTES], ids=["heavy", "light"])
+def test_from_the_task_to_the_plan(light_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    task, config = Clocked(), config_of(device="cpu")
+    monkeypatch.setattr(step_cost, "time", SimpleNamespace(perf_counter=lambda: task.now))
+    monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
+    monkeypatch.setattr("weft.patterns.preflight.trial.usable_cores", lambda: 2)
+    facts = preflight(task, AllReduce(), config)
+    assert facts.step_cost == pytest.approx(HALF_FIXED)
+    plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, 0, "auto")
+    assert plan.advice.endswith("use --workers 2.")
+
+
+def test_short_runs_and_tasks_that_refuse_a_global_batch_are_not_timed() -> None:
+    task = Clocked()
+    assert preflight(task, AllReduce(), config_of(steps=49)).step_cost is None
+    task.most = 63
+    assert preflight(task, AllReduce(), config_of()).step_cost is None

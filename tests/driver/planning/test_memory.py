@@ -1,0 +1,315 @@
+"""What a worker takes: measured by the kernel, predicted by the plan, refused where it cannot be."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import mmap
+import os
+import platform
+import re
+import resource
+import subprocess
+import sys
+import threading
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+import torch
+from tests.support.reference import Regression
+from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
+
+import weft
+from weft import ParameterServer
+from weft.cli import main
+from weft.driver.planning.memory import memory_shortage
+from weft.errors import ConfigError, MemberFailed
+from weft.machine.resource_usage import PeakMemory
+from weft.patterns.model_parallel.sharded import Sharded
+from weft.report.formatting import format_bytes
+from weft.tasks.codelm import CodeLM
+
+MB = 1_000_000
+
+
+def measure() -> PeakMemory:
+    found = PeakMemory.of(torch.device("cpu"))
+    if found is None:
+        pytest.skip("this kernel does not tell what a process takes")
+    return found
+
+
+def take(nbytes: int) -> mmap.mmap:
+    """From the kernel: of what malloc gives out, this process may have some already."""
+    taken = mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE)
+    for at in range(0, nbytes, mmap.PAGESIZE):
+        taken[at] = 1
+    return taken
+
+
+def test_a_peak_is_what_was_taken_within_a_stretch() -> None:
+    take(200 * MB).close()  # before: a mark that must not count
+    memory = measure()
+    take(160 * MB).close()  # between stretches
+    memory.begin()
+    with take(40 * MB):
+        take(60 * MB).close()
+        memory.end()
+        assert memory.peak_bytes == pytest.approx(100 * MB, abs=5 * MB)
+        assert memory.held_bytes == pytest.approx(40 * MB, abs=5 * MB)
+        memory.begin()
+        memory.end()
+    assert memory.peak_bytes == pytest.approx(100 * MB, abs=5 * MB), "the most of all stretches"
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another allocator")
+def test_what_is_freed_goes_back_to_the_kernel_or_stays_as_asked() -> None:
+    """In a process of its own: there is no way back to what glibc does by itself."""
+    script = """
+import mmap, resource
+import torch
+from weft.machine.resource_usage import keep_what_is_freed, leave_no_gaps
+
+def pages():  # that the kernel clears for two tensors of 2 MB, one of them taken again and again
+    found = []
+    for _ in range(4):
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        first = torch.ones(500_000)
+        for _ in range(5):
+            torch.ones(500_000)
+        del first
+        found.append((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) * mmap.PAGESIZE)
+    return found[-1]
+
+leave_no_gaps(1 << 20)
+print(pages())
+keep_what_is_freed()
+print(pages())
+"""
+    said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
+    alone, kept = (int(line) for line in said.stdout.split())
+    assert alone == pytest.approx(6 * 2 * MB, rel=0.1)
+    assert kept < 0.1 * MB
+
+
+def test_files_do_not_count_and_what_is_shared_does(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"x" * 64 * MB)
+    memory = measure()
+    memory.begin()
+    with (tmp_path / "file").open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+        assert mapped[:: mmap.PAGESIZE].count(b"x") > 0
+        memory.end()
+    assert memory.peak_bytes <= 5 * MB
+    with mmap.mmap(-1, 64 * MB) as shared:
+        shared.write(b"x" * 64 * MB)
+        memory.begin()
+        memory.end()
+    assert memory.peak_bytes == pytest.approx(64 * MB, abs=5 * MB)
+
+
+KEPT: list[int] = []  # each member works on a copy of the task
+
+
+class Watching(Regression):
+    """Looks in each loss whether gradients of an earlier step are still there."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.last: list[StorageWeakRef] = []
+
+    def model(self) -> nn.Module:
+        model = super().model()
+        for p in model.parameters():
+            p.register_post_accumulate_grad_hook(self.note)
+        return model
+
+    def note(self, p: Tensor) -> None:
+        assert p.grad is not None
+        self.last.append(StorageWeakRef(p.grad.untyped_storage()))
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        if torch.is_grad_enabled():
+            KEPT.append(sum(not ref.expired() for ref in self.last))
+        self.last.clear()
+        return super().loss(model, batch)
+
+
+def test_gradients_do_not_outlive_the_next_step(tmp_path: Path) -> None:
+    KEPT.clear()
+    weft.run(Watching(), cluster="inprocess", steps=6, batch=24, run_dir=tmp_path / "run")
+    assert len(KEPT) == 7, "the preflight's step, and the run's"
+    assert not any(KEPT[2:])
+
+
+# -- what is short
+
+
+EACH = {"parameters": 100 * MB, "gradients": 100 * MB, "optimizer": 200 * MB, "activations": 300 * MB}
+
+
+def test_enough_is_enough_and_unknown_is_not_short() -> None:
+    assert memory_shortage(EACH, 2, 1400 * MB, split=False) is None
+    assert memory_shortage(EACH, 2, 0, split=False) is None
+
+
+def test_activations_that_do_not_fit_are_a_warning() -> None:
+    short = memory_shortage(EACH, 2, 1399 * MB, split=False)
+    assert short is not None
+    assert not short.certain
+    assert all(words in short.text for words in (format_bytes(1400 * MB), "accumulate", "--pattern sharded"))
+
+
+def test_a_state_that_does_not_fit_is_refused_with_the_cure() -> None:
+    short = memory_shortage(EACH, 2, 799 * MB, split=True)
+    assert short is not None
+    assert short.certain
+    assert "more machines" in short.text
+    assert "sharded" not in short.text
+
+
+@pytest.mark.multiprocess
+def test_a_run_that_cannot_fit_ends_before_its_workers_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    task = CodeLM(size="tiny", seq_len=16, test_windows=8)
+    module = sys.modules[memory_shortage.__module__]  # weft.driver has a function of this name
+    monkeypatch.setattr(module, "memory_shortage", lambda each, n, left, split: memory_shortage(each, n, 9999, split))
+    with pytest.raises(ConfigError, match="use --pattern sharded .* or a smaller model"):
+        weft.run(task, workers=2, cluster="local", steps=2, batch=4, run_dir=tmp_path / "run")
+    assert not any(e["kind"] == "started" for e in events(tmp_path / "run"))
+    monkeypatch.setattr(sys, "argv", ["weft", "explain", "digits", "--workers", "2", "--json"])
+    with contextlib.suppress(SystemExit):
+        main()
+    plan = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert "more machines" in plan["notes"][0], "explain says so, and goes on"
+
+
+# -- a model that no worker may hold
+
+
+class Wide(Regression):
+    """32 blocks of 4 MB. ``room_mb``: what a worker may take while it makes them, held to by the kernel; ``looks``: cannot be made late."""
+
+    def __init__(self, seen: Path, room_mb: int, looks: bool = False) -> None:
+        super().__init__()
+        self.seen, self.room_mb, self.looks = seen, room_mb, looks
+
+    def model(self) -> nn.Module:
+        if not self.seen.exists():
+            self.seen.write_text(str(os.getpid()))  # the preflight's process
+        if self.seen.read_text() != str(os.getpid()):
+            lines = Path("/proc/self/status").read_text().splitlines()
+            (data,) = (line.split()[1] for line in lines if line.startswith("VmData"))
+            resource.setrlimit(resource.RLIMIT_DATA, (int(data) * 1024 + self.room_mb * MB, resource.RLIM_INFINITY))
+        model = nn.Sequential(nn.Linear(6, 1024), *(nn.Linear(1024, 1024) for _ in range(32)), nn.Linear(1024, 1))
+        if self.looks:
+            assert cast(nn.Linear, model[1]).weight.isfinite().all()
+        return model
+
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        resource.setrlimit(resource.RLIMIT_DATA, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+        return super().optimizer(params)
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+def test_no_worker_ever_holds_the_whole_model(tmp_path: Path) -> None:
+    """Two workers with 134 MB of parameters: each has room for its half and a few blocks."""
+    settings = {"workers": 2, "cluster": "local", "pattern": Sharded(), "batch": 4, "steps": 1}
+    weft.run(Wide(tmp_path / "a", room_mb=100), run_dir=tmp_path / "run", **settings)
+    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
+    assert any("no worker ever holds the whole" in note for note in plan["notes"])
+    with pytest.raises(MemberFailed, match="allocate memory"):
+        weft.run(Wide(tmp_path / "b", room_mb=100, looks=True), run_dir=tmp_path / "whole", **settings)
+    plan = json.loads((tmp_path / "whole" / "plan.json").read_text())
+    assert any("makes the model whole" in note and "_local_scalar_dense" in note for note in plan["notes"])
+
+
+# -- the prediction
+
+
+def events(run_dir: Path) -> Iterable[dict[str, Any]]:
+    path = run_dir / "events.jsonl"
+    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("pattern", "workers", "within"), [(Sharded(), 4, 0.1), ("allreduce", 1, 0.1), ("allreduce", 2, 0.2)]
+)
+def test_the_plan_predicts_what_the_kernel_measures(tmp_path: Path, pattern: Any, workers: int, within: float) -> None:
+    """25M parameters. Of a sharded worker all but activations: a quarter of one process's state, and three of its eight blocks.
+
+    To a tenth, but where two workers leave glibc's gaps among what lives on: in some 25 runs they took 440 to 547 MB.
+    """
+    task = CodeLM(size="medium", test_windows=4)
+    settings = {"workers": workers, "cluster": "local", "pattern": pattern, "batch": 4, "steps": 2}
+    weft.run(task, run_dir=tmp_path / "run", **settings)
+    measured = [e["values"]["peak_bytes"] for e in events(tmp_path / "run") if e["kind"] == "memory"]
+    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
+    memory = plan["members"][0]["memory"]
+    assert len(measured) == workers
+    assert max(measured) == pytest.approx(sum(memory.values()), rel=within)
+    if workers == 4:
+        state = workers * sum(memory[name] for name in ("parameters", "gradients", "optimizer"))
+        assert max(measured) - memory["activations"] <= 0.4 * state
+
+
+class Heavy(Regression):
+    """40 MB of numbers."""
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(6, 2000), nn.Tanh(), nn.Linear(2000, 5000), nn.Tanh(), nn.Linear(5000, 1))
+
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=1e-5, momentum=0.9)
+
+
+class Light(Regression):
+    """What a member takes without a model."""
+
+
+def taken(task: Regression, pattern: ParameterServer, link: str, run_dir: Path) -> tuple[int, int]:
+    """By all members together, at most, and how many were asked. What several map counts in parts that change: only a sum holds."""
+    sums, pids = [0], set[int]()
+    over = threading.Event()
+
+    def watch() -> None:
+        while not over.wait(0.005):
+            pids.update(e["values"]["pid"] for e in events(run_dir) if e["kind"] == "started")
+            now = 0
+            for pid in pids:
+                with contextlib.suppress(OSError):
+                    text = Path(f"/proc/{pid}/smaps_rollup").read_text()
+                    now += 1024 * sum(map(int, re.findall(r"^Pss_(?:Anon|Shmem): +(\d+) kB", text, re.MULTILINE)))
+            sums.append(now)
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        weft.run(task, pattern, workers=2, cluster="local", link=link, batch=24, steps=25, run_dir=run_dir)
+    finally:
+        over.set()
+        watcher.join()
+    return max(sums), len(pids)
+
+
+@pytest.mark.slow
+@pytest.mark.multiprocess
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("options", "link"), [({}, "tcp"), ({"servers": 2, "replicas": 2}, "shm")])
+def test_the_plan_counts_what_members_of_a_parameter_server_share(
+    tmp_path: Path, options: dict[str, Any], link: str
+) -> None:
+    """Pushes lie where a worker has written them: with it, not with the server that reads them."""
+    pattern = ParameterServer(**options)
+    empty, _ = taken(Light(), pattern, link, tmp_path / "light")
+    full, seen = taken(Heavy(), pattern, link, tmp_path / "run")
+    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
+    assert seen == len(plan["members"])
+    assert full - empty == pytest.approx(sum(sum(m["memory"].values()) for m in plan["members"]), rel=0.2)

@@ -1,0 +1,32 @@
+"""What a plan says of a pattern is true of whatever was picked for it."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.reference import Regression
+
+from weft import AllReduce, LocalSGD
+from weft.config import Config, TaskRef
+from weft.cost import COLLECTIVES
+from weft.patterns.base import Pattern
+from weft.patterns.preflight.trial import preflight
+
+
+@pytest.mark.parametrize(
+    "pattern", [AllReduce(), AllReduce(shared_step="off"), LocalSGD(), LocalSGD(island=2), LocalSGD(start=3)], ids=repr
+)
+def test_no_collective_is_named_before_one_is_picked(pattern: Pattern) -> None:
+    config = Config(task=TaskRef("none"), pattern=pattern.name, workers=4, batch=24, steps=20)
+    facts = preflight(Regression(), pattern, config)
+    links = [link for transport in ("shm", "tcp") for link in pattern.links(facts, config, lambda n, w: n, transport)]
+    words = " ".join([*pattern.answers.values(), *(link.members for link in links)]).split()
+    assert links
+    assert not set(words) & set(COLLECTIVES)
+
+
+def test_a_preflight_module_without_learn_is_not_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The plan would lack what the pattern had to find out, and nobody would be told."""
+    monkeypatch.delattr(f"{AllReduce.preflight}.learn")
+    config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=20)
+    with pytest.raises(AttributeError, match="allreduce.preflight' has no attribute 'learn'"):
+        preflight(Regression(), AllReduce(), config)

@@ -1,0 +1,97 @@
+"""Real runs of real processes over sockets, each with one thing made slow: the result names it.
+
+The task's work is sleeping, so that workers do not compete for cores and what is slow is what was made so. What was made
+slow costs a step 400 ms or more, so that a busy machine, which adds some 10 ms to an exchange, cannot outweigh it. How narrower
+cases are judged is tested without a clock, in test_diagnose.py.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from tests.support.tiers import rest_slow
+from torch import Tensor, nn
+from torch.utils.data import Dataset, TensorDataset
+
+import weft
+from weft.data.load_balancing import HALF
+from weft.events import read_events
+from weft.testing import Fault, delay, slow, slow_loading, throttle
+
+pytestmark = pytest.mark.multiprocess
+
+COMPUTE_S = 0.02
+SLOW_S = 0.4
+SLOW_MS = r"([4-9]\d\d|[\d.]+e\+\d+) ms"  # what sleeps for 400 ms takes no less, and on a busy machine more
+
+
+class Sleeper(weft.Task):
+    """The work is ``COMPUTE_S`` a step for a third of a batch of 48; ``width`` squared is what travels."""
+
+    defaults = weft.Defaults(batch=48, steps=6, epochs=None)
+
+    def __init__(self, width: int = 8, compute_s: float = COMPUTE_S) -> None:
+        self.width, self.example_s = width, compute_s / 16
+
+    def model(self) -> nn.Module:
+        return nn.Linear(self.width, self.width)
+
+    def data(self) -> tuple[Dataset, Dataset]:
+        x = torch.randn(480, self.width)
+        return TensorDataset(x), TensorDataset(x[:4])
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        (x,) = batch
+        if model.training:
+            time.sleep(self.example_s * len(x))
+        return model(x).pow(2).mean()
+
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=0.01)
+
+
+SLOW_WORKER = slow(rank=2, factor=SLOW_S / COMPUTE_S + 1)
+CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
+    "compute": (Sleeper(compute_s=2 * SLOW_S), [], "compute: "),  # a loss of a fifth of the time would be named
+    "latency": (Sleeper(), [delay(rank=1, seconds=SLOW_S)], "latency: "),
+    "latency of all": (Sleeper(), [delay(rank=r, seconds=SLOW_S) for r in range(3)], "latency: "),
+    "bandwidth": (Sleeper(width=512), [throttle(rank=r, bytes_per_s=3_000_000) for r in range(3)], "bandwidth: "),
+    "slow loader": (Sleeper(), [slow_loading(rank=1, seconds=SLOW_S)], f"loading: worker 1 takes {SLOW_MS}"),
+    "slow loaders": (Sleeper(), [slow_loading(rank=r, seconds=SLOW_S) for r in range(3)], "loading: fetching examples"),
+    "slow worker": (Sleeper(), [SLOW_WORKER], f"waiting for worker 2: it computes {SLOW_MS}"),
+}
+
+
+@pytest.mark.parametrize("name", rest_slow(["slow worker", *sorted(CASES.keys() - {"slow worker"})]))
+def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
+    task, faults, said = CASES[name]
+    result = weft.run(task, workers=3, link="tcp", save_every=0, faults=faults, run_dir=tmp_path / "run")
+    assert re.match(said, result.bottleneck), result.bottleneck
+    assert json.loads((tmp_path / "run" / "result.json").read_text())["bottleneck"] == result.bottleneck
+
+
+@pytest.mark.slow
+def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> None:
+    """Measured seconds reach the balancer. Which shares it makes of given seconds is tested in data/test_balance.py."""
+    weft.run(
+        Sleeper(),
+        workers=3,
+        steps=2 * HALF + 4,
+        link="tcp",
+        balance="auto",
+        save_every=0,
+        faults=[SLOW_WORKER],
+        run_dir=tmp_path / "run",
+    )
+    (change,) = (e.values for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "balance")
+    *others, slowest = change["shares"]
+    assert "worker 2 takes" in change["reason"]
+    assert sum(others) + slowest == 48
+    assert slowest < min(others)

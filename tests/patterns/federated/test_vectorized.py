@@ -1,0 +1,81 @@
+"""Which tasks' clients can be trained side by side; that it gives the same is a law (tests/laws/test_federated.py)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from tests.support.reference import Odd, Ragged, Regression
+from torch import Tensor, nn
+
+import weft
+from weft.patterns.facts import Casting
+from weft.patterns.federated.client.vectorized import why_not
+from weft.patterns.training.batches import Batches
+from weft.tasks.digits import Digits, DigitsMLP
+
+
+class Dropping(Regression):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(6, 16), nn.Dropout(0.5), nn.Linear(16, 1))
+
+
+class Summed(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, batch) * len(batch[0])
+
+
+class Unused(Regression):
+    def model(self) -> nn.Module:
+        model = super().model()
+        model.unused = nn.Parameter(torch.ones(4))
+        return model
+
+
+class Weighted(Regression):
+    """Some examples count for more, among those of their batch."""
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        x, y = batch
+        weight = 1 + 9.0 * (x[:, :1] > 1)
+        return (weight * (model(x) - y).pow(2)).sum() / weight.sum()
+
+
+class Noisy(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, batch) * float(np.random.rand())
+
+
+class Looking(Regression):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return super().loss(model, batch) * (2 if bool(batch[0].sum() > 0) else 1)
+
+
+@pytest.mark.parametrize(
+    ("task", "says"),
+    [
+        (Digits(width=4), ""),
+        (DigitsMLP(), ""),
+        (Regression(), ""),
+        (Dropping(), "example by example (RuntimeError: vmap: called random operation"),
+        (Summed(), "not the mean of its examples' losses"),
+        (Unused(), "takes no part in its loss"),
+        (Weighted(), "not the mean of its examples' losses"),
+        (Noisy(), "not the mean of its examples' losses"),
+        (Looking(), "example by example (RuntimeError"),
+        (Ragged(), "a row for each example"),
+        (Odd(), "counts some examples for more than others"),
+    ],
+    ids=lambda value: type(value).__name__ if isinstance(value, weft.Task) else None,
+)
+def test_says_why_not(task: weft.Task, says: str) -> None:
+    torch.manual_seed(1)
+    train, _ = task.data()
+    model = task.model().double()
+    batches = Batches(train, task, torch.device("cpu"), Casting(dtype="float64"))
+    found = why_not(task, model, lambda n: batches(np.arange(n)))
+    assert says in found
+    assert bool(found) == bool(says)
+    assert all(p.grad is None for p in model.parameters())

@@ -1,0 +1,186 @@
+"""Each worker has a GPU of its own or computes on the CPU. There need be none here: torch's count is replaced."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+import torch
+from tests.support.facts import facts_of
+from tests.support.reference import Regression
+from tests.support.torchrun import finished, torchrun
+
+import weft
+from weft.config import Config, TaskRef
+from weft.driver.planning import facts as driver_facts
+from weft.errors import ConfigError
+from weft.patterns.registry import PATTERNS
+from weft.patterns.training import devices
+from weft.patterns.training.devices import choose_device, identity, own_device
+
+
+@pytest.fixture
+def show(monkeypatch: pytest.MonkeyPatch) -> Any:
+    """``show(n)``: torch sees so many GPUs, and has NCCL."""
+
+    def show(num: int, first: int = 0) -> None:
+        monkeypatch.setattr(torch.cuda, "is_available", lambda: num > 0)
+        monkeypatch.setattr(torch.cuda, "device_count", lambda: num)
+        monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+        uuids = [SimpleNamespace(uuid=f"GPU-{first + k}") for k in range(num)]
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda place: uuids[place])
+        monkeypatch.setattr(devices, "has_nccl", lambda: True)
+
+    return show
+
+
+def config_of(**settings: Any) -> Config:
+    return Config(task=TaskRef(name="t"), pattern="allreduce", workers=2, **settings)
+
+
+@pytest.mark.parametrize(
+    ("num", "workers", "settings", "device", "why"),
+    [
+        (0, 2, {}, "cpu", "auto"),
+        (2, 2, {}, "cuda", "auto"),
+        (1, 1, {}, "cuda", "auto"),
+        (1, 2, {}, "cpu", "auto: torch sees 1 GPU here, and 2 workers need one each"),
+        (4, 2, {"device": "cuda"}, "cuda", "asked for"),
+        (4, 2, {"device": "cpu"}, "cpu", "asked for"),
+        (4, 2, {"link": "nccl"}, "cuda", "auto: link nccl joins GPUs"),
+        (4, 2, {"link": "shm"}, "cpu", "auto: link shm moves data in main memory"),
+        (4, 2, {"cluster": "inprocess"}, "cpu", "auto: workers that are threads exchange data in main memory"),
+    ],
+)
+def test_gpus_are_used_where_each_worker_has_one(
+    show: Any, num: int, workers: int, settings: dict[str, Any], device: str, why: str
+) -> None:
+    show(num)
+    found = choose_device(config_of(**settings), PATTERNS["allreduce"](), workers)
+    assert (found.device.type, found.why) == (device, why)
+
+
+@pytest.mark.parametrize("name", ["ps", "sharded", "pipeline", "tensor", "mesh"])
+def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -> None:
+    show(8)
+    assert choose_device(config_of(), PATTERNS[name](), 2) == (torch.device("cpu"), f"auto: {name} runs on CPUs so far")
+
+
+@pytest.mark.parametrize(
+    ("num", "settings", "said"),
+    [
+        (0, {"device": "cuda"}, "device=cuda, but torch sees no GPU here: use --device cpu, or auto"),
+        (2, {"device": "cuda"}, "each of the 3 workers.*torch sees 2 GPUs here: use --workers 2, or --device cpu"),
+        (1, {"link": "nccl"}, "link=nccl.*torch sees 1 GPU here: use --workers 1, or --link gloo"),
+        (1, {"device": "cuda", "cluster": "torchrun"}, "torch sees 1 GPU here: use --nproc-per-node 1"),
+    ],
+)
+def test_what_was_asked_for_and_is_not_there_is_refused(
+    show: Any, num: int, settings: dict[str, Any], said: str
+) -> None:
+    show(num)
+    with pytest.raises(ConfigError, match=said):
+        choose_device(config_of(**settings), PATTERNS["allreduce"](), 3)
+
+
+def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    show(2)
+    monkeypatch.setattr(devices, "has_nccl", lambda: False)
+    with pytest.raises(ConfigError, match="link=nccl, but this torch was built without NCCL: use --link gloo or shm"):
+        choose_device(config_of(link="nccl"), None, 2)
+    assert choose_device(config_of(), None, 2).device.type == "cpu"
+    assert choose_device(config_of(), None, 1).device.type == "cuda"
+
+
+def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
+    facts = msgspec.structs.replace(facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3)
+    show(3)
+    assert [own_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
+    show(2)
+    with pytest.raises(ConfigError, match=r"worker 4 is number 3 on its host, and torch sees 2 GPUs there"):
+        own_device(facts, 4)
+    show(1)  # a launcher shows each process its own
+    assert {own_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}
+
+
+@pytest.mark.parametrize("apart", [True, False])
+@pytest.mark.parametrize("asked", ["auto", "cuda"])
+def test_under_a_launcher_workers_tell_which_gpu_they_see(
+    show: Any, monkeypatch: pytest.MonkeyPatch, apart: bool, asked: str
+) -> None:
+    """Two processes, of which each sees one: its own, or both the same."""
+    config = config_of(cluster="torchrun", device=asked)
+
+    def call(session: Any, observer: Any, entry: str, job: dict[str, Any]) -> dict[str, Any]:
+        show(1)
+        device, why = choose_device(config, None, job["per_host"], job["shares_gpus"])
+        found = msgspec.structs.replace(facts_of(), device=device.type, why_device=why, gpus=1)
+        return {"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(found)}
+
+    def call_all(session: Any, observer: Any, entry: str, payload: Any, links: Any, hear: Any, doing: str) -> None:
+        told = []
+        for rank in range(2):
+            show(1, first=rank if apart else 0)
+            told.append(identity(rank, payload["hosts"]))
+        hear({"gpus": told})
+
+    monkeypatch.setattr(driver_facts, "call", call)
+    monkeypatch.setattr(driver_facts, "call_all", call_all)
+    session: Any = SimpleNamespace(hosts=((0, 1),), apart=False)
+    if asked == "cuda" and not apart:
+        with pytest.raises(ConfigError, match="torch sees 1 GPU here: use --nproc-per-node 1"):
+            driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
+        return
+    _, found = driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
+    assert found.device == ("cuda" if apart else "cpu")
+
+
+class OnOneGpu(Regression):
+    """As on a machine that has one."""
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        torch.cuda.is_available = lambda: True
+        torch.cuda.device_count = lambda: 1
+
+
+@pytest.mark.multiprocess
+def test_two_workers_train_on_a_machine_with_one_gpu(tmp_path: Path) -> None:
+    weft.run(OnOneGpu(), workers=2, steps=2, batch=24, run_dir=tmp_path / "run")
+    assert "torch sees 1 GPU here, and 2 workers need one each" in (tmp_path / "run" / "plan.json").read_text()
+
+
+ONE_GPU = """
+import sys
+
+import weft
+from weft.driver.planning import facts
+
+real = facts.call
+
+
+def call(session, observer, entry, job):
+    reply = real(session, observer, entry, job)
+    if not job["shares_gpus"]:  # as if that process saw one
+        reply["facts"] |= {"device": "cuda", "gpus": 1}
+    return reply
+
+
+facts.call = call
+if __name__ == "__main__":
+    steps = weft.run("digits-mlp", steps=2, run_dir="run").steps
+    sys.stdout.write(f"steps {steps}\\n")
+"""
+
+
+@pytest.mark.multiprocess
+def test_processes_of_torchrun_compare_their_gpus(tmp_path: Path) -> None:
+    """Neither has any here: so both train on CPUs."""
+    (tmp_path / "program.py").write_text(ONE_GPU)
+    code, out, err = finished(torchrun("program.py", cwd=tmp_path))
+    assert code == 0, err
+    assert out.count("steps 2") == 2
+    assert "cpu (auto)" in (tmp_path / "run" / "plan.json").read_text()

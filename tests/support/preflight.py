@@ -1,0 +1,14 @@
+"""Planning a run without training it."""
+
+from __future__ import annotations
+
+import weft
+from weft.driver.request import make_config
+from weft.patterns.base import Pattern
+from weft.patterns.preflight.trial import preflight
+
+
+def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:
+    """All that is done before workers start, in this process."""
+    config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle")
+    pattern.groups(preflight(task, pattern, config), workers)

@@ -1,0 +1,198 @@
+"""Where a run comes from: its surroundings are those of its first processes, and who began it is known again."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tests.support.origin import TASK, two_folders
+
+import weft
+from weft.config import RunFolder
+from weft.driver.request import make_config
+from weft.driver.restarted_jobs import find_place
+from weft.errors import RunFolderError
+from weft.events import read_events
+from weft.finished_run.difference import final_parameters
+from weft.patterns.preflight.data_samples import sample_of, samples_of
+from weft.run_origin import HASH_SEED, Launch, Origin, Sample, differing, hash_seed_for
+from weft.testing import kill
+
+SETTINGS = {"partition": "shuffle", "steps": 5}
+
+
+# -- by whom it was begun
+
+RESTARTED = Launch(agents=("here 7 123",), rendezvous="job")
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "unfinished", "finished"),
+    [
+        (Launch(), Launch(), False, False),
+        (RESTARTED, Launch(agents=("here 7 123", "there 8 5")), True, True),  # one host of two is left, or has come
+        (RESTARTED, Launch(agents=("here 9 456",), rendezvous="job"), True, False),  # by hand, or by Kubernetes
+        (Launch(agents=("here 7 123",)), Launch(agents=("here 9 456",)), False, False),
+        (Launch(batch_job="17"), Launch(batch_job="17", requeued=1), True, True),
+        (Launch(batch_job="17", requeued=1), Launch(batch_job="17", requeued=1), False, False),  # twice in one script
+        (Launch(batch_job="17"), Launch(batch_job="18", requeued=1), False, False),
+        (
+            Launch(batch_job="17"),
+            Launch(batch_job="17", requeued=1, number=2),
+            False,
+            False,
+        ),  # the program's second run
+    ],
+)
+def test_a_launch_is_known_again(before: Launch, now: Launch, unfinished: bool, finished: bool) -> None:
+    assert now.is_again(before, finished=False) == unfinished
+    assert now.is_again(before, finished=True) == finished
+
+
+def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    config = make_config("digits-mlp", "allreduce", "local", {}, {}, None, 1, **SETTINGS)
+    first, again = Launch(batch_job="17"), Launch(batch_job="17", requeued=1)
+    command = {"seed": "1"}
+    old = Path("runs/digits-mlp-allreduce-then")
+    folder = RunFolder.create(old)
+    folder.write_config(config)
+    folder.write("origin.json", Origin(begun_by=first, command=command))
+
+    def find(run_dir: Path | None, now: Launch, command: dict[str, str]) -> tuple[Path, bool]:
+        path, origin = find_place(config, run_dir, old.name, now, command)
+        return path, origin is not None
+
+    assert find(None, again, command) == (old, True)
+    assert find(None, first, command) == (old.with_name(f"{old.name}-2"), False), "the same command a second time"
+    assert find(None, again, {"seed": "2"}) == (old.with_name(f"{old.name}-2"), False)
+    assert find(old, again, command) == (old, True)
+    with pytest.raises(RunFolderError, match=r"holds a run already, which another command .*\(seed 1, here 2\)"):
+        find(old, again, {"seed": "2"})
+    with pytest.raises(RunFolderError, match=r"holds a run already: choose"):
+        find(old, first, command)
+    with folder.locked():
+        assert find(None, again, command)[1] is False, "another of the job's processes is at it"
+
+
+# -- what its processes find
+
+
+def test_the_hash_seed_is_the_user_s_or_always_the_same() -> None:
+    assert hash_seed_for({}) == hash_seed_for({HASH_SEED: ""}) == 0
+    assert hash_seed_for({HASH_SEED: "12"}) == 12
+    assert len({hash_seed_for({HASH_SEED: "random"}) for _ in range(9)}) > 1
+
+
+@pytest.mark.multiprocess
+def test_a_resume_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From another folder, and with another hash seed around it, it comes to the bits of a run that never stopped."""
+    first, other = two_folders(tmp_path)
+    monkeypatch.chdir(first)
+    monkeypatch.setenv(HASH_SEED, "7")
+    settings = {"workers": 2, "save_every": 4}
+    whole = weft.run("task.py:Words", **settings, run_dir="whole")
+    with pytest.raises(weft.MemberFailed):
+        weft.run("task.py:Words", **settings, run_dir="broken", faults=[kill(rank=1, step=6)])
+    monkeypatch.chdir(other)
+    monkeypatch.delenv(HASH_SEED)
+    assert weft.resume("../first/broken").steps == whole.steps
+    there, here = final_parameters(first / "whole"), final_parameters(first / "broken")
+    assert all(torch.equal(there[name], here[name]) for name in there)
+    assert not list(other.iterdir()), "nothing of the run is written where it was resumed"
+
+
+@pytest.mark.multiprocess
+def test_a_run_of_before_surroundings_were_kept_still_opens(tmp_path: Path) -> None:
+    with pytest.raises(weft.MemberFailed):
+        weft.run(
+            "digits-mlp", workers=2, steps=8, save_every=2, run_dir=tmp_path / "run", faults=[kill(rank=1, step=5)]
+        )
+    (tmp_path / "run" / "origin.json").unlink()
+    assert weft.resume(tmp_path / "run").steps == 8
+
+
+def test_a_damaged_origin_is_named(tmp_path: Path) -> None:
+    (tmp_path / "origin.json").write_text("{")
+    with pytest.raises(RunFolderError, match=r"origin\.json.*Remove it"):
+        RunFolder(tmp_path).origin()
+
+
+# -- whether its data is the same
+
+
+def test_samples_tell_other_examples_and_no_others() -> None:
+    x = torch.randn(100, 7)
+    pairs = [(row, k % 3, f"name {k}") for k, row in enumerate(x)]
+    then = samples_of(pairs)
+    assert len(then) == 16
+    assert differing(then, samples_of([(row + 1e-8, k, name) for row, k, name in pairs])) == (0, 16), "rounding"
+    assert differing(then, samples_of([(row, (k + 1) % 3, name) for row, k, name in pairs])) == (16, 16)
+    assert differing(then, samples_of([(row.flip(0), k, name) for row, k, name in pairs])) == (16, 16)
+    assert differing(then, samples_of(pairs[:50]))[0] > 0
+
+
+def test_examples_drawn_anew_each_time_are_not_compared() -> None:
+    class Noisy:
+        def __len__(self) -> int:
+            return 30
+
+        def __getitem__(self, k: int) -> tuple[np.ndarray, int]:
+            return np.random.randn(4), k
+
+    assert differing(samples_of(Noisy()), samples_of(Noisy())) == (0, 0)
+
+
+def test_a_sample_of_anything() -> None:
+    class Own:
+        def __init__(self, value: object) -> None:
+            self.value = value
+
+    examples = [1, 1.5, "a", b"a", None, {"a": 1, "b": {2, 3}}, [Own(3)], np.array(["x", None], dtype=object), 1 + 2j]
+    assert len({sample_of(e) for e in examples}) == len(examples)
+    assert sample_of({"a": 1, "b": 2}) == sample_of({"b": 2, "a": 1})
+    itself: list[object] = []
+    itself.append(itself)
+    assert isinstance(sample_of(itself), Sample)
+
+
+def test_other_data_than_when_the_run_began_is_told(tmp_path: Path) -> None:
+    """In threads of this program no hash seed can be set."""
+    data = tmp_path / "words.txt"
+    data.write_text(" ".join(f"{'ab'[k % 2]}{k}" for k in range(60)))
+    task = tmp_path / "task.py"
+    task.write_text(TASK.replace('"words.txt"', repr(str(data))).replace("set(words)", "sorted(set(words))"))
+    run = tmp_path / "run"
+    with pytest.raises(weft.Interrupted):
+        weft.run(f"{task}:Words", cluster="inprocess", run_dir=run, observer=StopAt(4))
+    origin = json.loads((run / "origin.json").read_text())
+    known = os.environ.get(HASH_SEED, "")
+    assert origin["surroundings"]["hash_seed"] == (int(known) if known.isdecimal() else None)
+    task.write_text(task.read_text().replace("sorted(set(words))", "reversed(sorted(set(words)))"))
+    weft.resume(run)
+    told = [e.values["text"] for e in read_events(run / "events.jsonl") if e.kind == "warning"]
+    assert any("data() gives other examples than when the run began (16 of 16" in text for text in told), told
+    assert any("PYTHONHASHSEED=0" in text for text in told)
+
+
+class StopAt:
+    """Ctrl-C once a step has been made."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+
+    def on_plan(self, plan: object) -> None: ...
+
+    def on_event(self, event: weft.events.Event) -> None:
+        if event.kind == "ticks" and event.values["last"] >= 1 and self.step:
+            self.step = 0
+            signal.raise_signal(signal.SIGINT)
+
+    def on_output(self, member: int, text: str) -> None: ...
+
+    def on_idle(self) -> None: ...
