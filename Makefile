@@ -1,40 +1,59 @@
-# Every target makes its own .venv the first time, from pyproject.toml and the exact versions of constraints.txt.
+# Each target creates .venv and installs what it needs, at the versions in constraints.txt. See CONTRIBUTING.md.
 
 PYTHON ?= python3
 BIN := .venv/bin
-READY := .venv/.ready
+PYTEST := $(BIN)/pytest -n auto --dist worksteal
 BENCHES ?= allreduce step balance reporting local_sgd codecs compression slowlink split ps late federated gossip liars forecast tune
 
-.PHONY: install demo test check bench clean
+# Tests start many processes, and each would compile every module again.
+unexport PYTHONDONTWRITEBYTECODE
 
-install: $(READY)
+.PHONY: install demo test test-ci test-full soak durations check bench clean
 
-$(READY): pyproject.toml constraints.txt
-	@echo "making .venv: this downloads PyTorch and others once, some hundred MB"
+# The extras of each installation level. Each level includes the one before it.
+EXTRAS_demo := tasks
+EXTRAS_test := test
+EXTRAS_dev := dev,tensorboard,mlflow,wandb,pretrained,prometheus
+
+.venv/.installed-%: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet -c constraints.txt -e ".[tasks,tensorboard,mlflow,wandb,pretrained,prometheus,dev]"
+	$(BIN)/python -m pip install -c constraints.txt -e ".[$(EXTRAS_$*)]"
 	touch $@
 
-# Each pattern teaches a small convolutional network scanned digits, on two workers; the table says which one was first.
-demo: $(READY)
+install: .venv/.installed-dev
+
+# Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
+demo: .venv/.installed-demo
 	$(BIN)/weft compare digits --workers 2
 
-# All tests but those marked slow (for these: make test TESTS="-m slow").
-test: $(READY)
-	$(BIN)/pytest -n 3 --dist worksteal $(TESTS)
+test: .venv/.installed-test
+	$(PYTEST) --tier unit,smoke $(TESTS)
 
-# What to run before every commit: style, types, who imports whom, and the tests that start no processes.
-check: $(READY)
+test-ci: install
+	$(PYTEST) --tier ci $(TESTS)
+
+# SLICE=1..10 runs a tenth of the tier.
+test-full: install
+	$(PYTEST) --tier full $(if $(SLICE),--splits 10 --group $(SLICE)) $(TESTS)
+
+soak: install
+	$(PYTEST) --tier soak $(TESTS)
+
+# Record the durations of new cases, or of all cases in TESTS. pytest exits with 5 if there are none.
+durations: install
+	$(PYTEST) --tier unit,smoke,ci,full --store-durations $(or $(TESTS),--unrecorded) || test $$? = 5
+
+check: install
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/pytest -q -n 2 -m "not slow and not multiprocess"
+	$(BIN)/pytest -q --check-budgets
 
-bench: $(READY)
+bench: install
 	for name in $(BENCHES); do $(BIN)/python bench/$$name.py --save || exit; done
 
-# Runs (runs/) are the user's: they stay.
+# runs/ belongs to the user and is kept.
 clean:
 	rm -rf .venv build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

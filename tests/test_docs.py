@@ -73,7 +73,7 @@ def commands() -> list[Any]:
                     shlex.join(shlex.split(line[2:].removeprefix(".venv/bin/"), comments=True)), block.page
                 )
     return [
-        pytest.param(page, command, marks=[] if page in QUICK else pytest.mark.slow, id=command[:70])
+        pytest.param(page, command, marks=[] if page in QUICK else pytest.mark.full, id=command[:70])
         for command, page in found.items()
     ]
 
@@ -175,7 +175,7 @@ def run_in_shell(script: str) -> None:
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_batch_script_for_slurm(workplace: Path) -> None:
     (script,) = (block.text for block in blocks() if block.kind == "bash")
     run_in_shell(SLURM + script)
@@ -208,7 +208,7 @@ class Fragments(weft.Task):
 def python_blocks() -> list[Any]:
     """Two pages have files, which other tests here run."""
     found = [b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "scripts.md")]
-    return [pytest.param(block, marks=[] if block.page in QUICK else pytest.mark.slow) for block in found]
+    return [pytest.param(block, marks=[] if block.page in QUICK else pytest.mark.full) for block in found]
 
 
 @pytest.mark.parametrize("block", python_blocks(), ids=lambda block: f"{block.page}: {block.text.strip()[:40]}")

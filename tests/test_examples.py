@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 from weft.finished_run.difference import final_parameters
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.multiprocess
 
 
 @pytest.mark.parametrize(
-    ("name", "loss"), rest_slow([("own_task.py:Sine", 0.2), ("unusual.py:Denoise", 1.5), ("two_optimizers.py", 0.2)])
+    ("name", "loss"), rest_full([("own_task.py:Sine", 0.2), ("unusual.py:Denoise", 1.5), ("two_optimizers.py", 0.2)])
 )
 def test_example_learns_on_two_workers(tmp_path: Path, name: str, loss: float) -> None:
     result = weft.run(str(EXAMPLES / name), workers=2, run_dir=tmp_path / "run")
@@ -25,7 +25,7 @@ def test_example_learns_on_two_workers(tmp_path: Path, name: str, loss: float) -
     assert result.world == 2
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_unusual_task_resumes_bit_equal(tmp_path: Path) -> None:
     """Dropout, BatchNorm and all: a kill in the middle changes no bit."""
     job = {"task": str(EXAMPLES / "unusual.py:Denoise"), "workers": 2, "steps": 40, "save_every": 15}

@@ -55,7 +55,7 @@ def test_patterns_and_tasks_tell_options_and_defaults() -> None:
         assert word in tasks
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_a_language_model_learns_the_standard_library(tmp_path: Path) -> None:
     out = weft(

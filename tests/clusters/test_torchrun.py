@@ -207,7 +207,7 @@ def assert_gone(processes: list[psutil.Process]) -> None:
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("share_store", [True, False])
 def test_one_host_ends_with_the_parameters_of_local(tmp_path: Path, truth: dict, share_store: bool) -> None:
@@ -233,7 +233,7 @@ def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     with hosts(2, rate="100mbit") as pair:
@@ -247,7 +247,7 @@ def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict)
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", ["sharded", "pipeline"])
 def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_link(
@@ -262,7 +262,7 @@ def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_li
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_host_s_own_name_may_mean_its_loopback_address(tmp_path: Path) -> None:
     """As Debian has it in /etc/hosts. Each host gets a file of its own."""
@@ -282,7 +282,7 @@ def test_a_host_s_own_name_may_mean_its_loopback_address(tmp_path: Path) -> None
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_two_hosts_need_consent(tmp_path: Path) -> None:
     with hosts(2) as pair:
@@ -296,7 +296,7 @@ def test_two_hosts_need_consent(tmp_path: Path) -> None:
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_host_that_is_lost_ends_the_run_on_the_other(tmp_path: Path) -> None:
     with hosts(2) as pair:
@@ -314,7 +314,7 @@ def test_a_host_that_is_lost_ends_the_run_on_the_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     with hosts(2) as pair:
@@ -329,7 +329,7 @@ def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_pa
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_worker_killed_on_one_host_is_named_on_the_other(tmp_path: Path) -> None:
     """Its rank is not its place on its host."""
@@ -374,7 +374,7 @@ def free_port() -> str:
         return str(server.getsockname()[1])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("rank", "rendezvous"), [(0, "static"), (1, "standalone")])
 def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, rank: int, rendezvous: str, truth: dict) -> None:
@@ -422,7 +422,7 @@ weft.run(Waits(), **json.loads(sys.argv[1]))
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_second_host_joins_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
     """To torchrun this is no restart: its count stays 0 on both."""
@@ -442,7 +442,7 @@ def test_a_second_host_joins_and_the_run_goes_on(tmp_path: Path, truth: dict) ->
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_process_that_fails_on_either_host_is_started_again_on_both(tmp_path: Path, truth: dict) -> None:
     """Only torchrun's count of restarts on its own host goes up, and that need not be the one of rank 0."""
@@ -458,7 +458,7 @@ def test_a_process_that_fails_on_either_host_is_started_again_on_both(tmp_path: 
     assert distance(final_parameters(run_dir), truth) <= 1e-9
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_an_older_run_in_the_folder_is_not_taken_for_one_s_own(tmp_path: Path) -> None:
     """Also not at the second attempt, which torchrun makes after the refusal."""
@@ -472,7 +472,7 @@ def test_an_older_run_in_the_folder_is_not_taken_for_one_s_own(tmp_path: Path) -
     assert json.loads((tmp_path / "run" / "result.json").read_text())["loss"] == older.loss
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_job_that_is_put_back_into_the_queue_goes_on(tmp_path: Path, truth: dict) -> None:
     """Slurm starts its script again: another torchrun, with another id, and no folder named."""
@@ -515,7 +515,7 @@ def process_of_mpirun(rank: int, size: int) -> dict[str, str]:
     }
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("variables", [task_of_srun, process_of_mpirun])
 def test_processes_of_srun_and_mpirun_make_one_run(tmp_path: Path, truth: dict, variables) -> None:
@@ -529,7 +529,7 @@ def test_processes_of_srun_and_mpirun_make_one_run(tmp_path: Path, truth: dict, 
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_tasks_of_srun_on_two_hosts_make_one_run(tmp_path: Path, truth: dict) -> None:
     """Two on each. The link is measured before the run, so that they meet twice in the store that rank 0 keeps."""
@@ -547,7 +547,7 @@ def test_tasks_of_srun_on_two_hosts_make_one_run(tmp_path: Path, truth: dict) ->
     assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: dict) -> None:
     """Not torchrun's process but the worker within it."""
@@ -559,7 +559,7 @@ def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: d
     assert_bit_equal(tmp_path / "run", truth)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(
@@ -588,7 +588,7 @@ def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(
     assert_bit_equal(run_dir, truth)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_killing_torchrun_leaves_nothing(tmp_path: Path) -> None:
     process = torchrun(*program(tmp_path, run_dir=str(tmp_path / "run"), steps=200000))
@@ -601,7 +601,7 @@ def test_killing_torchrun_leaves_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "run" / "result.json").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_local_run_goes_on_under_torchrun(tmp_path: Path, truth: dict) -> None:
     run_dir = tmp_path / "run"
@@ -613,7 +613,7 @@ def test_a_local_run_goes_on_under_torchrun(tmp_path: Path, truth: dict) -> None
     assert distance(final_parameters(run_dir), truth) <= 1e-9
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_every_process_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Begun on this host with a hash seed of its own, in another folder than torchrun is started in."""
@@ -647,7 +647,7 @@ weft.run(Numbered(), steps=3)
 )
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_task_that_is_another_one_in_each_process_is_refused(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(APART)
@@ -669,7 +669,7 @@ weft.cli.main()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_processes_that_were_started_differently_are_refused(tmp_path: Path) -> None:
     (tmp_path / "different.py").write_text(DIFFERENT)
@@ -687,7 +687,7 @@ def test_processes_that_were_started_differently_are_refused(tmp_path: Path) -> 
     assert not list(tmp_path.glob("run*/*")), "nothing was started"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_the_same_task_at_another_place_is_the_same(tmp_path: Path) -> None:
     (tmp_path / "different.py").write_text(DIFFERENT)
@@ -698,7 +698,7 @@ def test_the_same_task_at_another_place_is_the_same(tmp_path: Path) -> None:
     assert code == 0, err
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_wrong_command_is_refused_once_and_in_words(tmp_path: Path) -> None:
     code, out, err = finished(torchrun("-m", "weft", "run", "digits-mlp", "--workers", "3", cwd=tmp_path))
@@ -720,7 +720,7 @@ cli.main()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -> None:
     script = tmp_path / "slow_of_speech.py"

@@ -128,14 +128,14 @@ def test_a_name_is_not_taken_for_modules() -> None:
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_without_it_a_session_ends_its_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(local, "POOLS", [])
         assert is_gone(pid_of_one())
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     first = pid_of_one()
     monkeypatch.setenv("WEFT_TEST_VARIABLE", "seen")
@@ -154,7 +154,7 @@ def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tm
         assert session.pid == second
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_what_members_leave_running_ends_with_their_run() -> None:
     with Local().open([]) as session:
         sleeper, pid = told(session, "leave_a_sleeper")["sleeper"], session.pid
@@ -163,7 +163,7 @@ def test_what_members_leave_running_ends_with_their_run() -> None:
     assert is_gone(pid)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_members_that_have_not_ended_are_killed() -> None:
     with Local().open([]) as session:
         member, pid = told(session, "linger", whole=False)["here"], session.pid
@@ -171,7 +171,7 @@ def test_members_that_have_not_ended_are_killed() -> None:
     assert is_gone(pid)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     first = pid_of_one()
     os.kill(first, signal.SIGKILL)
@@ -187,7 +187,7 @@ def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.M
     assert pid_of_one() != second
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "MOST_IDLE", 1)
     with weft.warm():
@@ -224,7 +224,7 @@ def in_a_fork(answer) -> None:
     answer.put(pid_of_one())
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_forked_process_has_its_own() -> None:
     """It has the socket, too: two who speak into it would be heard as one."""
     first = pid_of_one()
@@ -238,7 +238,7 @@ def test_a_forked_process_has_its_own() -> None:
     assert pid_of_one() == first
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_runs_in_it_are_those_outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(name: str) -> dict[str, torch.Tensor]:
         weft.run("digits-mlp", workers=2, steps=20, run_dir=tmp_path / name)

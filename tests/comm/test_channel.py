@@ -106,7 +106,7 @@ def test_who_closes_amid_a_message_says_why(ends: tuple[Channel, Channel], waits
         sender.flush()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_messages_that_move_on_may_take_longer_than_the_deadline_together() -> None:
     """More than a kernel holds: each is away when it is taken."""
     listeners = [listen() for _ in range(2)]

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support import links
 from tests.support.links import TRANSPORTS, connect_inproc, connect_tcp, inproc
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 from weft import cost
 from weft.comm import collectives
@@ -157,7 +157,7 @@ PHASES = [(a, k) for a in COLLECTIVES for k in range(4)]
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("algorithm", "sends"), rest_slow(PHASES, keep=16))
+@pytest.mark.parametrize(("algorithm", "sends"), rest_full(PHASES, keep=16))
 def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str, sends: int) -> None:
     """Before its first message, between two, in the fold, on the way back. Who needed it no more finds out in the next call."""
     dead = 2

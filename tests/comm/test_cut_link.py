@@ -37,7 +37,7 @@ except CommError as error:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.hosts
 def test_a_link_cut_in_mid_transfer_ends_by_the_deadline(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 from weft.comm.collectives import RingLink
 from weft.comm.hierarchical import HierarchicalLink, join_hosts
@@ -78,7 +78,7 @@ def on(hosts: Hosts) -> Make:
 LAYOUTS: list[Hosts] = [[(0, 1), (2,)], [(0, 2), (1, 3)], [(0, 1, 2)], [(0, 1), (2,), (3, 4)]]
 
 
-@pytest.mark.parametrize("hosts", rest_slow(LAYOUTS), ids=str)
+@pytest.mark.parametrize("hosts", rest_full(LAYOUTS), ids=str)
 @pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
 def test_it_obeys(hosts: Hosts, law: Callable[[Make, int], None]) -> None:
     law(on(hosts), sum(map(len, hosts)))
@@ -96,7 +96,7 @@ def joined(hosts: Hosts, members: tuple[int, ...] = ()) -> Make:
     return in_processes(connect, lambda world: tempfile.TemporaryDirectory(), lambda folder: folder.cleanup())
 
 
-@pytest.mark.parametrize("hosts", rest_slow([[(0, 1), (2, 3)], [(0, 2), (1, 3)], [(0,), (1, 2)]]), ids=str)
+@pytest.mark.parametrize("hosts", rest_full([[(0, 1), (2, 3)], [(0, 2), (1, 3)], [(0,), (1, 2)]]), ids=str)
 def test_those_who_meet_by_a_store_share_memory_without_a_name(hosts: Hosts) -> None:
     def fn(link: Link) -> tuple[torch.Tensor, int]:
         held = link.allocate(1000, torch.float32)

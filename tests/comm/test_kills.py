@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.link_kills import Trial, commit, standing
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 from weft.comm.shm import supported
 
@@ -15,7 +15,7 @@ TOLD_S = 1.0
 @pytest.mark.multiprocess
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(supported() is not None, reason=f"{supported()}")
-@pytest.mark.parametrize(("first", "kills"), rest_slow([(0, 10), (1000, 200)]))
+@pytest.mark.parametrize(("first", "kills"), rest_full([(0, 10), (1000, 200)]))
 def test_every_survivor_is_told_who_is_gone(first: int, kills: int) -> None:
     before = standing()
     late = []

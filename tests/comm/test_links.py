@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 import pytest
 from tests.support.links import TRANSPORTS, inproc, tcp
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 from weft.cost import COLLECTIVES
 from weft.testing import conformance
 from weft.testing.conformance import LAWS, Make
 
 
-@pytest.mark.parametrize("world", rest_slow([3, 1, 2]))
+@pytest.mark.parametrize("world", rest_full([3, 1, 2]))
 @pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
 @pytest.mark.parametrize(
     "transport", ["inproc", *(pytest.param(name, marks=pytest.mark.multiprocess) for name in ("tcp", "gloo"))]
@@ -45,8 +45,8 @@ def test_five_ranks_obey(law: Callable[[Make, int], None]) -> None:
 
 
 # a world that is folded into a power of two, and one that is such; tests/comm/test_schedules.py adds up those of up to 13 ranks
-@pytest.mark.parametrize("world", rest_slow([5, 4]))
-@pytest.mark.parametrize("law", rest_slow([law for law in LAWS if law not in ALIKE]), ids=lambda law: law.__name__)
+@pytest.mark.parametrize("world", rest_full([5, 4]))
+@pytest.mark.parametrize("law", rest_full([law for law in LAWS if law not in ALIKE]), ids=lambda law: law.__name__)
 @pytest.mark.parametrize("algorithm", COLLECTIVES)
 def test_algorithm_obeys(algorithm: str, law: Callable[[Make, int], None], world: int) -> None:
     law(inproc(algorithm), world)
@@ -54,6 +54,6 @@ def test_algorithm_obeys(algorithm: str, law: Callable[[Make, int], None], world
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("law", OVER_SOCKETS, ids=lambda law: law.__name__)
-@pytest.mark.parametrize("algorithm", rest_slow(["halving", "tree", "ring", "direct"]))
+@pytest.mark.parametrize("algorithm", rest_full(["halving", "tree", "ring", "direct"]))
 def test_algorithm_obeys_over_tcp(algorithm: str, law: Callable[[Make, int], None]) -> None:
     law(tcp(algorithm), 3)

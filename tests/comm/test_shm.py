@@ -14,7 +14,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 from weft.comm.link import Link
 from weft.comm.shm import Region, ShmLink, plan, supported
@@ -64,7 +64,7 @@ def bits(tensor: torch.Tensor) -> bytes:
     return tensor.double().numpy().tobytes()
 
 
-@pytest.mark.parametrize("world", rest_slow([3, 1, 2, 4]))
+@pytest.mark.parametrize("world", rest_full([3, 1, 2, 4]))
 @pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
 def test_obeys_the_laws_of_a_link(law: Callable[[Make, int], None], world: int) -> None:
     law(shm(), world)

@@ -473,7 +473,7 @@ def test_a_read_only_and_a_full_disk(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 @pytest.mark.skipif(shutil.which("unshare") is None, reason="needs util-linux")
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_small_file_system_for_shared_memory_is_no_limit(tmp_path: Path) -> None:
     """Docker gives 64 MB by default; what ranks share here is larger than the whole of it."""

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import Odd, Ragged, Regression, distance, seed, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, STEPS, OneTwoFive, train
 from torch import Tensor, nn
 
@@ -48,7 +48,7 @@ def test_equals_one_process_on_a_language_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", rest_slow(["shm", "tcp", "gloo"]))
+@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
 def test_every_transport_gives_the_same(tmp_path: Path, link: str) -> None:
     truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
     assert distance(train(tmp_path, Odd(), 3, batch=17, cluster="local", link=link), truth) <= EQUAL
@@ -238,7 +238,7 @@ def test_held_out_loss_is_of_the_whole_set(tmp_path: Path, workers: int) -> None
 
 @pytest.mark.parametrize(
     ("workers", "link"),
-    rest_slow([(2, "shm"), (3, "tcp"), (3, "shm"), (2, "gloo")], keep=2),
+    rest_full([(2, "shm"), (3, "tcp"), (3, "shm"), (2, "gloo")], keep=2),
 )
 @pytest.mark.multiprocess
 def test_counted_bytes_are_the_planned_ones(tmp_path: Path, workers: int, link: str) -> None:

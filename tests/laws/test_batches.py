@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import distance
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -150,7 +150,7 @@ DRAWN = [(p, f) for k in range(len(FORMS)) for p, f in zip(PATTERNS, [*FORMS][k:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("pattern", "form"), rest_slow(DRAWN, keep=len(PATTERNS)))
+@pytest.mark.parametrize(("pattern", "form"), rest_full(DRAWN, keep=len(PATTERNS)))
 def test_any_batch_weighs_what_it_was_drawn_of_and_keeps_its_types(tmp_path: Path, pattern: str, form: str) -> None:
     task, (how, workers, cluster) = Visits(form), PATTERNS[pattern]
     run = weft.run(task, how, cluster, workers=workers, run_dir=tmp_path / "run", partition="shuffle", steps=STEPS)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import Odd, Regression, distance, train_apart, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 from torch import Tensor, nn, optim
 from torch.optim import lr_scheduler
@@ -140,7 +140,7 @@ def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compr
 
 
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", rest_slow(["bf16", "qsgd:7", *BIASED], keep=3))
+@pytest.mark.parametrize("compress", rest_full(["bf16", "qsgd:7", *BIASED], keep=3))
 def test_every_codec_changes_the_result_and_still_learns(tmp_path: Path, compress: str) -> None:
     plain = weft.run(Regression(), cluster="inprocess", workers=3, steps=60, run_dir=tmp_path / "plain")
     got = weft.run(
@@ -242,8 +242,8 @@ def test_an_overflow_on_the_wire_is_told_from_one_in_the_task(tmp_path: Path, st
     ("pattern", "workers"),
     [
         pytest.param(AllReduce(compress="topk:0.01"), 2, id="topk"),
-        pytest.param(AllReduce(compress="powersgd:2"), 3, id="powersgd", marks=pytest.mark.slow),
-        pytest.param(LocalSGD(every=4, compress="sign"), 2, id="localsgd", marks=pytest.mark.slow),
+        pytest.param(AllReduce(compress="powersgd:2"), 3, id="powersgd", marks=pytest.mark.full),
+        pytest.param(LocalSGD(every=4, compress="sign"), 2, id="localsgd", marks=pytest.mark.full),
     ],
 )
 def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: weft.Pattern, workers: int) -> None:
@@ -256,7 +256,7 @@ def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: weft.Patte
     assert all(torch.equal(a[n], b[n]) for n in a)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("before", "after"), [(3, 2), (3, 1), (1, 3)])
 def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, after: int) -> None:
@@ -291,7 +291,7 @@ def test_what_was_left_is_shared_out_whole() -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("compress", "link"),
-    rest_slow(
+    rest_full(
         [
             ("topk:0.01", "shm"),
             ("powersgd:2", "tcp"),

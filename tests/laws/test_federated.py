@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import Regression, cast, distance, seed, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, train
 from torch import Tensor, nn
 from torch.utils.data import Dataset
@@ -295,7 +295,7 @@ def test_momentum_of_clients_is_gone_after_a_round_and_counts_in_fednova(tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("workers", "buffer", "stack"), rest_slow([(2, 2, "on"), (1, 0, "on"), (1, 2, "off"), (2, 0, "off")])
+    ("workers", "buffer", "stack"), rest_full([(2, 2, "on"), (1, 0, "on"), (1, 2, "off"), (2, 0, "off")])
 )
 def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, stack: Any) -> None:
     """Also late, if rounds do not wait; also after a resume, which goes on at the same hour."""
@@ -350,7 +350,7 @@ def test_all_values_are_no_compression(tmp_path: Path, stack: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "how", rest_slow([{"compress": "topk:0.05"}, {"compress": "int8"}, {"compress_values": "int8"}])
+    "how", rest_full([{"compress": "topk:0.05"}, {"compress": "int8"}, {"compress_values": "int8"}])
 )
 def test_what_is_left_out_comes_later(tmp_path: Path, how: dict[str, Any]) -> None:
     """Many rounds end near where whole ones do; whoever plays the clients, also after a resume."""
@@ -402,7 +402,7 @@ def honest_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     return honest
 
 
-@pytest.mark.parametrize(("workers", "stack"), rest_slow([(2, "off"), (1, "on")]))
+@pytest.mark.parametrize(("workers", "stack"), rest_full([(2, "off"), (1, "on")]))
 @pytest.mark.parametrize("rule", [rule for rule in Combine.presets if rule != "mean"])
 def test_liars_do_not_move_the_model(tmp_path: Path, honest_loss: float, rule: str, workers: int, stack: Any) -> None:
     """Round 1 is what the rule makes of the others' ways; after 30 rounds the loss is that of honest clients."""
@@ -487,7 +487,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
 PERSONAL = {"tune": Personal("tune", epochs=2), "head": Personal("head"), "ditto": Personal("ditto", pull=0.5)}
 
 
-@pytest.mark.parametrize(("workers", "stack"), rest_slow([(3, "on"), (1, "off")]))
+@pytest.mark.parametrize(("workers", "stack"), rest_full([(3, "on"), (1, "off")]))
 @pytest.mark.parametrize("rule", PERSONAL)
 def test_personal_models_are_what_the_papers_say(tmp_path: Path, rule: str, workers: int, stack: Any) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=PERSONAL[rule], stack=stack)

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.gossip import STEPS, mean_of, train, train_peers
 from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL
 from tests.support.training import train as train_under
 
@@ -225,7 +225,7 @@ def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, com
 
 
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", rest_slow(["int8", "sign", "topk:0.1", "qsgd", "blocks:0.5"]))
+@pytest.mark.parametrize("compress", rest_full(["int8", "sign", "topk:0.1", "qsgd", "blocks:0.5"]))
 def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str) -> None:
     """And on their mean."""
 
@@ -300,7 +300,7 @@ LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
 
 
 @pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
-@pytest.mark.parametrize("attack", rest_slow(["sign_flip", "alie", "nan"]))
+@pytest.mark.parametrize("attack", rest_full(["sign_flip", "alie", "nan"]))
 def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, pattern: Any, attack: str) -> None:
     def loss(name: str, combine: weft.Combine, **more: Any) -> float:
         how = pattern(combine=combine)

@@ -169,7 +169,7 @@ def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> N
     assert events_of(tmp_path / "run", "eval")[-1].values["simulated_s"] == pytest.approx(max(clocks))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_hundred_peers_in_one_process(tmp_path: Path) -> None:
     pattern = Gossip(rule="push-sum", graph="one-peer", drop=0.1, delay=0.05)
     weft.run("digits-mlp", pattern, "inprocess", workers=100, batch=1442, steps=8, run_dir=tmp_path)

@@ -11,7 +11,7 @@ import pytest
 import torch
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.tasks import Stack
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 from torch.utils.data import Dataset, Subset
 
@@ -86,14 +86,14 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
     return final_parameters(weft.run(task, pattern=pattern, workers=workers, run_dir=path, **settings).run_dir)
 
 
-@pytest.mark.parametrize("pattern", rest_slow(PATTERNS, keep=4))
+@pytest.mark.parametrize("pattern", rest_full(PATTERNS, keep=4))
 def test_groups_equal_those_of_one_process(tmp_path: Path, pattern: str) -> None:
     task = Grouped(list(PATTERNS).index(pattern))
     truth = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
     assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), truth) <= EQUAL
 
 
-@pytest.mark.parametrize(("first", "then"), rest_slow([("pipeline", "sharded"), ("allreduce", "pipeline")]))
+@pytest.mark.parametrize(("first", "then"), rest_full([("pipeline", "sharded"), ("allreduce", "pipeline")]))
 def test_an_optimizer_that_knows_names_goes_on_under_another_pattern(tmp_path: Path, first: str, then: str) -> None:
     truth = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
     pattern, workers = PATTERNS[first]

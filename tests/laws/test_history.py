@@ -12,7 +12,7 @@ import pytest
 import torch
 from tests.support import chaos
 from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 
 from weft.errors import DeadlineExceeded, PeerLost
@@ -127,7 +127,7 @@ def wide(key: int) -> tuple[ParameterServer, int, str, list[chaos.Plan]]:
     return ParameterServer(servers=servers, replicas=replicas, staleness=staleness, **options), workers, kind, plans
 
 
-@pytest.mark.parametrize("keys", rest_slow([range(at, at + 20) for at in range(0, 100, 20)]))
+@pytest.mark.parametrize("keys", rest_full([range(at, at + 20) for at in range(0, 100, 20)]))
 def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
     """Also where the run cannot go on."""
     finished = 0
@@ -147,7 +147,7 @@ def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
     assert finished >= 0.9 * len(keys)
 
 
-@pytest.mark.parametrize("at", rest_slow(range(60, 100, 3), keep=2))
+@pytest.mark.parametrize("at", rest_full(range(60, 100, 3), keep=2))
 @pytest.mark.parametrize("member", [2, 3, 4])
 def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
     """What was asked for is done, by whoever leads then."""
@@ -161,7 +161,7 @@ def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
     assert {step for _, step, _ in course.saves} == {stopped["step"]}
 
 
-@pytest.mark.parametrize("member", rest_slow([2, 3]))
+@pytest.mark.parametrize("member", rest_full([2, 3]))
 def test_one_frozen_for_longer_than_the_deadline_is_taken_in_again(member: int) -> None:
     pattern = ParameterServer(servers=3, replicas=2)
     plans = [chaos.Plan("freeze", member, 20, 6.0)]
@@ -202,7 +202,7 @@ def test_nothing_is_done_in_a_view_that_only_few_have() -> None:
 
 
 @pytest.mark.parametrize(
-    "options", rest_slow([{"staleness": 2}, {"staleness": "none"}, {"backup_workers": 1}]), ids=str
+    "options", rest_full([{"staleness": 2}, {"staleness": "none"}, {"backup_workers": 1}]), ids=str
 )
 def test_where_nothing_goes_wrong_nobody_is_gone(options: dict[str, Any]) -> None:
     """Between three servers messages overtake each other."""
@@ -214,14 +214,14 @@ def test_where_nothing_goes_wrong_nobody_is_gone(options: dict[str, Any]) -> Non
         chaos.check(course, pattern, STEPS)
 
 
-@pytest.mark.parametrize("keys", rest_slow([range(0, 25), range(25, 125), range(125, 225)]))
+@pytest.mark.parametrize("keys", rest_full([range(0, 25), range(25, 125), range(125, 225)]))
 def test_any_history(keys: range) -> None:
     for key in keys:
         check(key, *drawn(key))
 
 
 # 389, 600: when the cut healed each side had promised an epoch that the other had not formed
-@pytest.mark.parametrize("keys", rest_slow([[389, 600, *range(0, 18)], range(18, 125), range(125, 225)]))
+@pytest.mark.parametrize("keys", rest_full([[389, 600, *range(0, 18)], range(18, 125), range(125, 225)]))
 def test_any_partitions(keys: Sequence[int]) -> None:
     for key in keys:
         check(key, *cut_and_healed(key))
@@ -243,7 +243,7 @@ def clipped(limit: float) -> dict[str, torch.Tensor]:
 
 
 # at 25 and 52 while the lead saves
-@pytest.mark.parametrize("at", rest_slow([1, 2, 25, 40, 52, *sorted({*range(3, 100, 2)} - {25})], keep=5))
+@pytest.mark.parametrize("at", rest_full([1, 2, 25, 40, 52, *sorted({*range(3, 100, 2)} - {25})], keep=5))
 @pytest.mark.parametrize("server", [0, 1, 2])
 def test_a_server_is_killed_between_any_two_frames(server: int, at: int) -> None:
     pattern, workers = ParameterServer(servers=3, replicas=2), 2
@@ -274,7 +274,7 @@ def test_one_that_wakes_is_given_copies_and_may_be_the_last() -> None:
     assert [distance(final, truth) <= EQUAL for final in course.finals] == [True]
 
 
-@pytest.mark.parametrize("servers", rest_slow([3, 2]))
+@pytest.mark.parametrize("servers", rest_full([3, 2]))
 def test_servers_are_killed_in_turn_and_started_anew(servers: int) -> None:
     """As often as one likes: whoever comes has copies when the next goes."""
     plans = [chaos.Plan("kill", 2 + k % servers, 1, 0.05, after=0.6 * (k + 1)) for k in range(10)]
@@ -302,7 +302,7 @@ def lost_and_back(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
     return ParameterServer(servers=servers, replicas=replicas, staleness=dice.choice((0, 0, 2, "none"))), workers, plans
 
 
-@pytest.mark.parametrize("keys", rest_slow([range(at, at + 20) for at in range(0, 100, 20)]))
+@pytest.mark.parametrize("keys", rest_full([range(at, at + 20) for at in range(0, 100, 20)]))
 def test_whoever_is_started_anew_undoes_nothing(keys: range) -> None:
     """It is bound by what the one before had promised, and nobody takes it for that one."""
     finished = 0

@@ -18,7 +18,7 @@ import pytest
 from tests.support.joining import Joiners, OtherData, OtherModel, Watcher, events_of
 from tests.support.parameter_server import EQUAL
 from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 from weft import ParameterServer
@@ -45,7 +45,7 @@ def worked(run_dir: Path, member: int) -> int:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("options", rest_slow([{"servers": 2}, {}, {"servers": 3, "replicas": 2}], keep=1), ids=str)
+@pytest.mark.parametrize("options", rest_full([{"servers": 2}, {}, {"servers": 3, "replicas": 2}], keep=1), ids=str)
 def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any, options: dict[str, Any]) -> None:
     """The run waits for a second worker, of which there is none at the start."""
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
@@ -69,7 +69,7 @@ def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any, opt
     assert not events_of(tmp_path / "run", "left", "failed")  # they end with it
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
@@ -106,7 +106,7 @@ def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Pat
     assert "SIGKILL" in str(error)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helpers: Any) -> None:
     """And the server that led, too: who joined follows the next."""
@@ -127,7 +127,7 @@ def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helper
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
@@ -150,7 +150,7 @@ def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> 
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_is_resumed_is_joined_where_it_is(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
@@ -216,7 +216,7 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("other", "kind", "cause"),
@@ -243,7 +243,7 @@ def test_who_brings_another_task_is_refused_and_ends_nothing(
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_strangers_disturb_nobody(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)

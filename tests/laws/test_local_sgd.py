@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import Odd, Ragged, Regression, distance, train_apart, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL, OneTwoFive, train
 from torch import Tensor, nn
 
@@ -90,7 +90,7 @@ def test_islands_train_as_one(tmp_path: Path, workers: int, island: int, make: A
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", rest_slow(["shm", "tcp", "gloo"]))
+@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
 def test_islands_over_every_transport(tmp_path: Path, link: str) -> None:
     truth = train_apart(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
     got = apart(tmp_path, Odd(), 4, LocalSGD(every=3, island=2), batch=16, cluster="local", link=link)
@@ -265,8 +265,8 @@ def test_a_period_of_an_epoch(tmp_path: Path) -> None:
     ("pattern", "workers"),
     [
         pytest.param(LocalSGD(every=4, outer=Outer.presets["diloco"]), 3, id="diloco"),
-        pytest.param(LocalSGD(every=3, island=2), 4, id="islands", marks=pytest.mark.slow),
-        pytest.param(LocalSGD(every=3, start=7), 2, id="post-local", marks=pytest.mark.slow),
+        pytest.param(LocalSGD(every=3, island=2), 4, id="islands", marks=pytest.mark.full),
+        pytest.param(LocalSGD(every=3, start=7), 2, id="post-local", marks=pytest.mark.full),
     ],
 )
 def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: LocalSGD, workers: int) -> None:
@@ -301,7 +301,7 @@ class StopAfterTheFirstSave:
             os.kill(os.getpid(), signal.SIGINT)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 70, "batch": 24, "save_every": 14}
@@ -317,7 +317,7 @@ def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> 
     assert all(torch.equal(a[n], b[n]) for n in a)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("world", [1, 2, 3])
 def test_another_world_goes_on_from_the_mean_of_the_inner_states(tmp_path: Path, world: int) -> None:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from tests.support.reference import NarrowLM, distance, train_plainly
 from tests.support.split import Dropped, Wide
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 
 import weft
@@ -58,7 +58,7 @@ def truth_of(cut: bool, dtype: torch.dtype) -> dict[str, torch.Tensor]:
     return train_plainly(language_model(cut), steps=STEPS, batch=8, run_seed=3, dtype=dtype)
 
 
-@pytest.mark.parametrize("layout", rest_slow(LAYOUTS))
+@pytest.mark.parametrize("layout", rest_full(LAYOUTS))
 def test_gradients_and_five_sgd_steps_equal_one_process_s(tmp_path: Path, layout: str) -> None:
     """In float64, as --check-equivalence compares the gradients."""
     pattern, workers = LAYOUTS[layout]
@@ -67,7 +67,7 @@ def test_gradients_and_five_sgd_steps_equal_one_process_s(tmp_path: Path, layout
     assert distance(final_parameters(tmp_path / "run"), truth_of(cut, torch.float64)) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("layout", ["sharded x tensor by sequence", "data x pipeline"])
 def test_five_sgd_steps_in_float32_equal_one_process_s(tmp_path: Path, layout: str) -> None:
     pattern, workers = LAYOUTS[layout]
@@ -134,7 +134,7 @@ PAIRS = [
 ]
 
 
-@pytest.mark.parametrize(("feature", "mesh"), rest_slow(PAIRS))
+@pytest.mark.parametrize(("feature", "mesh"), rest_full(PAIRS))
 def test_it_changes_nothing(tmp_path: Path, feature: str, mesh: str) -> None:
     (axes, workers), of = MESHES[mesh], FEATURES[feature]
     truth = train_plainly(of.task(), steps=STEPS, batch=24, run_seed=3, clip=of.clip)
@@ -143,14 +143,14 @@ def test_it_changes_nothing(tmp_path: Path, feature: str, mesh: str) -> None:
         assert distance(train_plainly(of.task(), steps=STEPS, batch=24, run_seed=3), truth) > 1e-3
 
 
-@pytest.mark.parametrize("mesh", rest_slow(MESHES, keep=0))
+@pytest.mark.parametrize("mesh", rest_full(MESHES, keep=0))
 def test_bf16_is_within_its_error(tmp_path: Path, mesh: str) -> None:
     axes, workers = MESHES[mesh]
     found = differences(tmp_path / "run", Wide(), Mesh(**axes, autocast="bf16"), workers, dtype="float32")
     assert max(found) > 1e-4, "bf16 was not used"
 
 
-@pytest.mark.parametrize("mesh", rest_slow(MESHES))
+@pytest.mark.parametrize("mesh", rest_full(MESHES))
 def test_dropout_is_that_of_data_parallelism(tmp_path: Path, mesh: str) -> None:
     """Shares draw different numbers; workers that hold a tensor together draw the same, and keep each its own."""
     axes, workers = MESHES[mesh]

@@ -25,7 +25,7 @@ from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy
 from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_ahead, train_plainly
 from tests.support.streaming import write_shards
 from tests.support.streaming_task import Watched
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -329,7 +329,7 @@ def test_a_resumed_run_reads_ahead_again_from_its_third_version_on(tmp_path: Pat
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("link", "compress_values"), rest_slow([("shm", "none"), ("tcp", "bf16"), ("tcp", "none")]))
+@pytest.mark.parametrize(("link", "compress_values"), rest_full([("shm", "none"), ("tcp", "bf16"), ("tcp", "none")]))
 def test_late_gradients_of_what_is_read_ahead_learn(tmp_path: Path, link: str, compress_values: Any) -> None:
     pattern = ParameterServer(
         servers=2, staleness="none", correction="rate", ahead=1.0, start=4, compress_values=compress_values
@@ -426,7 +426,7 @@ def test_backup_shares_are_left_out_of_the_mean(tmp_path: Path, servers: int) ->
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("servers", rest_slow([2, 1]))
+@pytest.mark.parametrize("servers", rest_full([2, 1]))
 def test_a_killed_worker_is_done_without(tmp_path: Path, servers: int) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     pattern = ParameterServer(servers=servers)
@@ -468,7 +468,7 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", rest_slow([0, 1]))
+@pytest.mark.parametrize("server", rest_full([0, 1]))
 def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path: Path, server: int) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {
@@ -544,7 +544,7 @@ def test_what_one_worker_cannot_encode_alone_is_refused(compress: str) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("workers", "pattern"),
-    rest_slow(
+    rest_full(
         [
             (3, ParameterServer(servers=2)),
             (1, ParameterServer()),
@@ -564,7 +564,7 @@ def test_by_shared_memory_numbers_are_those_over_tcp(tmp_path: Path, workers: in
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("fault", "servers", "staleness"), rest_slow([(kill, 2, 2), (kill, 1, 0), (freeze, 1, 2), (freeze, 2, 0)])
+    ("fault", "servers", "staleness"), rest_full([(kill, 2, 2), (kill, 1, 0), (freeze, 1, 2), (freeze, 2, 0)])
 )
 def test_who_goes_takes_no_lent_memory_along(tmp_path: Path, fault: Any, servers: int, staleness: int) -> None:
     """Gradients do not depend on the parameters: what is torn, or lent twice, gives another result. What is frozen is never written to again."""
@@ -708,7 +708,7 @@ MISDEEDS = {
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("how", rest_slow(MISDEEDS, keep=2))
+@pytest.mark.parametrize("how", rest_full(MISDEEDS, keep=2))
 def test_a_worker_that_says_what_it_must_not_is_refused(tmp_path: Path, how: str) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     task, settings = Rogue(str(tmp_path / "mark"), how), {"cluster": "local", "batch": 24}
@@ -936,7 +936,7 @@ def test_a_table_that_is_used_in_another_way_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("data", rest_slow(["stateful", "npy", "counting", "shuffled"]))
+@pytest.mark.parametrize("data", rest_full(["stateful", "npy", "counting", "shuffled"]))
 def test_any_share_of_data_that_streams(tmp_path: Path, data: str) -> None:
     """Over the end of an epoch; what a killed worker was at is drawn by another, who is elsewhere in the data."""
     source = write_shards(tmp_path / "data", [60, 47, 96], "npy") if data == "npy" else data

@@ -24,7 +24,7 @@ from weft.events import Event, read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import Host, hosts
 
-pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.multiprocess, pytest.mark.hosts, pytest.mark.full, pytest.mark.timeout(600)]
 
 STEPS = 400  # slow ones, until the test has seen what it waits for: minutes, also on a busy machine
 WAIT_S = 150.0  # for what should come at once: at a load of 25 on 2 cores a run takes a minute to start

@@ -12,7 +12,7 @@ import torch
 from tests.support.pipeline import STEPS, MaskedNet, train
 from tests.support.reference import NarrowLM, Regression, distance, train_plainly
 from tests.support.tasks import Deep
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -42,7 +42,7 @@ class Masked(Regression):
 
 
 @pytest.mark.parametrize(
-    "schedule", rest_slow(["1f1b", "zbv", *(n for n in names() if n not in ("1f1b", "zbv"))], keep=2)
+    "schedule", rest_full(["1f1b", "zbv", *(n for n in names() if n not in ("1f1b", "zbv"))], keep=2)
 )
 def test_every_schedule_equals_one_process(tmp_path: Path, schedule: str) -> None:
     truth = train_plainly(Masked("adamw"), steps=STEPS, batch=23, run_seed=3)
@@ -86,7 +86,7 @@ class Idioms(Regression):
         return ByAnother()
 
 
-@pytest.mark.parametrize("schedule", rest_slow(["1f1b", "zbv"]))
+@pytest.mark.parametrize("schedule", rest_full(["1f1b", "zbv"]))
 def test_tensors_may_be_made_by_the_device_type_and_shape_of_others(tmp_path: Path, schedule: str) -> None:
     truth = train_plainly(Idioms(), steps=STEPS, batch=24, run_seed=3)
     pattern = Pipeline(schedule=schedule)
@@ -109,7 +109,7 @@ class NoisyNet(MaskedNet):
         return self.end((x + y) * self.scale)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_what_is_drawn_does_not_depend_on_cuts_or_schedule(tmp_path: Path) -> None:
     truth = train(tmp_path / "truth", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2)
     for name, workers in [("zbv", 2), ("1f1b", 3), ("interleaved-zb", 2)]:
@@ -126,21 +126,21 @@ TIED = {
 }
 
 
-@pytest.mark.parametrize("layout", rest_slow(list(TIED), keep=0))
+@pytest.mark.parametrize("layout", rest_full(list(TIED), keep=0))
 def test_tied_embeddings_at_both_ends(tmp_path: Path, layout: str) -> None:
     task = NarrowLM(layers=3, seq_len=16, test_windows=8)
     truth = train_plainly(task, steps=3, batch=6, run_seed=3)
     assert distance(train(tmp_path / "run", task, *TIED[layout], batch=6, steps=3), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("make", [lambda: Digits(width=4), lambda: Deep()])
 def test_blocks_that_are_found(tmp_path: Path, make: Any) -> None:
     truth = train_plainly(make(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", make(), Pipeline(), 2), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_clipping_is_of_the_whole_gradient(tmp_path: Path) -> None:
     """Also of what stands at both ends, which counts once."""
     truth = train_plainly(Masked(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
@@ -162,14 +162,14 @@ def test_what_carries_between_stages_is_in_the_plan_and_changes_nothing(
     assert {one["carrier"] for one in links if one["group"] != "pipeline"} == {"shm"}
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_last_batch_of_an_epoch_is_smaller(tmp_path: Path) -> None:
     """211 = 8 x 26 + 3 examples, in four micro-batches."""
     truth = train_plainly(Masked(), steps=10, batch=26, run_seed=3)
     assert distance(train(tmp_path / "run", Masked(), Pipeline(microbatches=4), 2, batch=26, steps=10), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,10 +235,10 @@ class NormedNet(nn.Module):
         return out
 
 
-@pytest.mark.parametrize("task", rest_slow([NormedFirst(), Normed()]))
+@pytest.mark.parametrize("task", rest_full([NormedFirst(), Normed()]))
 @pytest.mark.parametrize(
     ("pattern", "workers"),
-    rest_slow(
+    rest_full(
         [
             (
                 Mesh(data=2, pipeline=2, microbatches=3, schedule="zbv"),
@@ -265,8 +265,8 @@ def test_by_default_no_piece_is_too_small_for_a_norm(tmp_path: Path) -> None:
     assert any(note.startswith("3 micro-batches of 3 examples") for note in notes)
 
 
-@pytest.mark.parametrize("task", rest_slow([NormedFirst(), Normed()]))
-@pytest.mark.parametrize("pattern", rest_slow([Pipeline(schedule="1f1b"), Pipeline(schedule="zbv")]))
+@pytest.mark.parametrize("task", rest_full([NormedFirst(), Normed()]))
+@pytest.mark.parametrize("pattern", rest_full([Pipeline(schedule="1f1b"), Pipeline(schedule="zbv")]))
 def test_a_last_batch_too_small_for_all_pieces_is_that_of_accumulation(
     tmp_path: Path, task: weft.Task, pattern: Pattern
 ) -> None:
@@ -291,7 +291,7 @@ class Grouped(Masked):
         return torch.optim.SGD([group for group in groups if group["params"]], lr=0.05, momentum=0.9)
 
 
-@pytest.mark.parametrize("by", rest_slow(["place", "shape"]))
+@pytest.mark.parametrize("by", rest_full(["place", "shape"]))
 def test_groups_of_parameters_are_those_of_the_whole_model(tmp_path: Path, by: str) -> None:
     """Also in what is saved: the second half is another pattern's."""
     truth = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
@@ -349,7 +349,7 @@ class Forgetful(nn.Module):
         return out
 
 
-@pytest.mark.parametrize("schedule", rest_slow(["1f1b", "zbv"]))
+@pytest.mark.parametrize("schedule", rest_full(["1f1b", "zbv"]))
 def test_blocks_may_be_checkpointed(tmp_path: Path, schedule: str) -> None:
     truth = train(tmp_path / "plain", Checkpointed(), Pipeline(schedule="gpipe", microbatches=4), 4)
     run = train(tmp_path / "run", Checkpointed(), Pipeline(schedule=schedule, microbatches=4), 2)
@@ -371,7 +371,7 @@ def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
     assert (got.loss, got.metrics["error"]) == pytest.approx((truth.loss, truth.metrics["error"]), rel=1e-9)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", ["1f1b", "zbv"])
 def test_fewer_microbatches_than_stages_are_slow_and_equal(tmp_path: Path, schedule: str) -> None:
     truth = train_plainly(Masked(), steps=STEPS, batch=24, run_seed=3)

@@ -83,7 +83,7 @@ OTHERS = [
     ("model", "train", "pattern"),
     [
         *(("bert", "lora", pattern) for pattern in PATTERNS),
-        *(pytest.param(*each, marks=pytest.mark.slow) for each in OTHERS),
+        *(pytest.param(*each, marks=pytest.mark.full) for each in OTHERS),
     ],
 )
 def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:

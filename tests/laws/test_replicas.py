@@ -15,7 +15,7 @@ import torch
 from tests.support.joining import events_of
 from tests.support.parameter_server import EQUAL, STEPS, Normed, train, train_under
 from tests.support.reference import Odd, Regression, distance, train_ahead, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 
 import weft
@@ -27,7 +27,7 @@ from weft.finished_run.difference import final_parameters
 from weft.testing import drop, freeze, kill
 
 
-@pytest.mark.parametrize(("servers", "replicas"), rest_slow([(2, 2), (3, 2), (3, 3)], keep=2))
+@pytest.mark.parametrize(("servers", "replicas"), rest_full([(2, 2), (3, 2), (3, 3)], keep=2))
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("make", [lambda: Regression("adamw"), Odd])
 def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int, servers: int, replicas: int) -> None:
@@ -38,7 +38,7 @@ def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int,
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", rest_slow([2, 3, 4]))
+@pytest.mark.parametrize("server", rest_full([2, 3, 4]))
 def test_a_killed_server_is_followed(tmp_path: Path, server: int) -> None:
     """Nothing is lost, nothing restarted; the first of them led."""
     truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
@@ -53,7 +53,7 @@ def test_a_killed_server_is_followed(tmp_path: Path, server: int) -> None:
     assert events_of(tmp_path / "run", "saved")[-1].step == STEPS
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_running_buffers_and_the_norm_survive_a_server(tmp_path: Path) -> None:
     truth = train_under(tmp_path / "all", AllReduce(clip_norm=0.05))
@@ -71,7 +71,7 @@ class Slow(Regression):
         return super().loss(model, batch)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("server", [2, 3])
 def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path, server: int) -> None:
@@ -118,7 +118,7 @@ def test_where_all_copies_are_gone_the_run_ends_and_goes_on_from_its_checkpoint(
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("fault", rest_slow([drop, kill]))
+@pytest.mark.parametrize("fault", rest_full([drop, kill]))
 def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path, fault: Any) -> None:
     """Whether they say why or not: no server takes it for the end of the run."""
     faults = [fault(rank=0, step=6), fault(rank=1, step=6)]
@@ -128,7 +128,7 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path, fault: An
     assert events_of(tmp_path / "run", "saved")[-1].step == 4
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("staleness", "options"),
@@ -147,7 +147,7 @@ def test_a_killed_server_under_every_bound(tmp_path: Path, staleness: Any, optio
     assert distance(final_parameters(tmp_path / "run"), truth) < 0.5 * distance(start, truth)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("server", [1, 3])
 def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path, server: int) -> None:
@@ -157,7 +157,7 @@ def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path, server: 
     assert distance(train(tmp_path, Regression(), 1, pattern, **settings), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_workers_and_a_server_may_go_in_one_run(tmp_path: Path) -> None:
     """As long as a majority of the members is there."""
@@ -167,7 +167,7 @@ def test_workers_and_a_server_may_go_in_one_run(tmp_path: Path) -> None:
     assert distance(train(tmp_path, Odd(), 3, ParameterServer(servers=3, replicas=2), **settings), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_lost_a_server_is_stopped_and_resumed_with_any_number(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)

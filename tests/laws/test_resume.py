@@ -79,7 +79,7 @@ def ring(names: Iterable[str], ahead: int = 1) -> list[tuple[str, str]]:
 
 def pairs(every: Iterable[tuple[str, str]], core: list[tuple[str, str]]) -> list[Any]:
     of = dict.fromkeys([*core, *every])
-    return [p if p in core else pytest.param(*p, marks=pytest.mark.slow) for p in of]
+    return [p if p in core else pytest.param(*p, marks=pytest.mark.full) for p in of]
 
 
 #: Not each with each: what is saved is the state that one process would have, whoever saves it and whoever reads it.
@@ -87,7 +87,7 @@ EVERY = [*ring(LAYOUTS), *ring(LAYOUTS, ahead=-1), *ring([*MORE, "one"])]
 
 
 def firsts(names: Iterable[str], core: Collection[str]) -> list[Any]:
-    return [name if name in core else pytest.param(name, marks=pytest.mark.slow) for name in names]
+    return [name if name in core else pytest.param(name, marks=pytest.mark.full) for name in names]
 
 
 class Split(Regression):

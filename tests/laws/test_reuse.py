@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -111,7 +111,7 @@ LAYOUTS: dict[str, tuple[Pattern, int]] = {
 
 
 @pytest.mark.parametrize(
-    ("task", "layout"), [(Boxed, "sharded"), *rest_slow([(Reused, name) for name in LAYOUTS], keep=0)]
+    ("task", "layout"), [(Boxed, "sharded"), *rest_full([(Reused, name) for name in LAYOUTS], keep=0)]
 )
 def test_blocks_used_again_under_checkpoints_equal_one_process(
     tmp_path: Path, task: type[weft.Task], layout: str

@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -83,14 +83,14 @@ def run(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings:
     return weft.run(task, workers=workers, pattern=pattern, run_dir=path, **settings)
 
 
-@pytest.mark.parametrize("layout", rest_slow(LAYOUTS))
+@pytest.mark.parametrize("layout", rest_full(LAYOUTS))
 def test_equals_one_process_on_the_joined_batch(tmp_path: Path, layout: str) -> None:
     truth = train_plainly(Sequences("adamw"), steps=STEPS, batch=24, run_seed=3)
     run(tmp_path / "run", Sequences("adamw"), *LAYOUTS[layout])
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("workers", rest_slow([4, 2]))
+@pytest.mark.parametrize("workers", rest_full([4, 2]))
 def test_dropout_and_what_is_held_out_are_as_without(tmp_path: Path, workers: int) -> None:
     of, without = (
         run(tmp_path / name, Sequences(dropout=0.4), weft.Tensor(sequence=name == "in parts"), workers)
@@ -102,7 +102,7 @@ def test_dropout_and_what_is_held_out_are_as_without(tmp_path: Path, workers: in
     assert distance(final_parameters(of.run_dir), plain) > 1e-3, "nothing was dropped"
 
 
-@pytest.mark.parametrize("layout", rest_slow(["data x tensor", "sharded x tensor"]))
+@pytest.mark.parametrize("layout", rest_full(["data x tensor", "sharded x tensor"]))
 def test_counted_bytes_are_the_planned_ones(tmp_path: Path, layout: str) -> None:
     steps = 40
     run(tmp_path / "run", Sequences(), *LAYOUTS[layout], link="tcp", save_every=0, steps=steps)

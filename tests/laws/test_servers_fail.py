@@ -18,7 +18,7 @@ from tests.support.disks import small
 from tests.support.joining import events_of
 from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -104,7 +104,7 @@ class HungrySGD(torch.optim.SGD):
         return super().step(closure)
 
 
-@pytest.mark.parametrize("how", rest_slow(SHORTAGES))
+@pytest.mark.parametrize("how", rest_full(SHORTAGES))
 def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor], how: str) -> None:
     with pytest.raises(MemberFailed) as caught:
         train(tmp_path, Hungry(tmp_path / "mark", how), 2, ParameterServer(servers=2), **LOCAL)
@@ -116,7 +116,7 @@ def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("how", rest_slow(SHORTAGES))
+@pytest.mark.parametrize("how", rest_full(SHORTAGES))
 def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Tensor], how: str) -> None:
     """It is told of, and why."""
     pattern = ParameterServer(servers=2, replicas=2)
@@ -127,7 +127,7 @@ def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Te
     assert events_of(tmp_path / "run", "view")[0].values["gone"] == [left.values["member"]]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_all_servers_without_memory_end_the_run_and_one_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     """What is too large for one is too large for who follows it."""
 
@@ -235,7 +235,7 @@ def member(folder: Path, number: int) -> int:
     raise TimeoutError(f"member {number} never started")
 
 
-@pytest.mark.parametrize(("replicas", "server"), rest_slow([(1, None), (2, 2), (2, 3), (2, None)], keep=2))
+@pytest.mark.parametrize(("replicas", "server"), rest_full([(1, None), (2, 2), (2, 3), (2, None)], keep=2))
 def test_one_that_is_killed_during_an_evaluation(
     tmp_path: Path, truth: dict[str, Tensor], replicas: int, server: int | None
 ) -> None:
@@ -282,7 +282,7 @@ class Striking(torch.optim.lr_scheduler.CosineAnnealingLR):
         return {name: value for name, value in super().state_dict().items() if name != "task"}
 
 
-@pytest.mark.parametrize(("replicas", "who"), rest_slow([(1, 0), (2, 2), (2, 3), (2, 0)], keep=2))
+@pytest.mark.parametrize(("replicas", "who"), rest_full([(1, 0), (2, 2), (2, 3), (2, 0)], keep=2))
 def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int, who: int) -> None:
     task, pattern = AtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
     assert distance(train(tmp_path, task, 2, pattern, **LOCAL), truth) <= EQUAL
@@ -291,7 +291,7 @@ def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tenso
     assert saved_steps(tmp_path / "run")[-1] == STEPS
 
 
-@pytest.mark.parametrize("replicas", rest_slow([1, 2]))
+@pytest.mark.parametrize("replicas", rest_full([1, 2]))
 def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
     task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=replicas)
@@ -304,7 +304,7 @@ def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("replicas", rest_slow([1, 2]))
+@pytest.mark.parametrize("replicas", rest_full([1, 2]))
 def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: Path, replicas: int) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
     task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=replicas)
@@ -313,7 +313,7 @@ def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: 
     assert (tmp_path / "run" / "result.json").exists()
 
 
-@pytest.mark.parametrize("server", rest_slow([3, 2]))
+@pytest.mark.parametrize("server", rest_full([3, 2]))
 def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_checkpoint(
     tmp_path: Path, truth: dict[str, Tensor], server: int
 ) -> None:
@@ -343,7 +343,7 @@ class Idler(Regression):
 
 
 @pytest.mark.parametrize(
-    "options", rest_slow([{}, {"servers": 2, "replicas": 2}, {"staleness": 2, "correction": "none"}])
+    "options", rest_full([{}, {"servers": 2, "replicas": 2}, {"staleness": 2, "correction": "none"}])
 )
 def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path, options: dict[str, Any]) -> None:
     class Steady(Idler, Constant):
@@ -355,7 +355,7 @@ def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path, opti
     assert (tmp_path / "struck").exists()
 
 
-@pytest.mark.parametrize("replicas", rest_slow([1, 2]))
+@pytest.mark.parametrize("replicas", rest_full([1, 2]))
 def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: Path, replicas: int) -> None:
     """As if it had been killed between its last save and its result."""
     pattern = ParameterServer(servers=2, replicas=replicas)
@@ -369,8 +369,8 @@ def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: 
     assert all(torch.equal(found[name], final[name]) for name in final)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("replicas", rest_slow([1, 2]))
+@pytest.mark.full
+@pytest.mark.parametrize("replicas", rest_full([1, 2]))
 def test_running_buffers_go_to_allreduce_and_back(tmp_path: Path, replicas: int) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "seed": 3, "workers": 3, **LOCAL}
     weft.run(Normed(), AllReduce(), run_dir=tmp_path / "all", **settings)
@@ -418,7 +418,7 @@ class Halfway(Constant):
 
 @pytest.mark.parametrize(
     ("link", "options"),
-    rest_slow(
+    rest_full(
         [
             ("tcp", {}),
             ("shm", {"staleness": 2, "correction": "none"}),
@@ -438,7 +438,7 @@ def test_a_worker_that_is_killed_between_its_pushes_leaves_no_half(
     assert distance(found, truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("staleness", [0, 2])
 def test_a_worker_that_is_killed_within_a_push_leaves_no_half(tmp_path: Path, staleness: int) -> None:
     """16 MB to each server, of which a part is there."""

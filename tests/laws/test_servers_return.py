@@ -15,7 +15,7 @@ import torch
 from tests.support.joining import Joiners, events_of
 from tests.support.parameter_server import EQUAL, STEPS, train
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 from weft import ParameterServer
@@ -84,7 +84,7 @@ class Hunter:
             self.done.touch()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("link", ["shm", "tcp"])
 def test_both_servers_are_killed_in_turn_five_times(tmp_path: Path, long_truth: dict[str, Tensor], link: str) -> None:
     hunter = Hunter(tmp_path / "done", [2, 3, 2, 3, 2])
@@ -112,7 +112,7 @@ def test_all_but_one_are_killed_at_once(tmp_path: Path, long_truth: dict[str, Te
     assert sorted(e.member for e in events_of(tmp_path / "run", "back")) == [2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_who_joined_goes_on_with_servers_that_were_started_anew(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
     """They do not know where it is: it comes to them."""
     hunter = Hunter(tmp_path / "done", [1, 2])
@@ -144,7 +144,7 @@ class Doomed(Unhurried):
         return super().model()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
     """In words, and the other goes on."""
 
@@ -164,7 +164,7 @@ def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth:
     assert said.startswith("server 3 was lost 6 times within 60 s")
 
 
-@pytest.mark.parametrize(("servers", "save_every", "at"), rest_slow([(1, 4, 4), (2, 0, 0), (2, 4, 4)], keep=2))
+@pytest.mark.parametrize(("servers", "save_every", "at"), rest_full([(1, 4, 4), (2, 0, 0), (2, 4, 4)], keep=2))
 def test_without_copies_the_run_goes_on_from_its_checkpoint_or_begins_anew(
     tmp_path: Path, servers: int, save_every: int, at: int
 ) -> None:

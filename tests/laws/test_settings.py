@@ -262,7 +262,7 @@ def test_pattern_option_is_seen(tmp_path: Path, as_they_were: dict[str, Any], pa
     assert changed != as_they_were[pattern]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [name for name, pattern in PATTERNS.items() if pattern.splits])
 def test_every_option_of_a_split_model_is_seen(tmp_path: Path, pattern: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.tasks import Deep
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor
 
 import weft
@@ -49,7 +49,7 @@ TASKS = {
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    rest_slow(
+    rest_full(
         [
             ("deep", 3),
             ("digits", 2),
@@ -70,28 +70,28 @@ def test_equals_one_process_on_the_joined_batch(tmp_path: Path, name: str, worke
     assert distance(train(tmp_path, make(), workers, batch=batch), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("workers", rest_slow([2, 4]))
+@pytest.mark.parametrize("workers", rest_full([2, 4]))
 def test_equals_one_process_on_a_language_model(tmp_path: Path, workers: int) -> None:
     task = CodeLM(size="tiny", seq_len=16, test_windows=8)
     truth = train_plainly(task, steps=4, batch=6, run_seed=3)
     assert distance(train(tmp_path, task, workers, batch=6, steps=4), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("link", rest_slow(["tcp", "gloo"]))
+@pytest.mark.parametrize("link", rest_full(["tcp", "gloo"]))
 def test_every_transport_gives_the_same(tmp_path: Path, link: str) -> None:
     truth = train_plainly(Deep(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Deep(), 3, batch=24, link=link), truth) <= EQUAL
 
 
 @pytest.mark.parametrize(
-    "options", rest_slow([{"replicas": 2}, {"reshard": False}, {"accumulate": 3}, {"replicas": 4}])
+    "options", rest_full([{"replicas": 2}, {"reshard": False}, {"accumulate": 3}, {"replicas": 4}])
 )
 def test_no_option_changes_the_result(tmp_path: Path, options: dict[str, Any]) -> None:
     truth = train_plainly(Deep(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Deep(), 4, batch=24, pattern=Sharded(**options)), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("replicas", rest_slow([2, 1]))
+@pytest.mark.parametrize("replicas", rest_full([2, 1]))
 def test_clipping_is_of_the_joined_gradient(tmp_path: Path, replicas: int) -> None:
     truth = train_plainly(Deep(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
     unclipped = train_plainly(Deep(), steps=STEPS, batch=24, run_seed=3)
@@ -100,14 +100,14 @@ def test_clipping_is_of_the_joined_gradient(tmp_path: Path, replicas: int) -> No
     assert distance(got, unclipped) > 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_rank_without_examples_still_takes_part(tmp_path: Path) -> None:
     """The epoch's last global batch of 211 = 8 x 26 + 3 examples leaves one of four ranks with nothing."""
     truth = train_plainly(Regression(), steps=18, batch=26, run_seed=3)
     assert distance(train(tmp_path, Regression(), 4, batch=26, steps=18), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_float32_after_five_sgd_steps(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=5, batch=24, run_seed=3, dtype=torch.float32)
     assert distance(train(tmp_path, Regression(), 3, batch=24, steps=5, dtype="float32"), truth) <= 1e-5
@@ -116,7 +116,7 @@ def test_float32_after_five_sgd_steps(tmp_path: Path) -> None:
 # -- when something breaks
 
 
-@pytest.mark.parametrize(("optimizer", "replicas"), rest_slow([("adamw", 1), ("sgd", 2), ("adamw", 2)]))
+@pytest.mark.parametrize(("optimizer", "replicas"), rest_full([("adamw", 1), ("sgd", 2), ("adamw", 2)]))
 def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, optimizer: str, replicas: int) -> None:
     job: dict[str, Any] = {"batch": 24, "pattern": Sharded(replicas=replicas), "save_every": 4, "steps": 10}
     undisturbed = train(tmp_path, Deep(optimizer), 2, run_dir=tmp_path / "undisturbed", **job)
@@ -127,8 +127,8 @@ def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, optimi
     assert all(torch.equal(got[n], undisturbed[n]) for n in undisturbed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("workers", rest_slow([1, 3]))
+@pytest.mark.full
+@pytest.mark.parametrize("workers", rest_full([1, 3]))
 def test_resume_with_another_world_is_equal_to_rounding(tmp_path: Path, workers: int) -> None:
     """Also from parts into one whole."""
     job: dict[str, Any] = {"batch": 24, "save_every": 4, "steps": 10}

@@ -10,7 +10,7 @@ import pytest
 import torch
 from tests.support.reference import NarrowLM, Ragged, Regression, distance, train_plainly
 from tests.support.split import STEPS, Dropped, Wide, train
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 
 import weft
@@ -32,8 +32,8 @@ SHARDED2_TENSOR2 = (Mesh(sharded=2, tensor=2), 4)
 LAYOUTS = {"tensor": T2, "data x tensor": DATA2_TENSOR2, "sharded x tensor": SHARDED2_TENSOR2}
 
 
-@pytest.mark.parametrize("layout", rest_slow(list(LAYOUTS)))
-@pytest.mark.parametrize("optimizer", rest_slow(["adamw", "sgd"]))
+@pytest.mark.parametrize("layout", rest_full(list(LAYOUTS)))
+@pytest.mark.parametrize("optimizer", rest_full(["adamw", "sgd"]))
 def test_equals_one_process_on_the_joined_batch(tmp_path: Path, layout: str, optimizer: str) -> None:
     truth = train_plainly(Wide(optimizer), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", Wide(optimizer), *LAYOUTS[layout]), truth) <= EQUAL
@@ -72,7 +72,7 @@ class Counted(Ragged, Wide):
 ONE_COPY = {"sharded": (Sharded(), 2), "tensor": T2, "pipeline": (Pipeline(schedule="1f1b"), 2)}
 
 
-@pytest.mark.parametrize("layout", [*ONE_COPY, *rest_slow([name for name in LAYOUTS if name not in ONE_COPY], keep=0)])
+@pytest.mark.parametrize("layout", [*ONE_COPY, *rest_full([name for name in LAYOUTS if name not in ONE_COPY], keep=0)])
 def test_the_mean_is_by_the_tasks_own_count(tmp_path: Path, layout: str) -> None:
     truth = train_plainly(Counted(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", Counted(), *(LAYOUTS | ONE_COPY)[layout]), truth) <= EQUAL
@@ -100,7 +100,7 @@ class ByNorm(Wide):
         return Normed(params)
 
 
-@pytest.mark.parametrize("layout", rest_slow([*ONE_COPY, *(name for name in LAYOUTS if name not in ONE_COPY)]))
+@pytest.mark.parametrize("layout", rest_full([*ONE_COPY, *(name for name in LAYOUTS if name not in ONE_COPY)]))
 def test_an_optimizer_that_looks_at_whole_parameters_sees_them_whole_also_when_it_goes_on(
     tmp_path: Path, layout: str
 ) -> None:
@@ -112,7 +112,7 @@ def test_an_optimizer_that_looks_at_whole_parameters_sees_them_whole_also_when_i
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("schedule", rest_slow(["1f1b", "zbv"]))
+@pytest.mark.parametrize("schedule", rest_full(["1f1b", "zbv"]))
 def test_attention_in_parts_goes_through_many_blocks(tmp_path: Path, schedule: str) -> None:
     """Blocks before a stage are not computed there, and what passes between them has its parts all the same."""
     task = NarrowLM(layers=6, seq_len=16, test_windows=8)
@@ -136,7 +136,7 @@ class HalfFrozen(Counted):
     "layout",
     [
         ((Pipeline(schedule="1f1b"), 2)),
-        pytest.param((Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4), marks=pytest.mark.slow),
+        pytest.param((Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4), marks=pytest.mark.full),
     ],
 )
 def test_a_stage_may_have_nothing_to_train(tmp_path: Path, layout: Any) -> None:
@@ -153,7 +153,7 @@ SPLIT = LAYOUTS | {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("layout", ["tensor x pipeline", "data x pipeline", "sharded x tensor"])
 def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, layout: str) -> None:
     pattern, workers = SPLIT[layout]
@@ -166,7 +166,7 @@ def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, layout
     assert all(torch.equal(got[n], undisturbed[n]) for n in undisturbed)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("layout", ["sharded x tensor", "tensor x pipeline", "sharded", "pipeline of 3"])
 def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layout: str) -> None:
     pattern, workers = (SPLIT | ONE_COPY | {"pipeline of 3": (Pipeline(schedule="1f1b"), 3)})[layout]
@@ -176,7 +176,7 @@ def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layou
     assert caught.value.member == last
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("layout", SPLIT)
 def test_after_a_kill_fewer_workers_can_go_on(tmp_path: Path, layout: str) -> None:
     pattern, workers = SPLIT[layout]

@@ -14,7 +14,7 @@ import torch
 from tests.support.facts import facts_of
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.split import train
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import nn
 
 import weft
@@ -81,14 +81,14 @@ class Pair(nn.Module):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("layout", rest_slow(list(LAYOUTS)))
-@pytest.mark.parametrize("compress", rest_slow(["topk:1:full", "powersgd:64", "blocks:1"]))
+@pytest.mark.parametrize("layout", rest_full(list(LAYOUTS)))
+@pytest.mark.parametrize("compress", rest_full(["topk:1:full", "powersgd:64", "blocks:1"]))
 def test_what_leaves_nothing_out_is_one_process(tmp_path: Path, layout: str, compress: str) -> None:
     truth = train_plainly(Broad("adamw"), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path / "run", Broad("adamw"), compressed(layout, compress), 4), truth) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("compress", ["int8", "sign"])
 @pytest.mark.parametrize("clip_norm", [0.05, None])
@@ -104,7 +104,7 @@ def test_of_whole_parameters_it_is_allreduce_by_the_same_codec(
     assert distance(got, whole) > 10 * EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, layout: str) -> None:
@@ -131,7 +131,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("pattern", "workers"),
     [
@@ -153,7 +153,7 @@ def test_another_layout_goes_on_without_what_waited_and_says_so(
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
     with pytest.raises(MemberFailed):
@@ -173,7 +173,7 @@ def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("layout", "compress"),
-    rest_slow(
+    rest_full(
         [
             ("replicas", "int8"),
             ("data x pipeline", "topk:0.05"),
@@ -215,7 +215,7 @@ class Telling(Broad):
         return super().loss(model, batch)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_what_is_not_cut_stays_the_same_on_all_workers(tmp_path: Path) -> None:
     train(tmp_path / "run", Telling(), compressed("data x tensor", "topk:0.05"), 4, steps=12)

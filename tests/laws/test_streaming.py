@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.support.reference import Regression
 from tests.support.streaming import FORMATS, write_shards
 from tests.support.streaming_task import Counting, Shuffled, Stateful, Watched
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch.utils.data import TensorDataset
 
 import weft
@@ -103,13 +103,13 @@ def assert_each_once(notes: Notes) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("kind", rest_slow(["npy", *sorted(set(FORMATS) - {"npy"})]))
+@pytest.mark.parametrize("kind", rest_full(["npy", *sorted(set(FORMATS) - {"npy"})]))
 def test_every_record_once_an_epoch_over_kills_and_other_worlds(tmp_path: Path, kind: str) -> None:
     data = write_shards(tmp_path / "data", SIZES, kind)
     assert_each_once(run_through_kills(tmp_path, data, buffer_mb=16 * 60 / (1 << 20) if kind != "parquet" else 64))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("stream", ["shuffled", "counting", "stateful"])
 def test_every_example_of_a_stream_once_over_kills_and_other_worlds(tmp_path: Path, stream: str) -> None:
@@ -123,7 +123,7 @@ def test_every_example_of_a_stream_once_over_kills_and_other_worlds(tmp_path: Pa
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("data", rest_slow(["npy", "shuffled", "stateful"]))
+@pytest.mark.parametrize("data", rest_full(["npy", "shuffled", "stateful"]))
 def test_a_resume_in_the_same_world_is_bit_equal(tmp_path: Path, data: str) -> None:
     results = []
     for name, faults in [("undisturbed", []), ("killed", [kill(rank=1, step=31)])]:
@@ -144,7 +144,7 @@ def test_a_worker_opens_only_its_own_files(tmp_path: Path) -> None:
     assert sorted(file for files in opened.values() for file in files) == [f"s00{k}.csv" for k in range(8)]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_what_changed_between_start_and_resume_is_named(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
@@ -249,7 +249,7 @@ class Held(Regression):
         return np.concatenate([np.load(f"{self.folder}/{k}.npy") for k in range(4)])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_held_out_shards_are_all_evaluated(tmp_path: Path) -> None:
     import numpy as np

@@ -81,7 +81,7 @@ def run(pattern: Pattern, workers: int, run_dir: Path, **settings: Any) -> None:
 @pytest.mark.parametrize(
     ("pattern", "workers"),
     [
-        pytest.param(p, workers, id=p.name, marks=() if p.name == "sharded" else pytest.mark.slow)
+        pytest.param(p, workers, id=p.name, marks=() if p.name == "sharded" else pytest.mark.full)
         for p, workers in PATTERNS
     ],
 )
@@ -94,7 +94,7 @@ def test_a_run_goes_on_with_its_own_data(
     assert distance(final_parameters(Path("run")), final_parameters(begun / "whole")) <= EQUAL
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_clients_are_dealt_the_same_data_after_a_resume(
     begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.tasks import Residual, Stack
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -171,7 +171,7 @@ UNUSUAL: dict[str, tuple[weft.Task, tuple[Pattern, int], dict[str, Any]]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", rest_slow(list(UNUSUAL), keep=4))
+@pytest.mark.parametrize("name", rest_full(list(UNUSUAL), keep=4))
 def test_equals_one_process(tmp_path: Path, name: str) -> None:
     task, layout, settings = UNUSUAL[name]
     train(tmp_path / "run", task, *layout, **settings)
@@ -202,7 +202,7 @@ class Chosen(Stacked):
         return Net()
 
 
-@pytest.mark.parametrize("how", rest_slow(["order", "some"]))
+@pytest.mark.parametrize("how", rest_full(["order", "some"]))
 def test_workers_that_gather_other_blocks_are_told_and_no_step_is_made(tmp_path: Path, how: str) -> None:
     """Blocks of one size: what each gathers would fit the other's."""
     with pytest.raises(

@@ -12,7 +12,7 @@ import torch
 from tests.support.pipeline import STEPS, MaskedNet, train
 from tests.support.reference import distance, train_plainly
 from tests.support.sequences import TIME, Plain, Sequences
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 from weft.errors import ConfigError, Incompatible, TaskError
@@ -122,7 +122,7 @@ RUNS: dict[str, tuple[Any, int]] = {
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("run", rest_slow(list(RUNS), keep=2))
+@pytest.mark.parametrize("run", rest_full(list(RUNS), keep=2))
 def test_equals_one_process(tmp_path: Path, run: str) -> None:
     """23 examples: micro-batches are uneven, too."""
     truth = train_plainly(Sequences(), steps=STEPS, batch=23, run_seed=3)
@@ -130,7 +130,7 @@ def test_equals_one_process(tmp_path: Path, run: str) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("layers", "workers"), [(1, 2), (3, 3)])
 def test_series(tmp_path: Path, layers: int, workers: int) -> None:
     task = Series(layers=layers)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from tests.support.reference import distance, train_plainly
 from tests.support.tasks import Masked
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 from weft import AllReduce, Federated, LocalSGD, ParameterServer, Pipeline, Sharded
@@ -41,6 +41,6 @@ def test_clients_count_by_what_their_loss_is_the_mean_of(tmp_path: Path, workers
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("pattern", rest_slow([Sharded(), Pipeline(), ParameterServer(staleness=0)]), ids=str)
+@pytest.mark.parametrize("pattern", rest_full([Sharded(), Pipeline(), ParameterServer(staleness=0)]), ids=str)
 def test_so_between_processes(tmp_path: Path, pattern: Any) -> None:
     check(tmp_path, "local", 2, pattern)

@@ -23,7 +23,7 @@ with weft.warm():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.multiprocess
 def test_the_built_wheel_runs_every_pattern(tmp_path: Path) -> None:

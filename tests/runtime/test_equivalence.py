@@ -17,7 +17,7 @@ from tests.support.command_line import weft_command
 from tests.support.facts import facts_of
 from tests.support.reference import Augmented, Odd, Ragged, Regression, seed
 from tests.support.sequences import Plain, Sequences
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from tests.support.torchrun import TORCHRUN
 from torch import Tensor, nn
 
@@ -142,7 +142,7 @@ def test_no_setting_changes_that(tmp_path: Path, settings: dict[str, Any]) -> No
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("task", "workers", "settings"),
-    rest_slow(
+    rest_full(
         [
             (Regression(), 2, {"pattern": AllReduce(shared_step="on")}),
             (Dropout("adamw"), 2, {"pattern": Sharded()}),
@@ -206,7 +206,7 @@ def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 def test_under_torchrun_rank_0_s_host_compares(tmp_path: Path) -> None:
     command = ["-m", "weft", "run", "digits-mlp", "--steps", "4", "--check-equivalence", "--json"]
     command += ["--run-dir", str(tmp_path / "run")]
@@ -327,14 +327,14 @@ def test_a_larger_tolerance_lets_it_pass_and_a_smaller_one_does_not(tmp_path: Pa
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("pattern", [AllReduce(), Sharded()], ids=str)
 def test_processes_refuse_too(tmp_path: Path, pattern: weft.AllReduce) -> None:
     assert refused(tmp_path, Scaling(), workers=2, pattern=pattern, cluster="local").parameter == "2.weight"
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("task", "chunks", "why"),
     [
@@ -389,7 +389,7 @@ def test_a_disk_that_cannot_hold_the_gradients_is_refused(tmp_path: Path) -> Non
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed, match="worker 1 failed, last heard of after step"):

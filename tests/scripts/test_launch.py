@@ -65,7 +65,7 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     assert any((tmp_path / "run" / "tensorboard").iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_torchrun_starts_it_again(tmp_path: Path) -> None:
     torchrun = (
         "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 train.py"
@@ -108,7 +108,7 @@ def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: in
     assert all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(workers, 10)[1])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.hosts
 def test_two_hosts_with_unequal_numbers_of_workers(tmp_path: Path) -> None:
     script = TRAINS.replace("attach()", "attach(insecure=True); torch.manual_seed(0)").replace(

@@ -46,7 +46,7 @@ def test_area_is_scikit_learns() -> None:
     assert area(scores) == pytest.approx(roc_auc_score(ill, places))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_together_they_do_nearly_as_well_as_with_all_records_in_one_place(tmp_path: Path) -> None:
     """Log loss, mean of five deals: within 5 % of that, and under half of a hospital alone."""
     alone, federated, pooled = [], [], []

@@ -54,7 +54,7 @@ def test_others_suggest_nothing(tmp_path: Path) -> None:
         suggester(tmp_path / "run")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_who_trains_on_is_suggested_more(tmp_path: Path) -> None:
     pattern = Federated(sample=30, personal=Personal("tune"))
     result = weft.run(Keyboard(), pattern, cluster="inprocess", run_dir=tmp_path / "run")

@@ -199,7 +199,7 @@ def test_metrics_add_up_over_workers(tmp_path: Path) -> None:
     assert results[1].loss == pytest.approx(results[0].loss, rel=1e-9)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_sparse_rows_travel_between_processes_as_within_one(tmp_path: Path) -> None:
     results = [

@@ -69,7 +69,7 @@ def test_too_little_text_is_refused(books: list[Path]) -> None:
         Text(str(books[0].parent / "*.md")).data()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_learns_a_file_from_the_command_line(tmp_path: Path) -> None:
     """Four of Python's own modules, on two workers: below the entropy of their bytes in a few seconds."""

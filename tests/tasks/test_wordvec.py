@@ -258,7 +258,7 @@ def test_soon_tells_words_that_stand_near_from_others(tmp_path: Path) -> None:
     assert result.metrics["auc"] > frequency + 0.03
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("one_thread")
 def test_an_epoch_of_the_standard_library_finds_words_that_are_used_alike(tmp_path: Path) -> None:

@@ -65,7 +65,7 @@ def test_hosts_reach_each_other_and_nobody_else() -> None:
     assert networks() == before
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_rate_caps_both_what_a_host_sends_and_what_it_receives() -> None:
     """Not a measure of speed: a cap is a bound from above (a burst of 64 kB comes on top)."""
     with hosts(3, rate="20mbit") as (a, b, c):

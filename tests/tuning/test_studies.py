@@ -24,7 +24,7 @@ from tests.support import disks
 from tests.support.browser import CHROMIUM, browser
 from tests.support.joining import events_of
 from tests.support.reference import Regression, distance
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from typer.testing import CliRunner
 
 import weft
@@ -60,7 +60,7 @@ def assert_as_undisturbed(study: Study, trial: Trial, run_dir: Path) -> None:
 
 @pytest.mark.parametrize(
     ("pattern", "options"),
-    rest_slow(
+    rest_full(
         [
             ("localsgd", {"every": 7, "start": 3}),
             ("ps", {}),
@@ -132,7 +132,7 @@ def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: 
         assert (tmp_path / JOURNAL).read_bytes() == content
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_moved_study_with_half_a_last_line_takes_more_trials(study: Study, tmp_path: Path) -> None:
     moved = shutil.copytree(study.folder, tmp_path / "moved")
     with (moved / JOURNAL).open("ab") as file:
@@ -143,7 +143,7 @@ def test_a_moved_study_with_half_a_last_line_takes_more_trials(study: Study, tmp
     assert Storage(moved).trials() == more.trials
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium here")
 def test_the_page_in_chromium(study: Study, tmp_path: Path) -> None:
     with browser(tmp_path / "profile") as chromium:
@@ -172,7 +172,7 @@ class Stalls(DigitsMLP):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("victim", "database"), [("launcher", False), ("launcher", True), ("worker", False)])
 def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim: str, database: bool) -> None:
     (tmp_path / "stalls.py").write_text(STALLS)
@@ -210,7 +210,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
         assert [each.value for each in recorded] == [trial.metrics["accuracy"] for trial in found.trials]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("signals", [1, 2])
 def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
     class Stops(Watcher):
@@ -229,7 +229,7 @@ def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
     assert_as_undisturbed(found, found.trials[1], tmp_path / "again")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_full_disk_fails_no_trial(tmp_path: Path) -> None:
     with disks.small(tmp_path / "disk", "4m") as disk:
         (disk / "other").write_bytes(bytes(3_700_000))
@@ -240,7 +240,7 @@ def test_a_full_disk_fails_no_trial(tmp_path: Path) -> None:
     assert states == ["finished", "pruned", "pruned", "pruned"]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
     @dataclass
     class Breaks(DigitsMLP):
@@ -251,7 +251,7 @@ def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path, **SHORT)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path: Path) -> None:
     first, gate = tmp_path / "first", tmp_path / "gate"
 
@@ -287,7 +287,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
         assert weft.tune("digits-mlp", SPACE, trials=1, study=tmp_path, **SHORT).best is not None
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("asked", "cause"),
     [
@@ -303,7 +303,7 @@ def test_what_no_trial_could_do_leaves_nothing(tmp_path: Path, asked: dict[str, 
     assert not (tmp_path / "study").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
     space, settings = {"pattern": ["allreduce", "localsgd"], "every": [5, 20]}, {"steps": 400, "dtype": "float64"}
     found = weft.tune("digits-mlp", space, goal="loss,bytes", study=tmp_path / "study", **settings)
@@ -317,7 +317,7 @@ def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
         assert trial.metrics["bytes"] == pytest.approx(there.bytes / 2, abs=1)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_pruned_trial_goes_on_when_the_better_one_fails(tmp_path: Path) -> None:
     @dataclass
     class BreaksLate(DigitsMLP):

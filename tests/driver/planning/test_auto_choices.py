@@ -127,7 +127,7 @@ def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: P
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", ["tcp", pytest.param("shm", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("link", ["tcp", pytest.param("shm", marks=pytest.mark.full)])
 def test_the_command_prints_one_object(link: str) -> None:
     done = weft_command("probe", "--link", link, "--json")
     assert done.returncode == 0, done.stderr
@@ -184,7 +184,7 @@ def probe_two_hosts() -> Probe:
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
     """What else runs on the machine may spoil a measurement: one of three must be right."""
@@ -220,7 +220,7 @@ def test_where_nothing_can_pay_nothing_is_measured(tmp_path: Path, workers: int,
     assert RunFolder(run_dir).config().pattern_options["compress"] == "none"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_auto_is_recorded_and_a_stopped_run_goes_on_by_it(tmp_path: Path) -> None:
     """On a slow link a codec is chosen. When the run is resumed the link is quick: who measured again would choose another.
@@ -245,7 +245,7 @@ def test_auto_is_recorded_and_a_stopped_run_goes_on_by_it(tmp_path: Path) -> Non
     assert all(torch.equal(a[name], b[name]) for name in a)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (1, 2)])
 def test_in_another_world_it_is_measured_anew(tmp_path: Path, before: int, after: int) -> None:
@@ -272,7 +272,7 @@ def test_in_another_world_it_is_measured_anew(tmp_path: Path, before: int, after
         assert config.pattern_options["compress"] != "none"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_meetings_are_compressed_by_what_is_known_to_learn(tmp_path: Path) -> None:
     slow = [throttle(rank, 100_000) for rank in range(2)]
@@ -297,7 +297,7 @@ def test_auto_stands_only_where_all_workers_meet() -> None:
 
 
 @pytest.mark.hosts
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_between_hosts_auto_compresses_and_says_why(tmp_path: Path) -> None:
     command = ["run", "codelm", "-t", "size=tiny", "--steps", "6", "--compress", "auto", "--insecure"]

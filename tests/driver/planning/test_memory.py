@@ -214,7 +214,7 @@ class Wide(Regression):
         return super().optimizer(params)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_no_worker_ever_holds_the_whole_model(tmp_path: Path) -> None:
     """Two workers with 134 MB of parameters: each has room for its half and a few blocks."""
@@ -236,7 +236,7 @@ def events(run_dir: Path) -> Iterable[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
@@ -299,7 +299,7 @@ def taken(task: Regression, pattern: ParameterServer, link: str, run_dir: Path) 
     return max(sums), len(pids)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("options", "link"), [({}, "tcp"), ({"servers": 2, "replicas": 2}, "shm")])

@@ -300,7 +300,7 @@ class Lazy(Blocks):
         return super().loss(model, batch)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What was tried is real; what it is said to take makes it the one that simulations like least."""
@@ -371,7 +371,7 @@ def test_a_plan_alone_tries_nothing_unless_asked(monkeypatch: pytest.MonkeyPatch
         assert any("steps of what may be quickest are tried" in note for note in plan.notes) == (tries == "auto")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("left", [2, 10_000_000])
 def test_a_resume_goes_by_what_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -69,7 +69,7 @@ CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", rest_slow(["slow worker", *sorted(CASES.keys() - {"slow worker"})]))
+@pytest.mark.parametrize("name", rest_full(["slow worker", *sorted(CASES.keys() - {"slow worker"})]))
 def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     task, faults, said = CASES[name]
     result = weft.run(task, workers=3, link="tcp", save_every=0, faults=faults, run_dir=tmp_path / "run")
@@ -77,7 +77,7 @@ def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     assert json.loads((tmp_path / "run" / "result.json").read_text())["bottleneck"] == result.bottleneck
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> None:
     """Measured seconds reach the balancer. Which shares it makes of given seconds is tested in data/test_balance.py."""
     weft.run(

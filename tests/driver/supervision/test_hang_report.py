@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 import weft.runtime.main as runtime
@@ -71,7 +71,7 @@ def line_of(how: str) -> str:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("link", "how"), rest_slow([("shm", "sleep"), ("tcp", "spin"), ("gloo", "lock"), ("inproc", "sleep")])
+    ("link", "how"), rest_full([("shm", "sleep"), ("tcp", "spin"), ("gloo", "lock"), ("inproc", "sleep")])
 )
 def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Path, link: str, how: str) -> None:
     run_dir = tmp_path / "run"
@@ -101,7 +101,7 @@ def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Pat
     assert rest[-1].startswith("What to do: see what that line waits for")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_rank_that_skipped_a_call_is_told_by_its_step(tmp_path: Path) -> None:
     """Its calls look like those of all others, one step late; in the end it has fewer."""
@@ -116,7 +116,7 @@ TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "
 
 
 @pytest.mark.multiprocess
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("launch", [LOCAL, TORCHRUN], ids=["local", "torchrun"])
 def test_the_command_line_shows_the_page(tmp_path: Path, launch: tuple[str, ...]) -> None:
     """Under torchrun each process has a supervisor of its own, and rank 0's collects what they say."""

@@ -14,7 +14,7 @@ import psutil
 import pytest
 import torch
 from tests.support.reference import Augmented, Regression
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 from weft.errors import Interrupted, MemberFailed
@@ -53,7 +53,7 @@ def assert_gone(processes: list[psutil.Process]) -> None:
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
 
 
-@pytest.mark.parametrize("rank", rest_slow([1, 0, 2]))
+@pytest.mark.parametrize("rank", rest_full([1, 0, 2]))
 def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, rank: int, undisturbed: dict) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(
@@ -68,7 +68,7 @@ def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, rank: 
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.parametrize("step", rest_slow([45, 3]))
+@pytest.mark.parametrize("step", rest_full([45, 3]))
 def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict) -> None:
     """Step 3 is before the first checkpoint: the run begins anew."""
     run_dir = tmp_path / "run"
@@ -79,7 +79,7 @@ def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.parametrize("eval_every", rest_slow([7, 0]))
+@pytest.mark.parametrize("eval_every", rest_full([7, 0]))
 def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path, eval_every: int) -> None:
     job = {"workers": 2, "steps": 30, "save_every": 10, "eval_every": eval_every}
     truth = final_parameters(weft.run(Augmented(), **job, run_dir=tmp_path / "truth").run_dir)
@@ -109,7 +109,7 @@ def test_a_frozen_worker_is_named_after_the_deadline(tmp_path: Path) -> None:
     assert_gone(members(run_dir))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("link", ["tcp", "gloo"])
 def test_a_killed_worker_is_named_over_every_transport(tmp_path: Path, link: str) -> None:
     with pytest.raises(MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"):
@@ -149,7 +149,7 @@ def wait_for(condition, process: subprocess.Popen[str]) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize("link", rest_slow(["shm", "gloo"]))
+@pytest.mark.parametrize("link", rest_full(["shm", "gloo"]))
 def test_killing_the_launcher_ends_everything(tmp_path: Path, link: str, monkeypatch: pytest.MonkeyPatch) -> None:
     run_dir, temporary = tmp_path / "run", tmp_path / "tmp"
     temporary.mkdir()
@@ -176,7 +176,7 @@ def test_killing_the_fork_server_ends_everything_and_is_told(tmp_path: Path) -> 
     assert_gone(workers)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_killing_everyone_leaves_nothing(tmp_path: Path) -> None:
     launcher = start(tmp_path / "run")
     everyone = [psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children(recursive=True)]
@@ -201,7 +201,7 @@ def test_ctrl_c_saves_and_says_how_to_resume(tmp_path: Path) -> None:
     assert stopped[0] == saved[-1], "what was trained is saved, to the step"
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_ctrl_c_twice_stops_at_once(tmp_path: Path) -> None:
     """The second comes while a worker is frozen and the first cannot be followed."""
     run_dir = tmp_path / "run"
@@ -238,7 +238,7 @@ def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path, undisturbed: dict) ->
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_resume_with_another_world_is_equal_to_rounding(tmp_path: Path) -> None:
     job = JOB | {"dtype": "float64"}
     truth = final_parameters(weft.run(**job, run_dir=tmp_path / "truth").run_dir)
@@ -251,7 +251,7 @@ def test_resume_with_another_world_is_equal_to_rounding(tmp_path: Path) -> None:
     assert max(float((got[n] - truth[n]).abs().max()) for n in truth) <= 1e-9 * norm
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_two_quick_ctrl_c_still_say_how_to_resume(tmp_path: Path) -> None:
     for pause_s in (0.03, 0.07, 0.12):
         run_dir = tmp_path / str(pause_s)
@@ -287,7 +287,7 @@ class DiesOnce(Augmented):
         return super().evaluate(model, batch)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
     job = {"workers": 2, "steps": 30}
     truth = weft.run(Augmented(), **job, run_dir=tmp_path / "truth")
@@ -301,7 +301,7 @@ def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
     assert (resumed.loss, resumed.train_loss, resumed.steps) == (truth.loss, truth.train_loss, 30)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_run_that_is_still_going_is_not_resumed(tmp_path: Path) -> None:
     launcher = start(tmp_path / "run")
     try:
@@ -312,7 +312,7 @@ def test_a_run_that_is_still_going_is_not_resumed(tmp_path: Path) -> None:
         launcher.communicate(timeout=GONE_S)
 
 
-@pytest.mark.parametrize("link", rest_slow(["shm", "tcp", "gloo"]))
+@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
 def test_a_run_leaves_nothing_in_the_temporary_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, link: str
 ) -> None:
@@ -322,7 +322,7 @@ def test_a_run_leaves_nothing_in_the_temporary_folder(
     assert list((tmp_path / "tmp").glob("weft*")) == []
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_closed_standard_output_is_no_reason_to_fail(tmp_path: Path) -> None:
     command = f"{sys.executable} -m weft.cli run digits-mlp --workers 2 --steps 3 --run-dir {tmp_path}/run >&-"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=100)

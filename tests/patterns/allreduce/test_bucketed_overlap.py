@@ -171,8 +171,8 @@ class Reentrant(Wide):
     [
         pytest.param(Wide, 24, 3, {}, id="unused"),
         pytest.param(WideRagged, 10, 2, {"accumulate": 3, "clip_norm": 0.5}, id="accumulate"),
-        pytest.param(Wide, 26, 4, {}, id="nothing drawn", marks=pytest.mark.slow),
-        pytest.param(Odd, 17, 3, {}, id="one bucket", marks=pytest.mark.slow),
+        pytest.param(Wide, 26, 4, {}, id="nothing drawn", marks=pytest.mark.full),
+        pytest.param(Odd, 17, 3, {}, id="one bucket", marks=pytest.mark.full),
     ],
 )
 def test_equals_one_process_on_the_joined_batch(

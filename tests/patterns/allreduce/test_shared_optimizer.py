@@ -15,7 +15,7 @@ import pytest
 import torch
 from tests.support.reference import Odd, OddNet, Ragged, Regression, distance, train_plainly
 from tests.support.tasks import MaxNorm
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -66,7 +66,7 @@ def variants() -> Iterator[Any]:
                     yield pytest.param(kind, options, id=f"{kind.__name__}-{options}")
 
 
-@pytest.mark.parametrize("dtype", rest_slow([torch.float32, torch.float64]))
+@pytest.mark.parametrize("dtype", rest_full([torch.float32, torch.float64]))
 @pytest.mark.parametrize(("kind", "options"), list(variants()))
 def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, options: Any, dtype: torch.dtype) -> None:
     """Bit for bit over 30 steps, with the state cut after the 10th; sizes that leave every kernel a rest."""
@@ -233,7 +233,7 @@ def assert_equal(a: Any, b: Any, path: str = "") -> None:
 @multiprocess
 @pytest.mark.parametrize(
     ("name", "world", "dtype"),
-    rest_slow(
+    rest_full(
         [
             *((name, 3, "float32") for name in TASKS),
             *((name, 2 + 2 * (k % 2), "float64") for k, name in enumerate(TASKS)),
@@ -253,8 +253,8 @@ def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> N
 
 @here
 @multiprocess
-@pytest.mark.parametrize("world", rest_slow([3, 2, 4]))
-@pytest.mark.parametrize("name", rest_slow(["uneven-adamw", "uneven-sgd", "ragged"]))
+@pytest.mark.parametrize("world", rest_full([3, 2, 4]))
+@pytest.mark.parametrize("name", rest_full(["uneven-adamw", "uneven-sgd", "ragged"]))
 def test_equals_one_process_on_the_joined_batch(name: str, world: int) -> None:
     make, batch = TASKS[name]
     truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
@@ -273,7 +273,7 @@ def test_nobody_goes_on_before_all_have_stepped(dawdler: int) -> None:
 @here
 @multiprocess
 @pytest.mark.parametrize(
-    "options", rest_slow([{"clip_norm": 0.05, "accumulate": 3}, {"clip_norm": 0.05}, {"accumulate": 2}])
+    "options", rest_full([{"clip_norm": 0.05, "accumulate": 3}, {"clip_norm": 0.05}, {"accumulate": 2}])
 )
 def test_options_hold(options: dict[str, Any]) -> None:
     """The norm is that of all parts, so that it is the same but for rounding."""
@@ -300,7 +300,7 @@ def test_counted_bytes_are_the_planned_ones(clip_norm: float | None) -> None:
 @multiprocess
 @pytest.mark.parametrize(
     ("first", "then", "ways"),
-    rest_slow(
+    rest_full(
         [
             (2, 2, ("auto", "off")),
             (3, 2, ("auto", "auto")),
@@ -516,7 +516,7 @@ def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
 
 @here
 @multiprocess
-@pytest.mark.parametrize("world", rest_slow([2, 3]))
+@pytest.mark.parametrize("world", rest_full([2, 3]))
 def test_lookups_that_write_equal_one_process(world: int) -> None:
     truth = train_plainly(MaxNorm(), steps=STEPS, batch=64, run_seed=3)
     assert truth["0.weight"].norm(dim=1).max() > 0.3, "some are cut"

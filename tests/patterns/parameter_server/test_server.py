@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support.reference import Odd
-from tests.support.tiers import rest_slow
+from tests.support.tiers import rest_full
 
 import weft
 from weft.comm.framing import Head, Kind
@@ -110,7 +110,7 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("frames", rest_slow([4000, 50_000]))
+@pytest.mark.parametrize("frames", rest_full([4000, 50_000]))
 def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int, replicas: int) -> None:
     """Of another server everything, of workers and strangers; servers of a run with replicas believe each other about who leads."""
     seen: list[dict[str, int]] = []
