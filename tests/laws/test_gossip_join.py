@@ -107,7 +107,6 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
                     weft.join(address, task=Regression(), key=str(key))
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: Path) -> None:
     refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
@@ -125,7 +124,6 @@ def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: 
         assert cause in left.values["cause"]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_key_file_is_found_from_where_one_joins(tmp_path: Path) -> None:
     """The worker goes to the folder in which the run began."""

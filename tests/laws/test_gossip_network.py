@@ -11,11 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
 from tests.support.gossip import STEPS, mean_of, train, train_peers
 from tests.support.joining import Watcher, events_of
 from tests.support.reference import Regression, distance
+from tests.support.tiers import rest_full
 from tests.support.training import EQUAL
 
 import weft
@@ -30,8 +29,11 @@ from weft.testing import kill, slow_loading
 # -- asynchronous pairs
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
-    "options", [{}, {"graph": "ring", "every": 2}, {"graph": "complete", "drop": 0.3, "delay": 0.001}], ids=str
+    "options",
+    rest_full([{"graph": "ring", "every": 2}, {}, {"graph": "complete", "drop": 0.3, "delay": 0.001}]),
+    ids=str,
 )
 def test_pairs_take_their_mean_in_whatever_order_they_come(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
@@ -114,15 +116,23 @@ def test_all_stop_at_one_step(tmp_path: Path, options: dict[str, Any]) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"graph": "torus"}, {"graph": "regular:3"}], ids=str)
+@pytest.mark.parametrize("options", [{"rule": "adpsgd"}, {"graph": "torus"}], ids=str)
 def test_five_go_on_where_six_began(tmp_path: Path, options: dict[str, Any]) -> None:
-    """Five peers make no grid, and cannot have three neighbours each."""
+    """Five peers cannot form a torus, so the survivors need another graph."""
     faults = [kill(2, step=10)]
     result = weft.run("digits-mlp", Gossip(**options), workers=6, steps=60, restarts=0, faults=faults, run_dir=tmp_path)
     assert result.steps == 60
     ends = [event for event in events_of(tmp_path, "mixed") if event.values["at"] == 60]
     assert {event.member for event in ends} == {0, 1, 3, 4, 5}
     assert 2 not in {giver for event in ends for giver, _, _ in event.values["taken"]}
+
+
+@pytest.mark.parametrize("graph", ["torus", "regular:3"])
+def test_a_graph_that_is_impossible_for_the_survivors_is_replaced(graph: str) -> None:
+    with pytest.raises(weft.WeftError):
+        make_graph(graph, 5, 3)
+    assert Gossip(graph=graph).among(6).graph == graph
+    assert make_graph(Gossip(graph=graph).among(5).graph, 5, 3).peers == 5
 
 
 # -- simulated links
@@ -138,7 +148,10 @@ def after_losses(graph: Graph, network: SimulatedNetwork, rounds: int) -> Graph:
     return Graph(tuple(matrices))
 
 
-@pytest.mark.parametrize(("rule", "graph"), [("atc", "base"), ("tracking", "ring"), ("push-sum", "exponential")])
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("rule", "graph"), rest_full([("atc", "base"), ("push-sum", "exponential"), ("tracking", "ring")], keep=2)
+)
 def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph: str) -> None:
     lossy = after_losses(make_graph(graph, 5, 3), SimulatedNetwork(3, 0.3, 0.0, rule == "push-sum"), STEPS)
     weights = np.linalg.multi_dot(lossy.rounds[::-1]) @ np.ones(5)
@@ -153,13 +166,14 @@ def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph:
     np.testing.assert_allclose(told, sum(lossy.rounds))
 
 
-@given(drop=st.floats(0, 0.99), seed=st.integers(0, 1000))
-def test_links_fail_and_delay_as_asked(drop: float, seed: int) -> None:
-    network = SimulatedNetwork(seed, drop, 0.5, one_way=True)
+@pytest.mark.parametrize("drop", [0.0, 0.3, 0.9])
+def test_links_fail_and_delay_as_asked(drop: float) -> None:
+    network = SimulatedNetwork(3, drop, 0.5, one_way=True)
     assert np.mean([network.loses(0, 1, k) for k in range(500)]) == pytest.approx(drop, abs=0.1)
     assert np.mean([network.seconds(0, 1, k) for k in range(500)]) == pytest.approx(0.5, abs=0.1)
 
 
+@pytest.mark.full
 def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> None:
     delay_s, clocks = 1e9, [0.0] * 4  # beside which computing takes no time
     network = SimulatedNetwork(3, 0.0, delay_s, one_way=False)
@@ -169,7 +183,7 @@ def test_the_simulated_clock_waits_for_the_latest_neighbour(tmp_path: Path) -> N
     assert events_of(tmp_path / "run", "eval")[-1].values["simulated_s"] == pytest.approx(max(clocks))
 
 
-@pytest.mark.full
+@pytest.mark.soak
 def test_a_hundred_peers_in_one_process(tmp_path: Path) -> None:
     pattern = Gossip(rule="push-sum", graph="one-peer", drop=0.1, delay=0.05)
     weft.run("digits-mlp", pattern, "inprocess", workers=100, batch=1442, steps=8, run_dir=tmp_path)

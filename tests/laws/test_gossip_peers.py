@@ -18,7 +18,6 @@ import pytest
 from tests.support.gossip_kills import PRELOAD, run_with_kills
 from tests.support.joining import Joiners, Watcher, events_of
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_full
 from tests.support.training import EQUAL
 from torch import Tensor, nn
 
@@ -69,11 +68,11 @@ def groups(run_dir: Path) -> list[list[int]]:
     return [event.values["members"] for event in events_of(run_dir, "view")]
 
 
+@pytest.mark.smoke
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("victim", rest_full([1, 0, 3], keep=1))
-def test_what_one_that_is_killed_had_not_given_to_all_counts_for_none(tmp_path: Path, victim: int) -> None:
+def test_what_one_that_is_killed_had_not_given_to_all_counts_for_none(tmp_path: Path) -> None:
     """All talk to all, and one is killed as it is to give: so its step of that batch counts for nobody, and all others' do."""
-    run_dir, killed_at, steps = tmp_path / "run", 6, 14
+    run_dir, victim, killed_at, steps = tmp_path / "run", 1, 6, 14
     weft.run(
         Regression("plain"),
         Gossip(graph="complete"),
@@ -96,6 +95,7 @@ def test_what_one_that_is_killed_had_not_given_to_all_counts_for_none(tmp_path: 
     assert groups(run_dir) == [[rank for rank in range(4) if rank != victim]]
 
 
+@pytest.mark.full
 def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The run ends for it, and is resumed from where it was, also where the launcher is slow to end it."""
     on_exit = Attempt.on_exit
@@ -113,10 +113,7 @@ def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("graph", "rule"),
-    rest_full([("base", "atc"), ("ring", "push-sum"), ("exponential", "tracking"), ("one-peer", "dpsgd")], keep=1),
-)
+@pytest.mark.parametrize(("graph", "rule"), [("ring", "push-sum"), ("exponential", "tracking")])
 def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) -> None:
     """The first, who evaluates and saves for all; and while it is away another. A mistake of the task's ends the run, which goes on with fewer."""
     with pytest.raises(weft.MemberFailed, match="raised as"):
@@ -140,7 +137,6 @@ def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) ->
     assert result.metrics["accuracy"] > 0.9
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> None:
     pids: dict[int, int] = {}
@@ -160,7 +156,6 @@ def test_one_that_is_frozen_is_left_out_and_comes_in_again(tmp_path: Path) -> No
     assert groups(run_dir)[-1] == [0, 1, 2]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.hosts
 def test_a_network_that_is_cut_goes_on_in_halves_and_they_meet_again(tmp_path: Path) -> None:
@@ -201,7 +196,6 @@ def test_others_join_and_stay_to_the_end(tmp_path: Path, helpers: Any) -> None:
     assert result.metrics["accuracy"] > 0.9
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, helpers: Any) -> None:
     def end(event: Event) -> None:
@@ -214,7 +208,6 @@ def test_a_newcomer_does_not_wait_for_the_next_round(tmp_path: Path, helpers: An
     assert groups(tmp_path / "run") == [[0, 1, 2]]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.hosts
 @pytest.mark.parametrize("pattern", ["gossip", "ps"])
@@ -235,7 +228,7 @@ def test_a_swarm_on_three_hosts_by_the_commands_of_the_docs(tmp_path: Path, patt
     assert {event.values["member"] for event in events_of(tmp_path / "run", "joined")} == {2, 3}
 
 
-@pytest.mark.full
+@pytest.mark.soak
 @pytest.mark.multiprocess
 def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) -> None:
     """A little of what ``python -m tests.support.gossip_chaos`` does."""
@@ -261,6 +254,7 @@ def wait_for(condition: Callable[[], bool]) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("pattern", "workers", "cause"),
     [(Gossip(), 1, "begin with 2 --workers or more"), (Gossip(graph="file:edges.txt"), 3, "says who there is")],

@@ -1,9 +1,12 @@
-"""Histories of pushes, reads, kills, freezes and partitions, drawn by key: with replicas each share counts once, nobody reads too old, and no epoch has two
-leads (chaos.py says how)."""
+"""Replicated parameter servers on a simulated network with kills, freezes and partitions (see support/chaos.py).
+
+Each gradient counts once, the staleness bound holds, and no epoch has two leaders. Random sweeps are in the soak tier.
+"""
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import random
 from collections.abc import Sequence
 from typing import Any
@@ -12,7 +15,7 @@ import pytest
 import torch
 from tests.support import chaos
 from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_full, rest_soak
 from torch import nn
 
 from weft.errors import DeadlineExceeded, PeerLost
@@ -38,7 +41,17 @@ class InAnyOrder(Constant):
 
 
 TASKS = {0: Regression, 2: Constant, "none": InAnyOrder}  # by staleness
-TRUTHS = {kind: train_plainly(kind(), steps=STEPS, batch=12, run_seed=3) for kind in TASKS.values()}
+
+
+@functools.cache
+def reference(kind: Any, steps: int = STEPS, clip: float | None = None) -> dict[str, torch.Tensor]:
+    return train_plainly(kind(), steps=steps, batch=12, run_seed=3, clip=clip)
+
+
+def sweep(named: list[tuple[int, int]], ranks: Sequence[int], frames: Sequence[int]) -> list[Any]:
+    """Return the named (rank, frame) pairs, then all other pairs in the soak tier."""
+    others = [(rank, frame) for rank in ranks for frame in frames if (rank, frame) not in named]
+    return rest_soak(named + others, keep=len(named))
 
 
 def drawn(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
@@ -127,7 +140,8 @@ def wide(key: int) -> tuple[ParameterServer, int, str, list[chaos.Plan]]:
     return ParameterServer(servers=servers, replicas=replicas, staleness=staleness, **options), workers, kind, plans
 
 
-@pytest.mark.parametrize("keys", rest_full([range(at, at + 20) for at in range(0, 100, 20)]))
+@pytest.mark.soak
+@pytest.mark.parametrize("keys", [range(at, at + 20) for at in range(0, 100, 20)], ids=str)
 def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
     """Also where the run cannot go on."""
     finished = 0
@@ -142,13 +156,12 @@ def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
             finished += 1
             chaos.check(course, pattern, STEPS, text)
         if kind in ("regression", "odd", "adamw") and pattern.differs(None, STEPS) == "":  # type: ignore[arg-type]
-            truth = train_plainly(KINDS[kind](), steps=STEPS, batch=12, run_seed=3, clip=pattern.clip_norm)
+            truth = reference(KINDS[kind], clip=pattern.clip_norm)
             assert all(distance(final, truth) <= EQUAL for final in course.finals), text
     assert finished >= 0.9 * len(keys)
 
 
-@pytest.mark.parametrize("at", rest_full(range(60, 100, 3), keep=2))
-@pytest.mark.parametrize("member", [2, 3, 4])
+@pytest.mark.parametrize(("member", "at"), sweep([(2, 60)], (2, 3, 4), range(60, 100, 3)))
 def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
     """What was asked for is done, by whoever leads then."""
     pattern = ParameterServer(servers=3, replicas=2)
@@ -161,7 +174,8 @@ def test_a_stop_is_asked_for_and_a_server_goes(member: int, at: int) -> None:
     assert {step for _, step, _ in course.saves} == {stopped["step"]}
 
 
-@pytest.mark.parametrize("member", rest_full([2, 3]))
+@pytest.mark.full
+@pytest.mark.parametrize("member", [2, 3])
 def test_one_frozen_for_longer_than_the_deadline_is_taken_in_again(member: int) -> None:
     pattern = ParameterServer(servers=3, replicas=2)
     plans = [chaos.Plan("freeze", member, 20, 6.0)]
@@ -175,6 +189,7 @@ def test_one_frozen_for_longer_than_the_deadline_is_taken_in_again(member: int) 
     assert (has_it[0], has_it[-1]) == (False, True)
 
 
+@pytest.mark.full
 def test_one_that_slept_through_a_view_does_not_bring_back_what_it_has() -> None:
     """Its follower went on alone, and is killed."""
     plans = [chaos.Plan("freeze", 3, 20, 12.0), chaos.Plan("kill", 2, 300)]
@@ -187,6 +202,7 @@ def test_one_that_slept_through_a_view_does_not_bring_back_what_it_has() -> None
     assert any(isinstance(error, PeerLost) for error in course.errors.values())
 
 
+@pytest.mark.full
 def test_nothing_is_done_in_a_view_that_only_few_have() -> None:
     """The lead goes on alone and is cut off from those that let it as they are to hear so; one worker does all the work, and both are killed."""
     pattern = ParameterServer(servers=2, replicas=2)
@@ -201,9 +217,8 @@ def test_nothing_is_done_in_a_view_that_only_few_have() -> None:
         chaos.check_safety(course, pattern, str(course.log))
 
 
-@pytest.mark.parametrize(
-    "options", rest_full([{"staleness": 2}, {"staleness": "none"}, {"backup_workers": 1}]), ids=str
-)
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{"staleness": 2}, {"staleness": "none"}, {"backup_workers": 1}], ids=str)
 def test_where_nothing_goes_wrong_nobody_is_gone(options: dict[str, Any]) -> None:
     """Between three servers messages overtake each other."""
     for key in range(10):
@@ -214,17 +229,52 @@ def test_where_nothing_goes_wrong_nobody_is_gone(options: dict[str, Any]) -> Non
         chaos.check(course, pattern, STEPS)
 
 
-@pytest.mark.parametrize("keys", rest_full([range(0, 25), range(25, 125), range(125, 225)]))
-def test_any_history(keys: range) -> None:
+@pytest.mark.soak
+@pytest.mark.parametrize("keys", [range(at, at + 75) for at in range(0, 225, 75)], ids=str)
+@pytest.mark.parametrize("sample", [drawn, cut_and_healed])
+def test_random_histories_equal_one_process(sample: Any, keys: range) -> None:
     for key in keys:
-        check(key, *drawn(key))
+        check(key, *sample(key))
 
 
-# 389, 600: when the cut healed each side had promised an epoch that the other had not formed
-@pytest.mark.parametrize("keys", rest_full([[389, 600, *range(0, 18)], range(18, 125), range(125, 225)]))
-def test_any_partitions(keys: Sequence[int]) -> None:
-    for key in keys:
-        check(key, *cut_and_healed(key))
+@pytest.mark.parametrize("key", [389, 600])
+def test_both_sides_of_a_healed_partition_promised_an_epoch_that_the_other_never_formed(key: int) -> None:
+    check(key, *cut_and_healed(key))
+
+
+KILL_LEADER, KILL_FOLLOWER = chaos.Plan("kill", 3, 40), chaos.Plan("kill", 4, 20)
+
+#: Task, options and faults. Ranks 0 to 2 are workers and ranks 3 to 5 are servers, of which rank 3 leads.
+SCENARIOS: dict[str, tuple[str, dict[str, Any], list[chaos.Plan]]] = {
+    "sparse and unused weights": ("odd", {}, [KILL_LEADER]),
+    "adamw on three replicas": ("adamw", {"replicas": 3}, [KILL_FOLLOWER]),
+    "clipping": ("regression", {"clip_norm": 0.05}, [KILL_LEADER]),
+    "bounded staleness": ("constant", {"staleness": 2}, [KILL_LEADER]),
+    "unbounded staleness": ("in any order", {"staleness": "none"}, [KILL_FOLLOWER]),
+    "a worker and a server": ("regression", {}, [chaos.Plan("kill", 1, 10), chaos.Plan("kill", 3, 70)]),
+    "frozen leader": ("regression", {}, [chaos.Plan("freeze", 3, 40, 3.0)]),
+    "one-way partition": ("regression", {}, [chaos.Plan("cut", 3, 40, 3.0, (0, 1, 2, 4, 5), one_way=True)]),
+    "leader and worker cut off": ("regression", {}, [chaos.Plan("cut", 3, 40, 3.0, (1, 2, 4, 5), along=(0,))]),
+}
+#: The same, for options whose result has no single-process reference.
+INEXACT_SCENARIOS: dict[str, tuple[str, dict[str, Any], list[chaos.Plan]]] = {
+    "batch norm": ("batched", {}, [KILL_LEADER]),
+    "backup workers": ("regression", {"backup_workers": 1}, [KILL_FOLLOWER]),
+    "delay compensation": ("regression", {"staleness": 2, "correction": "dc", "clip_norm": 0.05}, [KILL_LEADER]),
+}
+
+
+@pytest.mark.parametrize("name", rest_full([*SCENARIOS, *INEXACT_SCENARIOS], keep=7))
+def test_a_fault_loses_no_update(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    kind, options, plans = (SCENARIOS | INEXACT_SCENARIOS)[name]
+    pattern = ParameterServer(**{"servers": 3, "replicas": 2, **options})
+    course = chaos.run(monkeypatch, KINDS[kind](), pattern, 3, 1, plans, steps=STEPS)
+    assert len(course.log) == len(plans), "a fault was not injected"
+    chaos.check(course, pattern, STEPS, str(course.log))
+    assert course.finals
+    if name in SCENARIOS:
+        truth = reference(KINDS[kind], clip=pattern.clip_norm)
+        assert max(distance(final, truth) for final in course.finals) <= EQUAL
 
 
 def check(key: int, pattern: ParameterServer, workers: int, plans: Sequence[chaos.Plan]) -> None:
@@ -233,25 +283,24 @@ def check(key: int, pattern: ParameterServer, workers: int, plans: Sequence[chao
         course = chaos.run(patch, kind(), pattern, workers, key, plans, steps=STEPS)
     text = f"key {key}: {pattern}, {workers} workers, {course.log}, {course.events}, {course.errors}"
     chaos.check(course, pattern, STEPS, text)
-    truth = TRUTHS[kind] if pattern.clip_norm is None else clipped(pattern.clip_norm)
+    truth = reference(kind, clip=pattern.clip_norm)
     assert course.finals, text
     assert max(distance(final, truth) for final in course.finals) <= EQUAL, text
 
 
-def clipped(limit: float) -> dict[str, torch.Tensor]:
-    return train_plainly(Regression(), steps=STEPS, batch=12, run_seed=3, clip=limit)
-
-
-# at 25 and 52 while the lead saves
-@pytest.mark.parametrize("at", rest_full([1, 2, 25, 40, 52, *sorted({*range(3, 100, 2)} - {25})], keep=5))
-@pytest.mark.parametrize("server", [0, 1, 2])
+# At frames 25 and 52 the leader is saving.
+@pytest.mark.parametrize(
+    ("server", "at"), sweep([(0, 1), (0, 25), (0, 52), (2, 25)], (0, 1, 2), [2, 40, 52, *range(1, 100, 2)])
+)
 def test_a_server_is_killed_between_any_two_frames(server: int, at: int) -> None:
     pattern, workers = ParameterServer(servers=3, replicas=2), 2
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), pattern, workers, at, [chaos.Plan("kill", 2 + server, at)], steps=STEPS)
     chaos.check(course, pattern, STEPS, str(course.log))
     assert (
-        [distance(final, TRUTHS[Regression]) <= EQUAL for final in course.finals] == [True] * len(course.finals) != []
+        [distance(final, reference(Regression)) <= EQUAL for final in course.finals]
+        == [True] * len(course.finals)
+        != []
     )
 
 
@@ -261,20 +310,22 @@ def test_a_second_server_may_go_once_there_are_two_copies_again() -> None:
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 2, 1, plans, steps=STEPS)
     assert [kind for _, kind, _, _ in course.log] == ["kill", "kill"]
-    assert [distance(final, TRUTHS[Regression]) <= EQUAL for final in course.finals] == [True]
+    assert [distance(final, reference(Regression)) <= EQUAL for final in course.finals] == [True]
 
 
+@pytest.mark.full
 def test_one_that_wakes_is_given_copies_and_may_be_the_last() -> None:
     plans = [chaos.Plan("freeze", 2, 20, 2.2), chaos.Plan("kill", 3, 400)]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=2, replicas=2), 2, 1, plans, steps=80)
     assert [kind for _, kind, _, _ in course.log] == ["freeze", "kill"]
     assert [member for member, error in sorted(course.errors.items()) if error is None] == [0, 1, 2]
-    truth = train_plainly(Regression(), steps=80, batch=12, run_seed=3)
+    truth = reference(Regression, 80)
     assert [distance(final, truth) <= EQUAL for final in course.finals] == [True]
 
 
-@pytest.mark.parametrize("servers", rest_full([3, 2]))
+@pytest.mark.full
+@pytest.mark.parametrize("servers", rest_soak([2, 3]))
 def test_servers_are_killed_in_turn_and_started_anew(servers: int) -> None:
     """As often as one likes: whoever comes has copies when the next goes."""
     plans = [chaos.Plan("kill", 2 + k % servers, 1, 0.05, after=0.6 * (k + 1)) for k in range(10)]
@@ -285,6 +336,15 @@ def test_servers_are_killed_in_turn_and_started_anew(servers: int) -> None:
     assert [kind for _, kind, _, _ in course.log] == ["kill"] * 10
     truth = train_plainly(Regression(), steps=300, batch=12, run_seed=3)
     assert [distance(final, truth) <= EQUAL for final in course.finals] == [True]
+
+
+def test_a_restarted_server_receives_replicas_and_outlives_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    plans = [chaos.Plan("kill", 2, 20, 0.05), chaos.Plan("kill", 3, 1, after=0.6)]
+    pattern = ParameterServer(servers=2, replicas=2)
+    course = chaos.run(monkeypatch, Regression(), pattern, 2, 1, plans, steps=40, save_every=40)
+    chaos.check_safety(course, pattern, str(course.log))
+    assert [kind for _, kind, _, _ in course.log] == ["kill", "kill"]
+    assert [distance(final, reference(Regression, 40)) <= EQUAL for final in course.finals] == [True]
 
 
 def lost_and_back(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
@@ -302,7 +362,8 @@ def lost_and_back(key: int) -> tuple[ParameterServer, int, list[chaos.Plan]]:
     return ParameterServer(servers=servers, replicas=replicas, staleness=dice.choice((0, 0, 2, "none"))), workers, plans
 
 
-@pytest.mark.parametrize("keys", rest_full([range(at, at + 20) for at in range(0, 100, 20)]))
+@pytest.mark.soak
+@pytest.mark.parametrize("keys", [range(at, at + 20) for at in range(0, 100, 20)], ids=str)
 def test_whoever_is_started_anew_undoes_nothing(keys: range) -> None:
     """It is bound by what the one before had promised, and nobody takes it for that one."""
     finished = 0
@@ -315,7 +376,7 @@ def test_whoever_is_started_anew_undoes_nothing(keys: range) -> None:
         chaos.check_safety(course, pattern, text)
         assert course.finals or any(isinstance(e, PeerLost | DeadlineExceeded) for e in course.errors.values()), text
         finished += bool(course.finals)
-        truth = train_plainly(kind(), steps=24, batch=12, run_seed=3)
+        truth = reference(kind, 24)
         assert all(distance(final, truth) <= EQUAL for final in course.finals), text
     assert finished >= len(keys) / 2  # in the others the last one who held a copy is killed
 
@@ -328,6 +389,7 @@ def test_where_no_copy_is_left_the_run_ends_and_says_of_what() -> None:
     assert any("no copy of shard 0" in str(e) for e in course.errors.values() if isinstance(e, PeerLost))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("at", [1, 2])
 def test_a_lead_that_is_slow_to_welcome_a_worker_is_followed_and_its_welcome_is_left_aside(at: int) -> None:
     """It comes when the worker has been welcomed by another."""
@@ -336,14 +398,15 @@ def test_a_lead_that_is_slow_to_welcome_a_worker_is_followed_and_its_welcome_is_
         course = chaos.run(patch, Regression(), pattern, 2, at, plans, steps=80)
     assert any(kind == "view" for kind, _ in course.events)
     assert set(course.errors.values()) == {None}, course.errors
-    truth = train_plainly(Regression(), steps=80, batch=12, run_seed=3)
+    truth = reference(Regression, 80)
     assert [distance(final, truth) <= EQUAL for final in course.finals] == [True]
 
 
+@pytest.mark.full
 def test_a_minority_applies_nothing() -> None:
     """The lead is cut off with one worker of three: what they do there is not in the model, and the others go on."""
     plans = [chaos.Plan("cut", 3, 30, 60.0, (1, 2, 4, 5))]
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 3, 1, plans, steps=STEPS)
     chaos.check(course, ParameterServer(servers=3, replicas=2), STEPS, str(course.log))
-    assert [distance(final, TRUTHS[Regression]) <= EQUAL for final in course.finals] == [True]
+    assert [distance(final, reference(Regression)) <= EQUAL for final in course.finals] == [True]

@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -18,7 +19,6 @@ import pytest
 from tests.support.joining import Joiners, OtherData, OtherModel, Watcher, events_of
 from tests.support.parameter_server import EQUAL
 from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_full
 
 import weft
 from weft import ParameterServer
@@ -27,7 +27,7 @@ from weft.config import Config, TaskRef
 from weft.driver.join_client import Visit
 from weft.driver.supervision.entrance import Hello, Refusal
 from weft.driver.supervision.job import Job
-from weft.driver.supervision.join_server import JoinServer, Offer
+from weft.driver.supervision.join_server import JoinServer, Offer, Place
 from weft.driver.supervision.stopping import Interrupts
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event
@@ -44,15 +44,15 @@ def worked(run_dir: Path, member: int) -> int:
     return sum(e.values["messages"] for e in events_of(run_dir, "ticks") if e.member == member)
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("options", rest_full([{"servers": 2}, {}, {"servers": 3, "replicas": 2}], keep=1), ids=str)
-def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any, options: dict[str, Any]) -> None:
+def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any) -> None:
     """The run waits for a second worker, of which there is none at the start."""
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
     joiners = Joiners(helpers, Odd, 2)
     result = weft.run(
         Odd(),
-        ParameterServer(**options),
+        ParameterServer(servers=2),
         min_workers=2,
         max_workers=3,
         run_dir=tmp_path / "run",
@@ -61,15 +61,13 @@ def test_who_joins_works_and_changes_no_number(tmp_path: Path, helpers: Any, opt
     )
     assert result.steps == STEPS
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-    first = 1 + options.get("servers", 1)
-    assert {stay.member for stay in joiners.ends()} <= {first, first + 1}
+    assert {stay.member for stay in joiners.ends()} <= {3, 4}
     assert all(stay.ended for stay in joiners.ends())
-    assert {e.values["member"] for e in events_of(tmp_path / "run", "joined")} == {first, first + 1}
-    assert worked(tmp_path / "run", first) + worked(tmp_path / "run", first + 1)
+    assert {e.values["member"] for e in events_of(tmp_path / "run", "joined")} == {3, 4}
+    assert worked(tmp_path / "run", 3) + worked(tmp_path / "run", 4)
     assert not events_of(tmp_path / "run", "left", "failed")  # they end with it
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Odd(), steps=STEPS, batch=24, run_seed=3)
@@ -106,7 +104,6 @@ def test_one_that_joined_is_killed_and_its_share_is_done_by_others(tmp_path: Pat
     assert "SIGKILL" in str(error)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helpers: Any) -> None:
     """And the server that led, too: who joined follows the next."""
@@ -127,7 +124,6 @@ def test_all_that_began_are_killed_and_others_end_the_run(tmp_path: Path, helper
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
@@ -150,7 +146,6 @@ def test_a_run_that_begins_anew_is_joined_anew(tmp_path: Path, helpers: Any) -> 
     assert [stay.ended for stay in joiners.ends()] == [True]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_is_resumed_is_joined_where_it_is(tmp_path: Path, helpers: Any) -> None:
     truth = train_plainly(Regression("adamw"), steps=STEPS, batch=24, run_seed=3)
@@ -216,7 +211,6 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("other", "kind", "cause"),
@@ -243,29 +237,23 @@ def test_who_brings_another_task_is_refused_and_ends_nothing(
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_strangers_disturb_nobody(tmp_path: Path, helpers: Any) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    joiners = Joiners(helpers, Regression)
-    kept: list[socket.socket] = []
-
-    def come(opened: Event) -> None:
-        address = join_address(opened.values["address"])
+def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> None:
+    server = JoinServer(("127.0.0.1", 0), False, 1)
+    job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
+    server.open(Offer(job, {}, 2, "worker", "run", lambda: 0, meet=False))
+    with contextlib.closing(server), contextlib.ExitStack() as at_end:
         for data in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff\xff\xff\xff", b"\x05\0\0\0\x93\x01\x02\x03\x04", b"\x01"):
-            sock = socket.create_connection(address, 5)
-            sock.sendall(data)
-            kept.append(sock)
-        joiners(opened)
-
-    settings = SETTINGS | {"observer": Watcher(open=come), "min_workers": 2, "max_workers": 2}
-    try:
-        weft.run(Regression(), ParameterServer(), run_dir=tmp_path / "run", **settings)
-    finally:
-        for sock in kept:
-            sock.close()
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-    assert [e.values["member"] for e in events_of(tmp_path / "run", "joined")] == [2]
+            at_end.enter_context(socket.create_connection(join_address(server.address), 5)).sendall(data)
+        pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
+        pipe.send(msgspec.to_builtins(Hello(weft.__version__, "here")))
+        for _ in range(100):
+            server.poll()
+            if pipe.ready(0.05):
+                break
+        else:
+            pytest.fail("The join server did not answer.")
+        (answer,) = pipe.read()
+        assert msgspec.convert(answer["place"], Place, strict=False).member == 2
 
 
 def ask(server: JoinServer, hello: Any) -> Any:
@@ -320,23 +308,33 @@ def test_those_that_come_and_go_at_the_same_moment_are_counted() -> None:
         assert answers(come()) == ["place"]
 
 
-def test_nothing_that_the_run_says_is_unpickled() -> None:
-    visit = Visit(cast(Any, None), "127.0.0.1:1", None, None, print, Interrupts())
+@pytest.fixture
+def unused_address() -> Iterator[str]:
+    """A loopback port that this test holds and that refuses connections."""
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{sock.getsockname()[1]}"
+
+
+def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
+    visit = Visit(cast(Any, None), unused_address, None, None, print, Interrupts())
     config = Config(task=TaskRef("mine", target="mine.py:Mine", pickled=b"cos\nsystem\n"), pattern="ps")
     assert visit.own(config).task == TaskRef("mine", target="mine.py:Mine")
     with pytest.raises(ConfigError, match="does not say where its task is found"):
         visit.own(msgspec.structs.replace(config, task=TaskRef("mine", pickled=b"cos\nsystem\n")))
     with pytest.raises(ConfigError, match="threads=0"):
-        weft.join("127.0.0.1:1", threads=0)
+        weft.join(unused_address, threads=0)
 
 
-def test_an_address_where_no_run_is(tmp_path: Path) -> None:
+@pytest.mark.smoke
+@pytest.mark.multiprocess
+def test_an_address_where_no_run_is(unused_address: str) -> None:
     with pytest.raises(ConfigError, match="names no port"):
         weft.join("127.0.0.1")
     with pytest.raises(ConfigError, match="'127.0.0.1:x' is no address"):
         weft.join("127.0.0.1:x")
-    with pytest.raises(CommError, match="nobody answers at 127.0.0.1:1 "):
-        weft.join("127.0.0.1:1")
+    with pytest.raises(CommError, match=f"nobody answers at {unused_address} "):
+        weft.join(unused_address)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         threading.Thread(target=lambda: server.accept()[0].sendall(b"SSH-2.0-OpenSSH\r\n")).start()
@@ -354,7 +352,13 @@ def test_an_address_where_no_run_is(tmp_path: Path) -> None:
         ("ps", {"min_workers": 2}, Incompatible, "--min-workers is of a run that workers may join"),
         ("ps", {"join_at": "127.0.0.1"}, Incompatible, "--join-at is of a run that workers may join"),
         ("ps", {"max_workers": 2, "join_at": "here:99999"}, ConfigError, "'here:99999' is no address"),
-        ("ps", {"max_workers": 2, "join_at": "0.0.0.0"}, ConfigError, "refusing to listen on '0.0.0.0'"),
+        pytest.param(
+            "ps",
+            {"max_workers": 2, "join_at": "0.0.0.0"},
+            ConfigError,
+            "refusing to listen on '0.0.0.0'",
+            marks=[pytest.mark.multiprocess, pytest.mark.smoke],
+        ),
         ("ps", {"max_workers": -1}, ConfigError, "max-workers=-1"),
         ("ps", {"max_workers": 200, "batch": 100}, ConfigError, "smaller than the 200 shares"),
     ],
@@ -366,6 +370,8 @@ def test_what_cannot_be_is_refused(
         weft.run(Regression(), pattern, run_dir=tmp_path / "run", **settings)
 
 
+@pytest.mark.smoke
+@pytest.mark.multiprocess
 def test_a_batch_is_cut_for_all_that_may_come(tmp_path: Path) -> None:
     """So that its numbers do not depend on who does; or as the user says."""
     for options, cut in (({}, 5), ({"num_shares": 2}, 2)):

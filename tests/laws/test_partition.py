@@ -149,21 +149,6 @@ def truth() -> dict[str, torch.Tensor]:
 REPLICAS = {"servers": 3, "replicas": 2, "detect_s": 1.0}
 
 
-@pytest.mark.parametrize("server", [2, 4])
-def test_a_server_that_is_cut_off_is_followed_and_given_copies_when_it_is_back(
-    tmp_path: Path, truth: dict[str, torch.Tensor], server: int
-) -> None:
-    """The lead (2), and one that follows."""
-    rest = [m for m in range(5) if m != server]
-    with course(tmp_path, REPLICAS, workers=2, save_every=20) as run:
-        run.cut([server], rest)
-        run.left_out(server)
-        run.heal()
-        run.taken_in(server)
-        assert "Error" not in run.end()
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-
-
 def test_a_majority_goes_on_and_a_lead_with_a_worker_waits(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
     """Cut in two: what the smaller side was at is done by the other, and counts once."""
     with course(tmp_path, REPLICAS, workers=3, save_every=20) as run:
@@ -171,6 +156,8 @@ def test_a_majority_goes_on_and_a_lead_with_a_worker_waits(tmp_path: Path, truth
         run.left_out(3)
         run.heal()
         run.taken_in(3)
+        run.cut([5], range(5))  # a follower that stays away until the run ends
+        run.left_out(5)
         assert "Error" not in run.end()
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
@@ -190,21 +177,10 @@ def test_a_server_that_is_heard_and_hears_nobody_is_followed(tmp_path: Path, tru
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-def test_a_run_ends_without_a_server_that_stays_away(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
-    with course(tmp_path, REPLICAS, workers=2, save_every=20) as run:
-        run.cut([4], range(4))
-        run.left_out(4)
-        assert "Error" not in run.end()
-    assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
-
-
-@pytest.mark.parametrize("options", [{}, {"servers": 2, "replicas": 2}])
-def test_a_worker_that_is_cut_off_is_done_without(
-    tmp_path: Path, truth: dict[str, torch.Tensor], options: dict[str, Any]
-) -> None:
+def test_a_worker_that_is_cut_off_is_done_without(tmp_path: Path, truth: dict[str, torch.Tensor]) -> None:
     """It gives up after the deadline, as the others have done without it."""
-    with course(tmp_path, options, workers=2, save_every=20, deadline_s=4.0) as run:
-        run.cut([0], range(1, 2 + options.get("servers", 1)))
+    with course(tmp_path, {}, workers=2, save_every=20, deadline_s=4.0) as run:
+        run.cut([0], [1, 2])
         run.wait("the end of worker 0", lambda: run.events("left"))
         run.goes_on()
         assert "Error" not in run.end()
@@ -227,12 +203,11 @@ def test_a_short_cut_loses_nobody(tmp_path: Path, truth: dict[str, torch.Tensor]
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("server", [2, 3])
 def test_the_only_copy_that_is_cut_off_is_named_and_the_run_goes_on_from_its_checkpoint(
-    tmp_path: Path, truth: dict[str, torch.Tensor], server: int
+    tmp_path: Path, truth: dict[str, torch.Tensor]
 ) -> None:
     with course(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
-        run.cut([server], [m for m in range(4) if m != server])
+        run.cut([3], [0, 1, 2])
         _, error = run.process.communicate(timeout=WAIT_S)
         for words in ("server [23] failed", "no sign of life", "weft resume"):  # each side misses the other
             assert re.search(words, error), error

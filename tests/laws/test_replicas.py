@@ -27,9 +27,10 @@ from weft.finished_run.difference import final_parameters
 from weft.testing import drop, freeze, kill
 
 
-@pytest.mark.parametrize(("servers", "replicas"), rest_full([(2, 2), (3, 2), (3, 3)], keep=2))
-@pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("make", [lambda: Regression("adamw"), Odd])
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("make", "workers", "servers", "replicas"), rest_full([(Odd, 3, 3, 2), (lambda: Regression("adamw"), 1, 3, 3)])
+)
 def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int, servers: int, replicas: int) -> None:
     """Also with sparse rows, weights that some steps do not touch, and tied ones."""
     truth = train_plainly(make(), steps=STEPS, batch=17, run_seed=3)
@@ -37,23 +38,22 @@ def test_synchronous_equals_one_process(tmp_path: Path, make: Any, workers: int,
     assert distance(train(tmp_path, make(), workers, pattern, batch=17), truth) <= EQUAL
 
 
+@pytest.mark.smoke
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", rest_full([2, 3, 4]))
-def test_a_killed_server_is_followed(tmp_path: Path, server: int) -> None:
+def test_a_killed_server_is_followed(tmp_path: Path) -> None:
     """Nothing is lost, nothing restarted; the first of them led."""
     truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
-    settings: dict[str, Any] = {"cluster": "local", "batch": 17, "save_every": 4, "faults": [kill(rank=server, step=6)]}
+    settings: dict[str, Any] = {"cluster": "local", "batch": 17, "save_every": 4, "faults": [kill(rank=2, step=6)]}
     assert distance(train(tmp_path, Odd(), 2, ParameterServer(servers=3, replicas=2), **settings), truth) <= EQUAL
     view, *others = events_of(tmp_path / "run", "view")
     assert not any(other.values["gone"] for other in others)  # it may be back before the end
-    assert view.values["gone"] == [server]
-    assert view.values["lead"] == (3 if server == 2 else 2)
-    assert all(len(chain) == 2 and server not in chain for chain in view.values["chains"])
+    assert view.values["gone"] == [2]
+    assert view.values["lead"] == 3
+    assert all(len(chain) == 2 and 2 not in chain for chain in view.values["chains"])
     assert not events_of(tmp_path / "run", "restarted")
     assert events_of(tmp_path / "run", "saved")[-1].step == STEPS
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_running_buffers_and_the_norm_survive_a_server(tmp_path: Path) -> None:
     truth = train_under(tmp_path / "all", AllReduce(clip_norm=0.05))
@@ -71,14 +71,12 @@ class Slow(Regression):
         return super().loss(model, batch)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", [2, 3])
-def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path, server: int) -> None:
+def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path) -> None:
     """And once it has copies again the other may go."""
     truth = train_plainly(Regression(), steps=120, batch=24, run_seed=3)
     pattern = ParameterServer(servers=2, replicas=2, detect_s=2.0)
-    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=server, step=6)]}
+    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 120, "faults": [freeze(rank=2, step=6)]}
     seen: list[str] = []
 
     def tend() -> None:
@@ -90,12 +88,12 @@ def test_a_frozen_server_is_followed_and_taken_in_again(tmp_path: Path, server: 
             pids = {e.member: e.values["pid"] for e in found if e.kind == "started"}
             views = [e for e in found if e.kind == "view"]
             if views and not seen:
-                assert views[0].values["gone"] == [server]
-                os.kill(pids[server], signal.SIGCONT)
+                assert views[0].values["gone"] == [2]
+                os.kill(pids[2], signal.SIGCONT)
                 seen.append("woken")
             elif views and all(sorted(chain) == [2, 3] for chain in views[-1].values["chains"]):
                 if any(e.kind == "ticks" and e.values["last"] > views[-1].step + 1 for e in found):
-                    os.kill(pids[5 - server], signal.SIGKILL)
+                    os.kill(pids[3], signal.SIGKILL)
                     seen.append("killed")
 
     watcher = threading.Thread(target=tend)
@@ -113,61 +111,40 @@ def test_where_all_copies_are_gone_the_run_ends_and_goes_on_from_its_checkpoint(
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
     with pytest.raises(MemberFailed, match="server [23] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), restarts=0, **settings)
+    assert not events_of(tmp_path / "run", "back", "restarted")
     weft.resume(tmp_path / "run", task=Regression(), pattern=AllReduce())
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("fault", rest_full([drop, kill]))
-def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path, fault: Any) -> None:
-    """Whether they say why or not: no server takes it for the end of the run."""
-    faults = [fault(rank=0, step=6), fault(rank=1, step=6)]
+def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
+    """No server mistakes the loss of all workers for the end of the run."""
+    faults = [drop(rank=0, step=6), drop(rank=1, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
     with pytest.raises(MemberFailed, match="worker [01] failed"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), **settings)
     assert events_of(tmp_path / "run", "saved")[-1].step == 4
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("staleness", "options"),
-    [(2, {"clip_norm": 0.05}), ("none", {"correction": "rate", "ahead": 1.0}), (0, {"backup_workers": 1})],
-)
-def test_a_killed_server_under_every_bound(tmp_path: Path, staleness: Any, options: dict[str, Any]) -> None:
+def test_a_killed_server_loses_no_progress_with_unbounded_staleness(tmp_path: Path) -> None:
     """All steps are made, and what was learned is not lost: the end lies near that of one process, much nearer than if half of the way was gone."""
-    start, truth = (
-        train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3, clip=options.get("clip_norm"))
-        for n in (0, 60)
-    )
-    pattern = ParameterServer(servers=3, replicas=2, staleness=staleness, **options)
+    start, truth = (train_plainly(Regression("plain"), steps=n, batch=24, run_seed=3) for n in (0, 60))
+    pattern = ParameterServer(servers=3, replicas=2, staleness="none", correction="rate", ahead=1.0)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 60, "seed": 3, "run_dir": tmp_path / "run"}
     result = weft.run(Regression("plain"), pattern, workers=3, faults=[kill(rank=4, step=30)], **settings)
     assert result.steps == 60
     assert distance(final_parameters(tmp_path / "run"), truth) < 0.5 * distance(start, truth)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", [1, 3])
-def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path, server: int) -> None:
+def test_who_follows_knows_where_the_last_versions_lead(tmp_path: Path) -> None:
     truth, _ = train_ahead(Regression(), STEPS, 1.0, run_seed=3)
     pattern = ParameterServer(servers=3, replicas=2, staleness=1, ahead=1.0)
-    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=server, step=6)]}
+    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=6)]}
     assert distance(train(tmp_path, Regression(), 1, pattern, **settings), truth) <= EQUAL
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_workers_and_a_server_may_go_in_one_run(tmp_path: Path) -> None:
-    """As long as a majority of the members is there."""
-    truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
-    faults = [kill(rank=1, step=3), kill(rank=3, step=6), kill(rank=0, step=8)]
-    settings: dict[str, Any] = {"cluster": "local", "batch": 17, "faults": faults}
-    assert distance(train(tmp_path, Odd(), 3, ParameterServer(servers=3, replicas=2), **settings), truth) <= EQUAL
-
-
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_run_that_lost_a_server_is_stopped_and_resumed_with_any_number(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)

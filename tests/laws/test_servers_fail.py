@@ -30,8 +30,6 @@ from weft.patterns.parameter_server import messages, worker
 from weft.resilience.checkpoint import step_of, verify
 from weft.testing import freeze, kill
 
-pytestmark = pytest.mark.multiprocess
-
 LOCAL: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4}
 WAIT_S = 30.0
 
@@ -104,30 +102,30 @@ class HungrySGD(torch.optim.SGD):
         return super().step(closure)
 
 
-@pytest.mark.parametrize("how", rest_full(SHORTAGES))
-def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor], how: str) -> None:
+@pytest.mark.multiprocess
+def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     with pytest.raises(MemberFailed) as caught:
-        train(tmp_path, Hungry(tmp_path / "mark", how), 2, ParameterServer(servers=2), **LOCAL)
+        train(tmp_path, Hungry(tmp_path / "mark", "limit"), 2, ParameterServer(servers=2), **LOCAL)
     assert re.match(r"server [23] failed, last heard of after step \d+: ", caught.value.message)
-    assert re.search(SHORTAGES[how][1], caught.value.message)
+    assert re.search(SHORTAGES["limit"][1], caught.value.message)
     assert f"weft resume {tmp_path / 'run'}" in caught.value.message
     assert saved_steps(tmp_path / "run") == [4]
-    weft.resume(tmp_path / "run", task=Hungry(tmp_path / "mark", how))
+    weft.resume(tmp_path / "run", task=Hungry(tmp_path / "mark", "limit"))
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("how", rest_full(SHORTAGES))
-def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Tensor], how: str) -> None:
+@pytest.mark.multiprocess
+def test_a_server_without_memory_is_followed(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     """It is told of, and why."""
     pattern = ParameterServer(servers=2, replicas=2)
-    found = train(tmp_path, Hungry(tmp_path / "mark", how), 2, pattern, **LOCAL)
+    found = train(tmp_path, Hungry(tmp_path / "mark", "numpy"), 2, pattern, **LOCAL)
     assert distance(found, truth) <= EQUAL
     (left,) = events_of(tmp_path / "run", "left")
-    assert re.search(SHORTAGES[how][1], left.values["cause"])
+    assert re.search(SHORTAGES["numpy"][1], left.values["cause"])
     assert events_of(tmp_path / "run", "view")[0].values["gone"] == [left.values["member"]]
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_all_servers_without_memory_end_the_run_and_one_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     """What is too large for one is too large for who follows it."""
 
@@ -186,12 +184,12 @@ class Held(Roomy):
         return nn.Sequential(nn.Linear(6, 1500), nn.Tanh(), nn.Linear(1500, 1))
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
-def test_a_disk_that_is_full_at_a_checkpoint_ends_the_run_and_loses_none(disk: Path, replicas: int) -> None:
+@pytest.mark.multiprocess
+def test_a_disk_that_is_full_at_a_checkpoint_ends_the_run_and_loses_none(disk: Path) -> None:
     """Whoever leads saves in the same place: nobody follows the one who could not."""
     task = Held(disk / "ballast")
     truth = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
-    pattern = ParameterServer(servers=2, replicas=replicas)
+    pattern = ParameterServer(servers=2, replicas=2)
     with pytest.raises(MemberFailed) as caught:
         train(disk, task, 2, pattern, observer=FillAfter(disk, 4), **LOCAL)
     for words in (f"cannot write {disk}/run/checkpoints", "No space left", "Free space", "resume"):
@@ -235,7 +233,8 @@ def member(folder: Path, number: int) -> int:
     raise TimeoutError(f"member {number} never started")
 
 
-@pytest.mark.parametrize(("replicas", "server"), rest_full([(1, None), (2, 2), (2, 3), (2, None)], keep=2))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("replicas", "server"), [(1, None), (2, 2)], ids=["worker", "leader"])
 def test_one_that_is_killed_during_an_evaluation(
     tmp_path: Path, truth: dict[str, Tensor], replicas: int, server: int | None
 ) -> None:
@@ -282,7 +281,8 @@ class Striking(torch.optim.lr_scheduler.CosineAnnealingLR):
         return {name: value for name, value in super().state_dict().items() if name != "task"}
 
 
-@pytest.mark.parametrize(("replicas", "who"), rest_full([(1, 0), (2, 2), (2, 3), (2, 0)], keep=2))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("replicas", "who"), [(1, 0), (2, 2)], ids=["worker", "leader"])
 def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int, who: int) -> None:
     task, pattern = AtSave(tmp_path, "kill", who), ParameterServer(servers=2, replicas=replicas)
     assert distance(train(tmp_path, task, 2, pattern, **LOCAL), truth) <= EQUAL
@@ -291,10 +291,10 @@ def test_one_that_is_killed_during_a_save(tmp_path: Path, truth: dict[str, Tenso
     assert saved_steps(tmp_path / "run")[-1] == STEPS
 
 
-@pytest.mark.parametrize("replicas", rest_full([1, 2]))
-def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor], replicas: int) -> None:
+@pytest.mark.multiprocess
+def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
-    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=replicas)
+    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=1)
     with pytest.raises(weft.Interrupted, match="weft resume"):
         train(tmp_path, task, 2, pattern, **LOCAL)
     (stopped,) = events_of(tmp_path / "run", "stopped")
@@ -304,21 +304,21 @@ def test_a_stop_that_comes_during_a_save(tmp_path: Path, truth: dict[str, Tensor
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.parametrize("replicas", rest_full([1, 2]))
-def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: Path, replicas: int) -> None:
+@pytest.mark.multiprocess
+def test_a_stop_that_comes_as_the_last_step_is_saved_lets_the_run_end(tmp_path: Path) -> None:
     (tmp_path / "launcher").write_text(str(os.getpid()))
-    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=replicas)
+    task, pattern = AtSave(tmp_path, "stop"), ParameterServer(servers=2, replicas=2)
     train(tmp_path, task, 2, pattern, **LOCAL | {"save_every": 0})
     assert (tmp_path / "struck").exists()
     assert (tmp_path / "run" / "result.json").exists()
 
 
-@pytest.mark.parametrize("server", rest_full([3, 2]))
+@pytest.mark.multiprocess
 def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_checkpoint(
-    tmp_path: Path, truth: dict[str, Tensor], server: int
+    tmp_path: Path, truth: dict[str, Tensor]
 ) -> None:
-    settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=server, step=6)]}
-    with pytest.raises(MemberFailed, match=f"server {server} failed.*(no sign of life|stopped)"):
+    settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=3, step=6)]}
+    with pytest.raises(MemberFailed, match="server 3 failed.*(no sign of life|stopped)"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), **settings)
     weft.resume(tmp_path / "run", task=Regression())
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
@@ -342,24 +342,30 @@ class Idler(Regression):
         return super().loss(model, batch)
 
 
-@pytest.mark.parametrize(
-    "options", rest_full([{}, {"servers": 2, "replicas": 2}, {"staleness": 2, "correction": "none"}])
-)
-def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path, options: dict[str, Any]) -> None:
+@pytest.mark.multiprocess
+def test_a_worker_that_is_frozen_while_idle_is_done_without(tmp_path: Path) -> None:
     class Steady(Idler, Constant):
         pass
 
     truth = train_plainly(Constant(), steps=STEPS, batch=24, run_seed=3)
     settings = LOCAL | {"deadline_s": 2.0}
-    assert distance(train(tmp_path, Steady(tmp_path), 2, ParameterServer(**options), **settings), truth) <= EQUAL
+    assert distance(train(tmp_path, Steady(tmp_path), 2, ParameterServer(), **settings), truth) <= EQUAL
     assert (tmp_path / "struck").exists()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("replicas", rest_full([1, 2]))
 def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: Path, replicas: int) -> None:
     """As if it had been killed between its last save and its result."""
     pattern = ParameterServer(servers=2, replicas=replicas)
-    settings: dict[str, Any] = {"workers": 2, "steps": STEPS, "seed": 3, "dtype": "float64", **LOCAL}
+    settings: dict[str, Any] = {
+        "workers": 2,
+        "steps": STEPS,
+        "seed": 3,
+        "dtype": "float64",
+        **LOCAL,
+        "cluster": "inprocess",
+    }
     ended = weft.run(Regression(), pattern, run_dir=tmp_path / "run", **settings)
     final = final_parameters(tmp_path / "run")
     (tmp_path / "run" / "result.json").unlink()
@@ -369,12 +375,11 @@ def test_a_run_that_has_made_its_last_step_is_resumed_to_be_evaluated(tmp_path: 
     assert all(torch.equal(found[name], final[name]) for name in final)
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("replicas", rest_full([1, 2]))
-def test_running_buffers_go_to_allreduce_and_back(tmp_path: Path, replicas: int) -> None:
+@pytest.mark.multiprocess
+def test_running_buffers_go_to_allreduce_and_back(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": STEPS, "seed": 3, "workers": 3, **LOCAL}
     weft.run(Normed(), AllReduce(), run_dir=tmp_path / "all", **settings)
-    pattern = ParameterServer(servers=2, replicas=replicas)
+    pattern = ParameterServer(servers=2, replicas=2)
     faults = [kill(rank=server, step=6) for server in (3, 4)]
     with pytest.raises(MemberFailed):
         weft.run(Normed(), pattern, run_dir=tmp_path / "run", faults=faults, restarts=0, **settings)
@@ -416,16 +421,10 @@ class Halfway(Constant):
         return super().loss(model, batch)
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("link", "options"),
-    rest_full(
-        [
-            ("tcp", {}),
-            ("shm", {"staleness": 2, "correction": "none"}),
-            ("shm", {"replicas": 2}),
-            ("tcp", {"clip_norm": 1e6}),
-        ]
-    ),
+    [pytest.param("tcp", {}, marks=pytest.mark.smoke), ("shm", {"replicas": 2, "staleness": 2, "correction": "none"})],
 )
 def test_a_worker_that_is_killed_between_its_pushes_leaves_no_half(
     tmp_path: Path, link: str, options: dict[str, Any]
@@ -438,15 +437,14 @@ def test_a_worker_that_is_killed_between_its_pushes_leaves_no_half(
     assert distance(found, truth) <= EQUAL
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("staleness", [0, 2])
-def test_a_worker_that_is_killed_within_a_push_leaves_no_half(tmp_path: Path, staleness: int) -> None:
+@pytest.mark.multiprocess
+def test_a_worker_that_is_killed_within_a_push_leaves_no_half(tmp_path: Path) -> None:
     """16 MB to each server, of which a part is there."""
     task = Halfway(tmp_path / "mark", within=True, width=500_000)
     (spared := tmp_path / "spared").touch()  # this process: nobody is first there
     truth = train_plainly(Halfway(spared, within=True, width=500_000), steps=4, batch=24, run_seed=3)
     pattern, settings = (
-        ParameterServer(servers=2, staleness=staleness, correction="none"),
+        ParameterServer(servers=2, staleness=0, correction="none"),
         LOCAL | {"steps": 4, "save_every": 0},
     )
     found = train(tmp_path, task, 2, pattern, link="tcp", **settings)

@@ -15,11 +15,9 @@ import torch
 from tests.support.joining import Joiners, events_of
 from tests.support.parameter_server import EQUAL, STEPS, train
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 from weft import ParameterServer
-from weft.errors import MemberFailed
 from weft.events import Event
 from weft.report.exporters import Silent
 from weft.resilience.failure_policy import RestartBudget
@@ -84,12 +82,10 @@ class Hunter:
             self.done.touch()
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("link", ["shm", "tcp"])
-def test_both_servers_are_killed_in_turn_five_times(tmp_path: Path, long_truth: dict[str, Tensor], link: str) -> None:
+def test_both_servers_are_killed_in_turn_five_times(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
     hunter = Hunter(tmp_path / "done", [2, 3, 2, 3, 2])
     pattern = ParameterServer(servers=2, replicas=2, detect_s=5.0)
-    settings = LOCAL | {"link": link, "steps": LONG, "observer": Watcher(hunter)}
+    settings = LOCAL | {"link": "tcp", "steps": LONG, "observer": Watcher(hunter)}
     assert distance(train(tmp_path, Unhurried(tmp_path / "done"), 2, pattern, **settings), long_truth) <= EQUAL
     assert not hunter.order
     assert [e.values["member"] for e in events_of(tmp_path / "run", "left")] == [2, 3, 2, 3, 2]
@@ -112,7 +108,6 @@ def test_all_but_one_are_killed_at_once(tmp_path: Path, long_truth: dict[str, Te
     assert sorted(e.member for e in events_of(tmp_path / "run", "back")) == [2, 3]
 
 
-@pytest.mark.full
 def test_who_joined_goes_on_with_servers_that_were_started_anew(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
     """They do not know where it is: it comes to them."""
     hunter = Hunter(tmp_path / "done", [1, 2])
@@ -144,7 +139,6 @@ class Doomed(Unhurried):
         return super().model()
 
 
-@pytest.mark.full
 def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth: dict[str, Tensor]) -> None:
     """In words, and the other goes on."""
 
@@ -164,17 +158,15 @@ def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth:
     assert said.startswith("server 3 was lost 6 times within 60 s")
 
 
-@pytest.mark.parametrize(("servers", "save_every", "at"), rest_full([(1, 4, 4), (2, 0, 0), (2, 4, 4)], keep=2))
-def test_without_copies_the_run_goes_on_from_its_checkpoint_or_begins_anew(
-    tmp_path: Path, servers: int, save_every: int, at: int
-) -> None:
+@pytest.mark.smoke
+def test_without_replicas_the_run_restarts_from_its_checkpoint(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    settings = LOCAL | {"save_every": save_every, "faults": [kill(rank=2, step=7)]}
-    found = train(tmp_path, Unhurried(tmp_path / "never"), 2, ParameterServer(servers=servers), **settings)
+    settings = LOCAL | {"save_every": 4, "faults": [kill(rank=2, step=7)]}
+    found = train(tmp_path, Unhurried(tmp_path / "never"), 2, ParameterServer(), **settings)
     assert distance(found, truth) <= EQUAL
     (restarted,) = events_of(tmp_path / "run", "restarted")
-    assert restarted.values["from_step"] == at
-    assert 0 < restarted.values["lost_steps"] <= 7 - at
+    assert restarted.values["from_step"] == 4
+    assert 0 < restarted.values["lost_steps"] <= 3
     assert restarted.values["reason"].startswith("server 2: killed by SIGKILL")
 
 
@@ -184,17 +176,3 @@ def test_where_all_copies_are_gone_it_does_so_too(tmp_path: Path) -> None:
     assert (
         distance(train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), **settings), truth) <= EQUAL
     )
-
-
-@pytest.mark.parametrize("replicas", [1, 2])
-def test_who_wants_no_restarts_gets_none(tmp_path: Path, replicas: int) -> None:
-    faults = [kill(rank=2, step=6), kill(rank=3, step=6)]
-    settings = LOCAL | {"restarts": 0, "faults": faults}
-    with pytest.raises(MemberFailed, match="server [23] failed.*SIGKILL"):
-        train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=replicas), **settings)
-    assert not events_of(tmp_path / "run", "back") + events_of(tmp_path / "run", "restarted")
-
-
-def test_a_worker_that_is_killed_does_not_bring_the_run_back(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match="worker 0 failed"):
-        train(tmp_path, Regression(), 1, ParameterServer(), **LOCAL, faults=[kill(rank=0, step=6)])

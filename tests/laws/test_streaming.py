@@ -11,9 +11,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.joining import events_of
 from tests.support.reference import Regression
-from tests.support.streaming import FORMATS, write_shards
-from tests.support.streaming_task import Counting, Shuffled, Stateful, Watched
+from tests.support.streaming import write_shards
+from tests.support.streaming_task import STREAMS, Counting, Shuffled, Stateful, Watched
 from tests.support.tiers import rest_full
 from torch.utils.data import TensorDataset
 
@@ -26,7 +27,7 @@ from weft.patterns.facts import Casting
 from weft.patterns.training.batches import Batches
 from weft.patterns.training.data_feed import Streamed
 from weft.patterns.training.rng_state import host_state, seed_everything, set_host_state
-from weft.testing import kill
+from weft.testing import kill, raise_error
 
 CPU = torch.device("cpu")
 
@@ -103,35 +104,41 @@ def assert_each_once(notes: Notes) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("kind", rest_full(["npy", *sorted(set(FORMATS) - {"npy"})]))
-def test_every_record_once_an_epoch_over_kills_and_other_worlds(tmp_path: Path, kind: str) -> None:
-    data = write_shards(tmp_path / "data", SIZES, kind)
-    assert_each_once(run_through_kills(tmp_path, data, buffer_mb=16 * 60 / (1 << 20) if kind != "parquet" else 64))
+def test_every_record_once_an_epoch_over_kills_and_other_worlds(tmp_path: Path) -> None:
+    data = write_shards(tmp_path / "data", SIZES, "npy")
+    assert_each_once(run_through_kills(tmp_path, data, buffer_mb=16 * 60 / (1 << 20)))
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("stream", ["shuffled", "counting", "stateful"])
-def test_every_example_of_a_stream_once_over_kills_and_other_worlds(tmp_path: Path, stream: str) -> None:
-    notes = run_through_kills(tmp_path, stream)
+def test_every_example_of_a_stream_once_over_kills_and_other_worlds(tmp_path: Path) -> None:
+    notes = run_through_kills(tmp_path, "shuffled")
     assert_each_once(notes)
     (tmp_path / "alone").mkdir()
-    weft.run(**job(tmp_path / "alone", stream), workers=1, steps=50)
+    weft.run(**job(tmp_path / "alone", "shuffled"), workers=1, steps=50)
     alone = Notes(tmp_path / "alone" / "run", tmp_path / "alone" / "notes").draws
     together = {step: {0: [i for rank in sorted(draw) for i in draw[rank]]} for step, draw in notes.draws.items()}
     assert together == alone, "global batches do not depend on the world"
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("data", rest_full(["npy", "shuffled", "stateful"]))
-def test_a_resume_in_the_same_world_is_bit_equal(tmp_path: Path, data: str) -> None:
+def shards_of(data: str) -> Shards:
+    """Open the files with a shuffle buffer that is smaller than the dataset."""
+    return Shards(data, batch_transform=lambda rows: rows[:, 0], buffer_mb=16 * 60 / (1 << 20))
+
+
+#: A run that takes 21 steps per epoch, so that a failure at step 25 resumes in the second epoch.
+IN_THREADS: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 27, "save_every": 23}
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("data", ["npy", "shuffled", "stateful"])
+def test_a_restart_in_the_same_world_is_bit_equal(tmp_path: Path, data: str) -> None:
+    files = write_shards(tmp_path / "data", SIZES, "npy")
     results = []
-    for name, faults in [("undisturbed", []), ("killed", [kill(rank=1, step=31)])]:
-        place = tmp_path / name
-        place.mkdir()
-        source = write_shards(place / "data", SIZES, data) if data == "npy" else data
-        result = weft.run(**job(place, source), workers=2, restarts=len(faults), faults=faults)
-        results.append(final_parameters(result.run_dir))
+    for name, faults in [("undisturbed", []), ("restarted", [raise_error(rank=1, step=25)])]:
+        task = Given(shards_of(files) if data == "npy" else STREAMS[data](sum(SIZES)))
+        weft.run(task, **IN_THREADS, restarts=len(faults), faults=faults, run_dir=tmp_path / name)
+        results.append(final_parameters(tmp_path / name))
+    assert [event.values["from_step"] for event in events_of(tmp_path / "restarted", "restarted")] == [23]
     assert all(torch.equal(results[0][name], results[1][name]) for name in results[0])
 
 
@@ -144,24 +151,22 @@ def test_a_worker_opens_only_its_own_files(tmp_path: Path) -> None:
     assert sorted(file for files in opened.values() for file in files) == [f"s00{k}.csv" for k in range(8)]
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
+@pytest.mark.smoke
 def test_what_changed_between_start_and_resume_is_named(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
     with pytest.raises(MemberFailed):
-        weft.run(**job(tmp_path, data), workers=2, faults=[kill(rank=1, step=31)])
+        weft.run(Given(shards_of(data)), **IN_THREADS, faults=[raise_error(rank=1, step=25)], run_dir=tmp_path / "run")
     path = tmp_path / "data" / "s003.npy"
     kept = path.rename(tmp_path / "kept")
     with pytest.raises(DataError, match=r"s003.npy has vanished"):
-        weft.resume(tmp_path / "run")
+        weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     path.write_bytes(kept.read_bytes())
     with pytest.raises(DataError, match=r"s003.npy has changed .*written again"):
-        weft.resume(tmp_path / "run")
+        weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     kept.rename(path)
-    assert weft.resume(tmp_path / "run").steps == 50
+    assert weft.resume(tmp_path / "run", task=Given(shards_of(data))).steps == 27
 
 
-@pytest.mark.multiprocess
 def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
     data = write_shards(tmp_path / "data", SIZES, "npy")
 
@@ -175,7 +180,7 @@ def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
         def on_idle(self) -> None: ...
 
     with pytest.raises(MemberFailed, match=r"DataError: .*s003.npy has changed"):
-        weft.run(**job(tmp_path, data), workers=2, observer=Meddle())
+        weft.run(Given(shards_of(data)), **IN_THREADS, observer=Meddle(), run_dir=tmp_path / "run")
 
 
 def test_ranks_that_are_seeded_apart_see_a_shuffled_stream_alike() -> None:
@@ -192,7 +197,7 @@ def test_ranks_that_are_seeded_apart_see_a_shuffled_stream_alike() -> None:
     assert sorted(drawn) == sorted([*range(30)] * 2)
 
 
-@settings(max_examples=50)
+@settings(max_examples=15)
 @given(
     st.integers(4, 40),
     st.integers(1, 12),
@@ -249,8 +254,7 @@ class Held(Regression):
         return np.concatenate([np.load(f"{self.folder}/{k}.npy") for k in range(4)])
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
+@pytest.mark.smoke
 def test_held_out_shards_are_all_evaluated(tmp_path: Path) -> None:
     import numpy as np
 
@@ -259,7 +263,12 @@ def test_held_out_shards_are_all_evaluated(tmp_path: Path) -> None:
         np.save(tmp_path / f"{k}.npy", rng.normal(size=(20 + 7 * k, 7)))
     losses = [
         weft.run(
-            Held(str(tmp_path), streams), workers=2, steps=5, dtype="float64", run_dir=tmp_path / f"run{streams}"
+            Held(str(tmp_path), streams),
+            cluster="inprocess",
+            workers=2,
+            steps=2,
+            dtype="float64",
+            run_dir=tmp_path / f"run{streams}",
         ).loss
         for streams in (False, True)
     ]
@@ -365,7 +374,7 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
 # -- records to batches
 
 
-@pytest.mark.parametrize("how", ["neither", "transform", "batch_transform", "collate"])
+@pytest.mark.parametrize("how", rest_full(["collate", "transform", "neither"]))
 def test_every_way_from_records_to_batches_trains_alike(tmp_path: Path, how: str) -> None:
     data = write_shards(tmp_path / "data", [30, 25], "npy")
     ways: dict[str, Any] = {

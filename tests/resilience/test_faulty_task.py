@@ -105,6 +105,7 @@ def test_slow_loading_sleeps_once_a_batch(clock: Clock) -> None:
     assert clock.slept == [0.5]
 
 
+@pytest.mark.full
 def test_own_time_goes_on_while_a_thread_sleeps() -> None:
     """Work that waits for a device or a disk is work."""
     begun = own_time()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from itertools import count, permutations
 
-import pytest
-
 from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, culprit
 
 KILLED = Failure(0, signal=9, signal_name="SIGKILL")
@@ -40,15 +38,15 @@ def test_who_was_spared_speaks_when_it_is_blamed_and_once() -> None:
     assert culprit(toll.failures) == KILLED
 
 
-@pytest.mark.parametrize("order", list(permutations(range(4))))
-def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named(order: tuple[int, ...]) -> None:
+def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
     """Server 3 hears nobody and nobody hears it; the lead, 2, hears from its last worker why it goes."""
     said = [late(0, 3), late(1, 3), Failure(2, "server", kind="PeerLost", blames=(3,)), late(3, 2)]
-    toll, workers = FailureRecord(), {0, 1}
-    for member in order:
-        workers.discard(member)
-        toll.spares(said[member], may_go=member < 2 and bool(workers))
-    assert culprit(toll.failures).member in (2, 3)
+    for order in permutations(range(4)):
+        toll, workers = FailureRecord(), {0, 1}
+        for member in order:
+            workers.discard(member)
+            toll.spares(said[member], may_go=member < 2 and bool(workers))
+        assert culprit(toll.failures).member in (2, 3), order
 
 
 def test_who_is_killed_again_and_again_is_given_up_for_a_while() -> None:

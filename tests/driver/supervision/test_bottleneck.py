@@ -172,13 +172,14 @@ CASES: dict[str, tuple[list[Spent], Setting, str, str]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_the_limit_is_named(name: str) -> None:
+def test_the_limit_is_named_with_a_remedy_that_exists(name: str, cli_options: set[str]) -> None:
     workers, setting, kind, text = CASES[name]
     found = diagnose(workers, setting)
     assert found.kind == kind
     assert found.text.startswith(kind)
     assert re.search(text, found.text), found.text
     assert "\n" not in found.text
+    assert_remedies_exist(found.text, setting, cli_options)
 
 
 def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
@@ -199,6 +200,7 @@ def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
 TIMES = st.floats(0, 1e3)
 
 
+@pytest.mark.full
 @given(
     st.lists(
         st.builds(
@@ -225,11 +227,12 @@ def test_any_numbers_give_a_sentence(workers: list[Spent], transport: str, balan
     assert "nan" not in found.text
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_the_cure_is_an_option_that_exists(name: str) -> None:
-    workers, setting, _, _ = CASES[name]
-    text = diagnose(workers, setting).text
-    known = {o for p in typer.main.get_command(app).commands["run"].params for o in p.opts}  # type: ignore[attr-defined]
+@pytest.fixture(scope="module")
+def cli_options() -> set[str]:
+    return {o for p in typer.main.get_command(app).commands["run"].params for o in p.opts}  # type: ignore[attr-defined]
+
+
+def assert_remedies_exist(text: str, setting: Setting, known: set[str]) -> None:
     assert set(re.findall(r"--[a-z-]+", text)) <= known
     for value in re.findall(r"--balance (\w+)", text):
         assert value == "auto"

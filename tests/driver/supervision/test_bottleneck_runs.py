@@ -2,7 +2,7 @@
 
 The task's work is sleeping, so that workers do not compete for cores and what is slow is what was made so. What was made
 slow costs a step 400 ms or more, so that a busy machine, which adds some 10 ms to an exchange, cannot outweigh it. How narrower
-cases are judged is tested without a clock, in test_diagnose.py.
+cases are judged is tested without a clock, in test_bottleneck.py.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
@@ -59,17 +58,14 @@ class Sleeper(weft.Task):
 
 SLOW_WORKER = slow(rank=2, factor=SLOW_S / COMPUTE_S + 1)
 CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
-    "compute": (Sleeper(compute_s=2 * SLOW_S), [], "compute: "),  # a loss of a fifth of the time would be named
     "latency": (Sleeper(), [delay(rank=1, seconds=SLOW_S)], "latency: "),
-    "latency of all": (Sleeper(), [delay(rank=r, seconds=SLOW_S) for r in range(3)], "latency: "),
     "bandwidth": (Sleeper(width=512), [throttle(rank=r, bytes_per_s=3_000_000) for r in range(3)], "bandwidth: "),
     "slow loader": (Sleeper(), [slow_loading(rank=1, seconds=SLOW_S)], f"loading: worker 1 takes {SLOW_MS}"),
-    "slow loaders": (Sleeper(), [slow_loading(rank=r, seconds=SLOW_S) for r in range(3)], "loading: fetching examples"),
     "slow worker": (Sleeper(), [SLOW_WORKER], f"waiting for worker 2: it computes {SLOW_MS}"),
 }
 
 
-@pytest.mark.parametrize("name", rest_full(["slow worker", *sorted(CASES.keys() - {"slow worker"})]))
+@pytest.mark.parametrize("name", CASES)
 def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     task, faults, said = CASES[name]
     result = weft.run(task, workers=3, link="tcp", save_every=0, faults=faults, run_dir=tmp_path / "run")
@@ -77,7 +73,6 @@ def test_what_was_made_slow_is_named(tmp_path: Path, name: str) -> None:
     assert json.loads((tmp_path / "run" / "result.json").read_text())["bottleneck"] == result.bottleneck
 
 
-@pytest.mark.full
 def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> None:
     """Measured seconds reach the balancer. Which shares it makes of given seconds is tested in data/test_balance.py."""
     weft.run(

@@ -13,7 +13,6 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support.tiers import rest_full
 
 import weft
 import weft.runtime.main as runtime
@@ -69,9 +68,14 @@ def line_of(how: str) -> str:
     raise LookupError(how)
 
 
-@pytest.mark.multiprocess
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("link", "how"), rest_full([("shm", "sleep"), ("tcp", "spin"), ("gloo", "lock"), ("inproc", "sleep")])
+    ("link", "how"),
+    [
+        pytest.param("tcp", "spin", marks=[pytest.mark.multiprocess, pytest.mark.ci]),
+        pytest.param("gloo", "lock", marks=pytest.mark.multiprocess),
+        ("inproc", "sleep"),
+    ],
 )
 def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Path, link: str, how: str) -> None:
     run_dir = tmp_path / "run"
@@ -101,7 +105,6 @@ def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Pat
     assert rest[-1].startswith("What to do: see what that line waits for")
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_rank_that_skipped_a_call_is_told_by_its_step(tmp_path: Path) -> None:
     """Its calls look like those of all others, one step late; in the end it has fewer."""
@@ -116,7 +119,6 @@ TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "
 
 
 @pytest.mark.multiprocess
-@pytest.mark.full
 @pytest.mark.parametrize("launch", [LOCAL, TORCHRUN], ids=["local", "torchrun"])
 def test_the_command_line_shows_the_page(tmp_path: Path, launch: tuple[str, ...]) -> None:
     """Under torchrun each process has a supervisor of its own, and rank 0's collects what they say."""
@@ -207,6 +209,8 @@ def test_frames_of_the_thread_that_does_the_work() -> None:
     assert frames_in("") == []
 
 
+@pytest.mark.smoke
+@pytest.mark.multiprocess
 def test_the_newest_call_is_read_by_another_process() -> None:
     board = Board([4, 7])
     assert board.read(7) is None

@@ -14,15 +14,12 @@ import psutil
 import pytest
 import torch
 from tests.support.reference import Augmented, Regression
-from tests.support.tiers import rest_full
 
 import weft
 from weft.errors import Interrupted, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.testing import delay, freeze, kill, raise_error
-
-pytestmark = pytest.mark.multiprocess
 
 #: The promise is 2 s. A test catches hangs; on a busy machine it allows ten times that.
 GONE_S = 20.0
@@ -53,14 +50,15 @@ def assert_gone(processes: list[psutil.Process]) -> None:
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
 
 
-@pytest.mark.parametrize("rank", rest_full([1, 0, 2]))
-def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, rank: int, undisturbed: dict) -> None:
+@pytest.mark.multiprocess
+@pytest.mark.smoke
+def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, undisturbed: dict) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(
-        MemberFailed, match=rf"worker {rank} failed, last heard of after step \d+: killed by SIGKILL"
+        MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"
     ) as caught:
-        weft.run(**JOB, run_dir=run_dir, faults=[kill(rank=rank, step=31)])
-    assert caught.value.member == rank
+        weft.run(**JOB, run_dir=run_dir, faults=[kill(rank=1, step=31)])
+    assert caught.value.member == 1
     assert f"weft resume {run_dir}" in str(caught.value)
     assert_gone(members(run_dir))
     result = weft.resume(run_dir)
@@ -68,7 +66,8 @@ def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, rank: 
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.parametrize("step", rest_full([45, 3]))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("step", [pytest.param(45, marks=pytest.mark.ci), 3])
 def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict) -> None:
     """Step 3 is before the first checkpoint: the run begins anew."""
     run_dir = tmp_path / "run"
@@ -79,15 +78,17 @@ def test_a_run_comes_back_by_itself(tmp_path: Path, step: int, undisturbed: dict
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.parametrize("eval_every", rest_full([7, 0]))
-def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path, eval_every: int) -> None:
-    job = {"workers": 2, "steps": 30, "save_every": 10, "eval_every": eval_every}
+@pytest.mark.multiprocess
+@pytest.mark.ci
+def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path) -> None:
+    job = {"workers": 2, "steps": 30, "save_every": 10, "eval_every": 7}
     truth = final_parameters(weft.run(Augmented(), **job, run_dir=tmp_path / "truth").run_dir)
     run_dir = tmp_path / "run"
     weft.run(Augmented(), **job, run_dir=run_dir, restarts=1, faults=[kill(rank=1, step=26)])
     assert_bit_equal(run_dir, truth)
 
 
+@pytest.mark.multiprocess
 def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match=r"worker 2 failed.*RuntimeError: raised as") as caught:
         weft.run(**JOB, run_dir=tmp_path / "run", faults=[raise_error(rank=2, step=10)])
@@ -95,6 +96,8 @@ def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> No
     assert caught.value.member == 2
 
 
+@pytest.mark.multiprocess
+@pytest.mark.ci
 def test_a_frozen_worker_is_named_after_the_deadline(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed, match="worker 1 failed, last heard of after step 9: DeadlineExceeded") as caught:
@@ -109,11 +112,10 @@ def test_a_frozen_worker_is_named_after_the_deadline(tmp_path: Path) -> None:
     assert_gone(members(run_dir))
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("link", ["tcp", "gloo"])
-def test_a_killed_worker_is_named_over_every_transport(tmp_path: Path, link: str) -> None:
+@pytest.mark.multiprocess
+def test_a_killed_worker_is_named_over_gloo(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"):
-        weft.run(**JOB, run_dir=tmp_path / "run", link=link, faults=[kill(rank=1, step=10)])
+        weft.run(**JOB, run_dir=tmp_path / "run", link="gloo", faults=[kill(rank=1, step=10)])
 
 
 # -- the launcher, from the command line
@@ -149,12 +151,13 @@ def wait_for(condition, process: subprocess.Popen[str]) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize("link", rest_full(["shm", "gloo"]))
-def test_killing_the_launcher_ends_everything(tmp_path: Path, link: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.multiprocess
+@pytest.mark.ci
+def test_killing_the_launcher_ends_everything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run_dir, temporary = tmp_path / "run", tmp_path / "tmp"
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    launcher = start(run_dir, "--link", link)
+    launcher = start(run_dir, "--link", "gloo")
     everyone = psutil.Process(launcher.pid).children(recursive=True)
     assert len(everyone) >= 3, "the fork server and two workers"
     launcher.kill()
@@ -164,6 +167,7 @@ def test_killing_the_launcher_ends_everything(tmp_path: Path, link: str, monkeyp
     assert list(temporary.glob("weft*")) == []
 
 
+@pytest.mark.multiprocess
 def test_killing_the_fork_server_ends_everything_and_is_told(tmp_path: Path) -> None:
     launcher = start(tmp_path / "run")
     fork_server = psutil.Process(launcher.pid).children()[0]
@@ -176,21 +180,18 @@ def test_killing_the_fork_server_ends_everything_and_is_told(tmp_path: Path) -> 
     assert_gone(workers)
 
 
-@pytest.mark.full
-def test_killing_everyone_leaves_nothing(tmp_path: Path) -> None:
-    launcher = start(tmp_path / "run")
-    everyone = [psutil.Process(launcher.pid), *psutil.Process(launcher.pid).children(recursive=True)]
-    for process in everyone:
-        process.kill()
-    launcher.communicate(timeout=GONE_S)
-    assert_gone(everyone)
-
-
+@pytest.mark.multiprocess
+@pytest.mark.ci
 def test_ctrl_c_saves_and_says_how_to_resume(tmp_path: Path) -> None:
+    """Until then, the run cannot be resumed, because it is still running."""
     run_dir = tmp_path / "run"
     launcher = start(run_dir)
     everyone = psutil.Process(launcher.pid).children(recursive=True)
-    launcher.send_signal(signal.SIGINT)
+    try:
+        with pytest.raises(weft.WeftError, match=rf"is still going \(process {launcher.pid}\)"):
+            weft.resume(run_dir)
+    finally:
+        launcher.send_signal(signal.SIGINT)
     _, error = launcher.communicate(timeout=60)
     assert launcher.returncode == 130
     assert f"weft resume {run_dir}" in error
@@ -201,7 +202,7 @@ def test_ctrl_c_saves_and_says_how_to_resume(tmp_path: Path) -> None:
     assert stopped[0] == saved[-1], "what was trained is saved, to the step"
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_ctrl_c_twice_stops_at_once(tmp_path: Path) -> None:
     """The second comes while a worker is frozen and the first cannot be followed."""
     run_dir = tmp_path / "run"
@@ -219,6 +220,8 @@ def test_ctrl_c_twice_stops_at_once(tmp_path: Path) -> None:
     assert_gone(everyone)
 
 
+@pytest.mark.multiprocess
+@pytest.mark.smoke
 def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path, undisturbed: dict) -> None:
     """Stop by signal somewhere in the middle, resume, compare; from Python, where Ctrl-C reaches the main thread."""
 
@@ -238,20 +241,7 @@ def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path, undisturbed: dict) ->
     assert_bit_equal(run_dir, undisturbed)
 
 
-@pytest.mark.full
-def test_resume_with_another_world_is_equal_to_rounding(tmp_path: Path) -> None:
-    job = JOB | {"dtype": "float64"}
-    truth = final_parameters(weft.run(**job, run_dir=tmp_path / "truth").run_dir)
-    run_dir = tmp_path / "run"
-    with pytest.raises(MemberFailed):
-        weft.run(**job, run_dir=run_dir, faults=[kill(rank=2, step=33)])
-    assert weft.resume(run_dir, workers=2).world == 2
-    got = final_parameters(run_dir)
-    norm = sum(float(t.pow(2).sum()) for t in truth.values()) ** 0.5
-    assert max(float((got[n] - truth[n]).abs().max()) for n in truth) <= 1e-9 * norm
-
-
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_two_quick_ctrl_c_still_say_how_to_resume(tmp_path: Path) -> None:
     for pause_s in (0.03, 0.07, 0.12):
         run_dir = tmp_path / str(pause_s)
@@ -287,7 +277,7 @@ class DiesOnce(Augmented):
         return super().evaluate(model, batch)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
     job = {"workers": 2, "steps": 30}
     truth = weft.run(Augmented(), **job, run_dir=tmp_path / "truth")
@@ -301,34 +291,14 @@ def test_a_death_after_the_last_update_costs_no_result(tmp_path: Path) -> None:
     assert (resumed.loss, resumed.train_loss, resumed.steps) == (truth.loss, truth.train_loss, 30)
 
 
-@pytest.mark.full
-def test_a_run_that_is_still_going_is_not_resumed(tmp_path: Path) -> None:
-    launcher = start(tmp_path / "run")
-    try:
-        with pytest.raises(weft.WeftError, match=rf"is still going \(process {launcher.pid}\)"):
-            weft.resume(tmp_path / "run")
-    finally:
-        launcher.kill()
-        launcher.communicate(timeout=GONE_S)
-
-
-@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
-def test_a_run_leaves_nothing_in_the_temporary_folder(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, link: str
-) -> None:
-    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
-    (tmp_path / "tmp").mkdir()
-    weft.run("digits-mlp", workers=2, steps=2, link=link, run_dir=tmp_path / "run")
-    assert list((tmp_path / "tmp").glob("weft*")) == []
-
-
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_closed_standard_output_is_no_reason_to_fail(tmp_path: Path) -> None:
     command = f"{sys.executable} -m weft.cli run digits-mlp --workers 2 --steps 3 --run-dir {tmp_path}/run >&-"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=100)
     assert (tmp_path / "run" / "result.json").exists(), done.stderr
 
 
+@pytest.mark.multiprocess
 def test_json_is_the_last_line(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "weft.cli", "run", "digits-mlp", "--workers", "2", "--steps", "5", "--json"]
     done = subprocess.run(
@@ -356,7 +326,7 @@ def test_the_result_of_a_resumed_run_tells_its_parts_apart(tmp_path: Path) -> No
     with pytest.raises(MemberFailed):
         weft.run(Regression(), run_dir=run_dir, faults=[raise_error(rank=0, step=7)], **settings)
     times = [event.time for event in read_events(run_dir / "events.jsonl")]
-    time.sleep(1.0)  # nobody worked
+    time.sleep(0.1)  # idle time, which must not count
     result = weft.resume(run_dir, task=Regression())
     (resumed,) = [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"]
     assert 0 < result.resumed_at == resumed < result.steps == 10

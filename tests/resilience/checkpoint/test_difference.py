@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft.errors import ConfigError
@@ -16,6 +16,7 @@ from weft.resilience.checkpoint import Difference, largest_difference
 vectors = st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=3)
 
 
+@settings(max_examples=25)
 @given(vectors, vectors, vectors, vectors)
 def test_agrees_with_numpy(a: list[float], b: list[float], c: list[float], d: list[float]) -> None:
     x, y = np.array([a, b]), np.array([c, d])

@@ -33,7 +33,7 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("how", ["before_every_call", "at_random_times"])
+@pytest.mark.parametrize("how", ["before_every_call", pytest.param("at_random_times", marks=pytest.mark.soak)])
 def test_sigkill_while_saving_leaves_a_good_checkpoint(directory: Path, how: str) -> None:
     """In a process of its own, whose threads and memory are few, since it forks for every kill."""
     run = subprocess.run(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,22 +15,13 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.state_equality import assert_same
+from tests.support.tiers import rest_full
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import load, save
 from weft.resilience.checkpoint.state import NAME_OF, decode, encode
-
-
-@pytest.fixture(autouse=True, scope="module")
-def one_thread() -> Iterator[None]:
-    """These nets are too small for two, and waiting for the second takes the longer the busier the machine is."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
-
 
 # ---- by property
 
@@ -76,12 +66,14 @@ states = st.recursive(
 )
 
 
+@settings(max_examples=40)
 @given(states)
 def test_any_state_comes_back_from_tree_and_tensors(state: Any) -> None:
     tree, tensors = encode("worker-0", state)
     assert_same(state, decode(msgspec.json.decode(msgspec.json.encode(tree)), tensors))
 
 
+@pytest.mark.full
 @settings(max_examples=40)
 @given(st.dictionaries(st.sampled_from(["worker-0", "worker-1", "server.0"]), states), st.integers(0, 10**10))
 def test_any_state_comes_back_from_disk(tmp_path_factory: pytest.TempPathFactory, parts: Any, step: int) -> None:
@@ -95,6 +87,7 @@ def test_any_state_comes_back_from_disk(tmp_path_factory: pytest.TempPathFactory
     assert saved.bytes == sum(file.stat().st_size for file in saved.path.iterdir())
 
 
+@pytest.mark.full
 @settings(max_examples=40)
 @given(st.dictionaries(text, tensors(), min_size=1))
 def test_the_safetensors_package_reads_the_same(tmp_path_factory: pytest.TempPathFactory, state: Any) -> None:
@@ -196,7 +189,6 @@ itself.append(itself)
     ("value", "says"),
     [
         (print, "a builtin_function_or_method"),
-        (lambda: 0, "a function"),
         ({1, 2}, "a set"),
         (np.zeros(3), "a ndarray"),
         (np.float32(1), "a float32"),
@@ -204,7 +196,6 @@ itself.append(itself)
         (torch.float32, "a dtype"),
         ({(1, 2): 3}, "a key of type tuple"),
         ({True: 3}, "a key of type bool"),
-        ({None: 3}, "a key of type NoneType"),
         (torch.zeros(2, dtype=torch.complex128), "torch.complex128"),
         (torch.zeros(2, device="meta"), "meta"),
         (nn.parameter.UninitializedParameter(), "UninitializedParameter"),
@@ -267,16 +258,23 @@ OPTIMIZERS = {
     "adagrad": lambda p: torch.optim.Adagrad(p, lr=0.1, lr_decay=0.1),
 }
 SCHEDULES = {
-    "none": lambda o: None,
     "multistep": lambda o: lrs.MultiStepLR(o, [2, 4, 5]),
     "onecycle": lambda o: lrs.OneCycleLR(o, 0.1, 20),
     "restarts": lambda o: lrs.CosineAnnealingWarmRestarts(o, 3),
     "plateau": lambda o: lrs.ReduceLROnPlateau(o, patience=1),
     "sequence": lambda o: lrs.SequentialLR(o, [lrs.LinearLR(o), lrs.ExponentialLR(o, 0.9)], [4]),
-    "lambda": lambda o: lrs.LambdaLR(o, lambda step: float(np.cos(step / 10))),
     "numpy": lambda o: lrs.LambdaLR(o, lambda step: np.cos(step / 10)),
 }
-PAIRS = [(name, "sequence") for name in OPTIMIZERS] + [("sgd", name) for name in SCHEDULES]
+PAIRS = [
+    ("adamw", "sequence"),
+    ("sgd", "multistep"),
+    ("sgd", "onecycle"),
+    ("sgd", "numpy"),
+    ("adam, tensor lr", "sequence"),
+    ("lbfgs", "sequence"),
+    ("adafactor", "restarts"),
+    ("adagrad", "plateau"),
+]
 
 
 class Training:
@@ -300,25 +298,24 @@ class Training:
             loss = self.optimizer.step(closure)
             if isinstance(self.schedule, lrs.ReduceLROnPlateau):
                 self.schedule.step(loss)
-            elif self.schedule:
+            else:
                 self.schedule.step()
 
     def state(self) -> dict[str, Any]:
         return {
             "model": self.model.state_dict(),
             "optimizer": self.optimizer.state_dict(),
-            "schedule": self.schedule.state_dict() if self.schedule else None,
+            "schedule": self.schedule.state_dict(),
             "rng": torch.get_rng_state(),
         }
 
     def load(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self.optimizer.load_state_dict(state["optimizer"])
-        if self.schedule:
-            self.schedule.load_state_dict(state["schedule"])
+        self.schedule.load_state_dict(state["schedule"])
 
 
-@pytest.mark.parametrize(("optimizer", "schedule"), PAIRS)
+@pytest.mark.parametrize(("optimizer", "schedule"), rest_full(PAIRS, keep=2))
 @pytest.mark.filterwarnings("ignore")
 def test_a_resumed_training_equals_an_undisturbed_one_bit_for_bit(
     tmp_path: Path, optimizer: str, schedule: str

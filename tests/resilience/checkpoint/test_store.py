@@ -155,6 +155,8 @@ def test_who_saves_late_takes_nothing_from_who_has_followed_it(tmp_path: Path) -
     assert steps(tmp_path) == [40]
 
 
+@pytest.mark.smoke
+@pytest.mark.multiprocess
 def test_what_another_process_is_writing_stays_as_long_as_that_lives(tmp_path: Path) -> None:
     with subprocess.Popen(["sleep", "60"]) as other:
         theirs = tmp_path / f".saving-00000008-{other.pid}-00000000"
@@ -185,6 +187,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
         yield place
 
 
+@pytest.mark.multiprocess
 def test_a_full_disk_leaves_the_previous_checkpoint_and_says_what_to_do(small_disk: Path) -> None:
     root = small_disk / "checkpoints"
     save_step(root, 1, numel=30_000)  # 120 kB
@@ -199,6 +202,7 @@ def test_a_full_disk_leaves_the_previous_checkpoint_and_says_what_to_do(small_di
     save_step(root, 3, numel=30_000, keep=1)
 
 
+@pytest.mark.multiprocess
 def test_a_disk_full_at_any_point_of_saving(small_disk: Path) -> None:
     """The disk is full but for 0, 1, 2, ... pages, until a checkpoint fits."""
     root, filler = small_disk / "checkpoints", small_disk / "filler"
@@ -221,6 +225,7 @@ def test_a_disk_full_at_any_point_of_saving(small_disk: Path) -> None:
     assert verify(root / "step-00000002") == []
 
 
+@pytest.mark.multiprocess
 def test_a_read_only_disk(small_disk: Path) -> None:
     root = small_disk / "checkpoints"
     save_step(root, 1)
@@ -261,6 +266,9 @@ def test_a_limit_on_file_size(tmp_path: Path) -> None:
     assert names(tmp_path) == ["step-00000001"]
 
 
+IO_ERROR = OSError(errno.EIO, "Input/output error")
+
+
 def failing(real: Callable[..., Any], at: int, error: BaseException) -> Callable[..., Any]:
     calls = 0
 
@@ -274,8 +282,16 @@ def failing(real: Callable[..., Any], at: int, error: BaseException) -> Callable
     return call
 
 
-@pytest.mark.parametrize("error", [OSError(errno.EIO, "Input/output error"), KeyboardInterrupt()])
-@pytest.mark.parametrize(("function", "at"), [*(("fsync", n) for n in range(1, 5)), ("rename", 1), ("mkdir", 2)])
+@pytest.mark.parametrize(
+    ("function", "at", "error"),
+    [
+        *(("fsync", n, IO_ERROR) for n in range(1, 5)),
+        ("rename", 1, IO_ERROR),
+        ("mkdir", 2, IO_ERROR),
+        ("fsync", 2, KeyboardInterrupt()),
+        ("rename", 1, KeyboardInterrupt()),
+    ],
+)
 def test_an_error_at_any_step_before_the_rename_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, function: str, at: int, error: BaseException
 ) -> None:
