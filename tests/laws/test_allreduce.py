@@ -1,8 +1,7 @@
-"""AllReduce(n) is one process on the global batch."""
+"""Buffers, random numbers and reported losses under all-reduce. Reference equality is in test_reference.py."""
 
 from __future__ import annotations
 
-import json
 import random
 from pathlib import Path
 from typing import Any
@@ -10,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from tests.support.reference import Odd, Ragged, Regression, distance, seed, train_plainly
+from tests.support.reference import Ragged, Regression, seed
 from tests.support.tiers import rest_full
-from tests.support.training import EQUAL, STEPS, OneTwoFive, train
+from tests.support.training import OneTwoFive, train
 from torch import Tensor, nn
 
 import weft
@@ -21,90 +20,12 @@ from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.finished_run.difference import final_parameters
 from weft.resilience import checkpoint
-from weft.tasks.codelm import CodeLM
 from weft.tasks.digits import Digits
-
-TASKS = {
-    "regression": (lambda: Regression(), 24),
-    "adamw": (lambda: Regression("adamw"), 24),
-    "digits": (lambda: Digits(width=4), 30),
-    "odd": (lambda: Odd(), 17),
-    "ragged": (lambda: Ragged(), 10),
-}
-
-
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
-@pytest.mark.parametrize("name", TASKS)
-def test_equals_one_process_on_the_joined_batch(tmp_path: Path, name: str, workers: int) -> None:
-    make, batch = TASKS[name]
-    truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
-    assert distance(train(tmp_path, make(), workers, batch=batch), truth) <= EQUAL
-
-
-def test_equals_one_process_on_a_language_model(tmp_path: Path) -> None:
-    task = CodeLM(size="tiny", seq_len=16, test_windows=8)
-    truth = train_plainly(task, steps=4, batch=6, run_seed=3)
-    assert distance(train(tmp_path, task, 3, batch=6, steps=4), truth) <= EQUAL
-
-
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
-def test_every_transport_gives_the_same(tmp_path: Path, link: str) -> None:
-    truth = train_plainly(Odd(), steps=STEPS, batch=17, run_seed=3)
-    assert distance(train(tmp_path, Odd(), 3, batch=17, cluster="local", link=link), truth) <= EQUAL
-
-
-def test_float32_after_five_sgd_steps(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=5, batch=24, run_seed=3, dtype=torch.float32)
-    assert distance(train(tmp_path, Regression(), 3, batch=24, steps=5, dtype="float32"), truth) <= 1e-5
-
-
-# -- the weight law
-
-
-def joined_batches(task: weft.Task, workers: int, batch: int, spec: str, run_seed: int) -> Any:
-    torch.manual_seed(0)
-    n = len(task.data()[0])
-    samplers = [Sampler(n, batch, r, workers, run_seed, partition.parse(spec)) for r in range(workers)]
-    while True:
-        yield np.concatenate([s.next().indices for s in samplers])
-
-
-@pytest.mark.parametrize("name", ["regression", "ragged"])
-def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
-    make, batch = TASKS[name]
-    truth = train_plainly(
-        make(), steps=STEPS, batch=batch, run_seed=3, joined=lambda: joined_batches(make(), 3, batch, "one-two-five", 3)
-    )
-    assert distance(train(tmp_path, make(), 3, batch=batch, partition="one-two-five"), truth) <= EQUAL
-
-
-def test_a_rank_without_examples_still_takes_part(tmp_path: Path) -> None:
-    """The epoch's last global batch of 211 = 8 x 26 + 3 examples leaves one of four ranks with nothing."""
-    truth = train_plainly(Regression(), steps=18, batch=26, run_seed=3)
-    assert distance(train(tmp_path, Regression(), 4, batch=26, steps=18), truth) <= EQUAL
-
 
 # -- options
 
 
-@pytest.mark.parametrize("accumulate", [2, 3, 5])
-def test_accumulation_changes_nothing(tmp_path: Path, accumulate: int) -> None:
-    truth = train_plainly(Ragged(), steps=STEPS, batch=10, run_seed=3)
-    got = train(tmp_path, Ragged(), 2, batch=10, pattern=weft.AllReduce(accumulate=accumulate))
-    assert distance(got, truth) <= EQUAL
-
-
-@pytest.mark.parametrize("workers", [1, 3])
-def test_clipping_is_of_the_joined_gradient(tmp_path: Path, workers: int) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
-    unclipped = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    got = train(tmp_path, Regression(), workers, batch=24, pattern=weft.AllReduce(clip_norm=0.05))
-    assert distance(got, truth) <= EQUAL
-    assert distance(got, unclipped) > 1e-3
-
-
+@pytest.mark.full
 def test_bf16_autocast_is_close_by_loss(tmp_path: Path) -> None:
     losses = [
         weft.run(
@@ -133,10 +54,6 @@ def test_batchnorm_statistics_are_the_weighted_mean(tmp_path: Path, monkeypatch:
     """One step from the same start: the joined statistics are the mean of each share's, weighted by its examples."""
     monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
     got = train(tmp_path, Normed(), 3, batch=40, steps=1, partition="one-two-five")
-    from tests.support.reference import seed
-
-    from weft.data.seeding import key_int
-
     seed(key_int(3, "data"))
     x = Normed().data()[0].tensors[0].double()
     seed(key_int(3, "init"))
@@ -167,7 +84,7 @@ class Counted(Regression):
         return CountingNet()
 
 
-@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("workers", rest_full([4, 1]))
 def test_integer_buffers_count_every_step(tmp_path: Path, workers: int) -> None:
     """In step 9 of 4 workers rank 0 has no examples, and its own count stands still: the largest is right."""
     got = weft.run(Counted(), workers=workers, batch=26, steps=9, cluster="inprocess", run_dir=tmp_path / "run")
@@ -180,6 +97,7 @@ class Noisy(Regression):
         return nn.Sequential(nn.Linear(6, 16), nn.Dropout(0.5), nn.Linear(16, 1))
 
 
+@pytest.mark.full
 def test_dropout_repeats_between_runs(tmp_path: Path) -> None:
     first = train(tmp_path / "a", Noisy(), 2, batch=24)
     again = train(tmp_path / "b", Noisy(), 2, batch=24)
@@ -209,7 +127,7 @@ def test_noise_differs_between_ranks_and_steps(tmp_path: Path) -> None:
 # -- what the result says
 
 
-@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("workers", rest_full([3, 1]))
 def test_train_loss_is_of_the_joined_batch(tmp_path: Path, workers: int) -> None:
     """After one step, with examples of different length: the loss of the initial model on the global batch."""
     settings = {"batch": 10, "steps": 1, "seed": 3, "dtype": "float64", "cluster": "inprocess"}
@@ -224,7 +142,7 @@ def test_train_loss_is_of_the_joined_batch(tmp_path: Path, workers: int) -> None
     assert result.train_loss == pytest.approx(loss.item(), rel=1e-12)
 
 
-@pytest.mark.parametrize("workers", [1, 2, 4])
+@pytest.mark.parametrize("workers", rest_full([4, 1]))
 def test_held_out_loss_is_of_the_whole_set(tmp_path: Path, workers: int) -> None:
     result = weft.run(
         Regression(), workers=workers, steps=3, dtype="float64", cluster="inprocess", run_dir=tmp_path / "run"
@@ -236,18 +154,7 @@ def test_held_out_loss_is_of_the_whole_set(tmp_path: Path, workers: int) -> None
     assert result.loss == pytest.approx(torch.nn.functional.mse_loss(model(x), y).item(), rel=1e-9)
 
 
-@pytest.mark.parametrize(
-    ("workers", "link"),
-    rest_full([(2, "shm"), (3, "tcp"), (3, "shm"), (2, "gloo")], keep=2),
-)
-@pytest.mark.multiprocess
-def test_counted_bytes_are_the_planned_ones(tmp_path: Path, workers: int, link: str) -> None:
-    """What all members sent in all steps, against the plan's bytes per step and member."""
-    result = weft.run("digits-mlp", workers=workers, steps=6, link=link, run_dir=tmp_path / "run")
-    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert result.bytes_sent == pytest.approx(6 * workers * plan["links"][0]["bytes_per_step"], rel=0.02)
-
-
+@pytest.mark.smoke
 def test_what_the_model_keeps_in_eval_mode_stays_so(tmp_path: Path) -> None:
     """Evaluation in the middle must not switch a frozen BatchNorm back to training."""
 

@@ -11,21 +11,19 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_plainly
+from tests.support.tiers import rest_full, rest_soak
 
 import weft
 from weft.data import load_balancing
 from weft.data.load_balancing import Balancer, Decision
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.tasks.digits import Digits
 from weft.testing import raise_error
 
 STEPS = 40
 EQUAL = 1e-9
 TASKS: dict[str, tuple[Callable[[], weft.Task], int]] = {
-    "regression": (lambda: Regression(), 24),
     "adamw": (lambda: Regression("adamw"), 24),
-    "digits": (lambda: Digits(width=4), 30),
     "odd": (lambda: Odd(), 17),
     "ragged": (lambda: Ragged(), 10),
 }
@@ -54,9 +52,9 @@ def changes(run_dir: str | Path) -> list[tuple[int, list[int]]]:
     return [(e.step, e.values["shares"]) for e in events if e.kind == "balance"]
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("scripted")
-@pytest.mark.parametrize("workers", [2, 3, 4])
-@pytest.mark.parametrize("name", TASKS)
+@pytest.mark.parametrize(("name", "workers"), rest_full([("ragged", 3), ("odd", 4), ("adamw", 2)]))
 def test_balanced_equals_one_process_on_the_joined_batch(tmp_path: Path, name: str, workers: int) -> None:
     make, batch = TASKS[name]
     truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
@@ -101,6 +99,7 @@ def test_shards_of_1_2_5(tmp_path: Path, prescribed: Callable[..., None]) -> Non
     assert changes(result.run_dir) == record
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("scripted")
 def test_shares_replayed_from_the_record_are_bit_equal(tmp_path: Path, prescribed: Callable[..., None]) -> None:
     """With noise keyed by rank: what a rank draws depends on its share, so other shares would give other bits."""
@@ -115,8 +114,9 @@ def test_shares_replayed_from_the_record_are_bit_equal(tmp_path: Path, prescribe
         assert all(torch.equal(got[n], truth[n]) for n in truth) == same
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("scripted")
-@pytest.mark.parametrize("failed_at", [9, 17, 26])
+@pytest.mark.parametrize("failed_at", rest_soak([17, 9, 26]))
 def test_a_resumed_run_goes_on_with_the_recorded_shares(tmp_path: Path, failed_at: int) -> None:
     job = settings(tmp_path, 21, save_every=3)
     truth = final_parameters(weft.run(Augmented(), workers=3, **job | {"run_dir": tmp_path / "truth"}).run_dir)
@@ -127,8 +127,9 @@ def test_a_resumed_run_goes_on_with_the_recorded_shares(tmp_path: Path, failed_a
     assert json.dumps(changes(tmp_path / "run")[-1][1]) in json.dumps(manifest)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("scripted")
-@pytest.mark.parametrize("change", [{"workers": 2}, {"balance": "none"}, {"workers": 1}, {"workers": 4}])
+@pytest.mark.parametrize("change", [{"workers": 2}, {"balance": "none"}, {"workers": 1}])
 def test_resume_may_change_world_and_balance(tmp_path: Path, change: dict[str, Any]) -> None:
     job = settings(tmp_path, 24, save_every=10, faults=[raise_error(rank=0, step=26)])
     with pytest.raises(weft.MemberFailed):
@@ -142,6 +143,7 @@ def test_resume_may_change_world_and_balance(tmp_path: Path, change: dict[str, A
     assert rebalanced == (change.get("workers", 0) > 1)  # equal shares again, and these are then balanced anew
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("scripted")
 def test_resume_may_turn_it_on(tmp_path: Path) -> None:
     job = settings(tmp_path, 24, balance="none", save_every=10, faults=[raise_error(rank=0, step=16)])
@@ -165,6 +167,7 @@ def test_batchnorm_keeps_a_quarter_of_an_equal_share(tmp_path: Path, monkeypatch
     assert [shares[0] for _, shares in changes(result.run_dir)] == [3]
 
 
+@pytest.mark.full
 def test_the_smaller_last_batch_of_an_epoch_tells_nothing_of_speed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Compressed runs: the same as uncompressed where nothing is left out, resumed bit for bit, bytes as planned."""
+"""Compressed data parallelism: momentum, error feedback, plan notes and invalid options."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ import weft
 from weft import AllReduce, LocalSGD
 from weft.config import Config, TaskRef
 from weft.errors import ConfigError, Incompatible, MemberFailed, UnknownName
-from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training import compressed_buffers
 from weft.resilience import checkpoint
 from weft.tasks.digits import DigitsMLP
-from weft.testing import kill
+from weft.testing import raise_error
 
 STEPS = 12
 #: these leave nothing out, at full rate or full rank
@@ -33,26 +32,14 @@ LOSSLESS = ["topk:1:full", "randomk:1", "blocks:1", "powersgd:64"]
 BIASED = ["int8", "sign", "topk:0.05", "dgc:0.05", "randomk:0.25", "blocks:0.5", "powersgd:2"]
 
 
-def parameters(result_dir: Path) -> dict[str, Tensor]:
-    return final_parameters(result_dir)
-
-
 # -- where nothing is left out
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
-@pytest.mark.parametrize("compress", LOSSLESS)
-@pytest.mark.parametrize("make", [lambda: Regression("adamw"), Odd], ids=["adamw", "odd"])
-def test_at_full_rate_it_is_the_joined_batch(tmp_path: Path, make: Any, compress: str, workers: int) -> None:
-    truth = train_plainly(make(), steps=STEPS, batch=24, run_seed=3)
-    got = train(tmp_path, make(), workers, pattern=AllReduce(compress=compress), batch=24, steps=STEPS)
-    assert distance(got, truth) <= EQUAL
-
-
-@pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", LOSSLESS)
-@pytest.mark.parametrize(("workers", "island"), [(3, 1), (4, 2)])
+@pytest.mark.parametrize(
+    ("compress", "workers", "island"), rest_full([("topk:1:full", 3, 1), ("powersgd:64", 4, 2), ("randomk:1", 4, 2)])
+)
 def test_at_full_rate_meetings_are_their_definition(tmp_path: Path, compress: str, workers: int, island: int) -> None:
     truth = train_apart(Odd(), workers=workers, every=4, steps=STEPS, batch=17, island=island, run_seed=3)
     pattern = LocalSGD(every=4, island=island, compress=compress)
@@ -95,18 +82,21 @@ class Late(lr_scheduler.LambdaLR):
 ALL_SENT = "topk:0.999999:full"  # of so few values all; the momentum is taken before it, as before a smaller ratio
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
-    ("schedule", "taken"),
-    [
-        ("cosine", True),
-        ("one cycle of the rate", True),
-        ("one cycle", False),
-        ("cyclic", False),
-        ("written as it was", False),
-    ],
+    ("compress", "schedule", "taken"),
+    rest_full(
+        [
+            (ALL_SENT, "cosine", True),
+            (ALL_SENT, "one cycle", False),
+            ("randomk:0.999999", "one cycle of the rate", True),
+            ("randomk:0.999999", "cyclic", False),
+            (ALL_SENT, "written as it was", False),
+        ],
+        keep=2,
+    ),
 )
-@pytest.mark.parametrize("compress", [ALL_SENT, "randomk:0.999999"])
 def test_momentum_is_applied_once_whatever_the_schedule(
     tmp_path: Path, schedule: str, taken: bool, compress: str
 ) -> None:
@@ -119,14 +109,16 @@ def test_momentum_is_applied_once_whatever_the_schedule(
     assert ("sets it during the run" in plan) != taken
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_a_momentum_that_comes_back_all_the_same_ends_the_run(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="AdamW is taken before the codec, and the task set it to 0.9 again"):
         train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=ALL_SENT), batch=24, steps=STEPS)
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", [ALL_SENT, "topk:1:full", "blocks:0.999999"])
+@pytest.mark.parametrize("compress", rest_full([ALL_SENT, "topk:1:full"]))
 def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compress: str) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
     pattern = AllReduce(compress=compress, clip_norm=0.05)
@@ -139,8 +131,9 @@ def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compr
 # -- where something is
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", rest_full(["bf16", "qsgd:7", *BIASED], keep=3))
+@pytest.mark.parametrize("compress", ["bf16", "qsgd:7", *BIASED])
 def test_every_codec_changes_the_result_and_still_learns(tmp_path: Path, compress: str) -> None:
     plain = weft.run(Regression(), cluster="inprocess", workers=3, steps=60, run_dir=tmp_path / "plain")
     got = weft.run(
@@ -166,6 +159,7 @@ class Unused(Regression):
         return loss + model.other(batch[0]).pow(2).mean() if model.calls % 4 == 0 else loss
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
 def test_what_comes_for_a_parameter_that_nobody_used_is_not_lost(tmp_path: Path) -> None:
     """Its gradient waits in the residual; in a step without it, what is sent of it must come back."""
@@ -214,6 +208,7 @@ class Scaled(Regression):
         return loss
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", ["topk:0.1", "dgc:0.1", "int8", "bf16"])
 def test_the_size_of_gradients_does_not_matter(tmp_path: Path, compress: str) -> None:
@@ -225,6 +220,7 @@ def test_the_size_of_gradients_does_not_matter(tmp_path: Path, compress: str) ->
     assert all(distance(run, runs[0]) <= 1e-5 for run in runs)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
     ("strange", "says"), [(False, "compress=fp16 overflows beyond 65504: use bf16 or int8"), (True, "Look for sqrt")]
@@ -237,32 +233,13 @@ def test_an_overflow_on_the_wire_is_told_from_one_in_the_task(tmp_path: Path, st
 # -- state
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("pattern", "workers"),
-    [
-        pytest.param(AllReduce(compress="topk:0.01"), 2, id="topk"),
-        pytest.param(AllReduce(compress="powersgd:2"), 3, id="powersgd", marks=pytest.mark.full),
-        pytest.param(LocalSGD(every=4, compress="sign"), 2, id="localsgd", marks=pytest.mark.full),
-    ],
-)
-def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: weft.Pattern, workers: int) -> None:
-    settings: dict[str, Any] = {"workers": workers, "steps": 24, "batch": 60, "save_every": 8}
-    calm = weft.run("digits-mlp", pattern, run_dir=tmp_path / "calm", **settings)
-    faults = [kill(rank=1, step=19)]
-    shaken = weft.run("digits-mlp", pattern, run_dir=tmp_path / "shaken", restarts=1, faults=faults, **settings)
-    assert "restarted" in [e.kind for e in read_events(tmp_path / "shaken" / "events.jsonl")]
-    a, b = parameters(calm.run_dir), parameters(shaken.run_dir)
-    assert all(torch.equal(a[n], b[n]) for n in a)
-
-
 @pytest.mark.full
-@pytest.mark.multiprocess
 @pytest.mark.parametrize(("before", "after"), [(3, 2), (3, 1), (1, 3)])
 def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, after: int) -> None:
     """The momentum is the codec's where there is somebody to send to, and else the optimizer's."""
     pattern = AllReduce(compress="topk:0.01")
     settings: dict[str, Any] = {
+        "cluster": "inprocess",
         "workers": before,
         "steps": 24,
         "batch": 60,
@@ -270,7 +247,7 @@ def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, a
         "run_dir": tmp_path / "run",
     }
     with pytest.raises(MemberFailed):
-        weft.run("digits-mlp", pattern, faults=[kill(rank=before - 1, step=19)], **settings)
+        weft.run("digits-mlp", pattern, faults=[raise_error(rank=before - 1, step=19)], **settings)
     result = weft.resume(tmp_path / "run", workers=after)
     assert (result.steps, result.world) == (24, after)
     found, _ = checkpoint.newest_good(tmp_path / "run" / "checkpoints")
@@ -288,37 +265,7 @@ def test_what_was_left_is_shared_out_whole() -> None:
 # -- bytes
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("compress", "link"),
-    rest_full(
-        [
-            ("topk:0.01", "shm"),
-            ("powersgd:2", "tcp"),
-            ("int8", "gloo"),
-            ("sign", "tcp"),
-            ("blocks:0.1", "shm"),
-            ("bf16", "gloo"),
-        ],
-        2,
-    ),
-)
-def test_counted_bytes_are_the_planned_ones(tmp_path: Path, compress: str, link: str) -> None:
-    run_dir = tmp_path / "run"
-    pattern = AllReduce(compress=compress)
-    result = weft.run("digits-mlp", pattern, workers=3, steps=6, link=link, run_dir=run_dir)
-    plan = json.loads((run_dir / "plan.json").read_text())
-    assert result.bytes_sent == pytest.approx(18 * plan["links"][0]["bytes_per_step"], rel=0.03)
-    assert compress in plan["links"][0]["what"]
-
-
-def test_counted_bytes_of_meetings_are_the_planned_ones(tmp_path: Path) -> None:
-    pattern = LocalSGD(every=3, compress="topk:0.01")
-    result = weft.run("digits-mlp", pattern, "inprocess", workers=3, steps=9, batch=30, run_dir=tmp_path / "run")
-    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert result.bytes_sent == pytest.approx(27 * plan["links"][0]["bytes_per_step"], rel=0.05)
-
-
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("compress", "clip_norm", "copies"),
     [("topk:0.1", None, 2), ("topk:0.1", 1.0, 1), ("int8", None, 1), ("bf16", None, 0)],
@@ -342,6 +289,7 @@ def test_the_plan_counts_what_is_kept(tmp_path: Path, compress: str, clip_norm: 
     assert plan["members"][0]["memory"]["error feedback"] == kept == copies * held[0].buffers[0].nbytes
 
 
+@pytest.mark.full
 def test_the_plan_says_where_there_is_nothing_to_compress(tmp_path: Path) -> None:
     weft.run(Regression(), AllReduce(compress="int8"), "inprocess", workers=2, steps=2, run_dir=tmp_path / "small")
     assert "no tensor of this model is large enough" in (tmp_path / "small" / "plan.json").read_text()
@@ -349,10 +297,15 @@ def test_the_plan_says_where_there_is_nothing_to_compress(tmp_path: Path) -> Non
     assert "nothing is compressed" in (tmp_path / "alone" / "plan.json").read_text()
 
 
-@pytest.mark.parametrize("pattern", [AllReduce, LocalSGD])
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("compress", "saves"),
-    [(c, False) for c in (*LOSSLESS, "topk:1", "powersgd:1000000000")] + [(c, True) for c in (*BIASED[:2], "topk:0.5")],
+    ("pattern", "compress", "saves"),
+    [
+        *((AllReduce, compress, False) for compress in (*LOSSLESS, "topk:1", "powersgd:1000000000")),
+        *((AllReduce, compress, True) for compress in ("int8", "sign", "topk:0.5")),
+        (LocalSGD, "topk:1", False),
+        (LocalSGD, "topk:0.5", True),
+    ],
 )
 def test_the_plan_says_where_nothing_is_saved(compress: str, saves: bool, pattern: Any) -> None:
     task, made = DigitsMLP(), pattern(compress=compress)

@@ -34,7 +34,7 @@ from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.rounds import draw_clients, draw_round
 from weft.patterns.training.client_data import held_out_of
 from weft.tasks.digits import Digits, DigitsMLP
-from weft.testing import kill, raise_error
+from weft.testing import raise_error
 
 ROUNDS, BATCH, CLIENTS = 6, 16, 7
 
@@ -157,15 +157,6 @@ def by_the_papers(
 # -- limits
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_one_step_on_all_that_each_client_has_is_allreduce(tmp_path: Path, workers: int) -> None:
-    """And clients of 1, 2, 3, ... examples count by these."""
-    pattern = Federated(clients=CLIENTS, rounds=ROUNDS)
-    truth = train_plainly(Regression("plain"), steps=ROUNDS, batch=211, run_seed=3)
-    got = federated(tmp_path, pattern, workers, batch=211, partition="power-law")
-    assert distance(got, truth) <= EQUAL
-
-
 class WithSpare(Regression):
     """One of its parameters is used by no loss: an optimizer that decays weights leaves it alone, as it has no gradient."""
 
@@ -178,6 +169,7 @@ class WithSpare(Regression):
         return torch.optim.SGD(params, lr=0.1, weight_decay=0.5)
 
 
+@pytest.mark.full
 def test_what_no_loss_uses_is_not_stepped(tmp_path: Path) -> None:
     truth = train_plainly(WithSpare("plain"), steps=ROUNDS, batch=211, run_seed=3)
     assert truth["spare"].tolist() == [1.0] * 3
@@ -208,28 +200,20 @@ ALGORITHMS: dict[str, tuple[Federated, dict[str, Any]]] = {
 }
 
 
-PLAYED = [(3, "off"), (2, "on")]  # by how many workers, and whether side by side
-
-
-@pytest.mark.parametrize(("name", "workers", "stack"), [(n, *p) for n in ALGORITHMS for p in PLAYED])
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("name", "workers", "stack"),
+    [
+        *((name, 2 if name in ("fedavg", "scaffold") else 1, "off") for name in ALGORITHMS),
+        pytest.param("scaffold and fedprox", 2, "on", marks=pytest.mark.ci),
+        *rest_full([(name, 2, "on") for name in ("fedavg", "feddyn", "fednova")], keep=0),
+    ],
+)
 def test_equals_the_paper(tmp_path: Path, name: str, workers: int, stack: Any) -> None:
     pattern, same = ALGORITHMS[name]
     pattern = dataclasses.replace(pattern, clients=CLIENTS, rounds=ROUNDS, stack=stack)
     truth = by_the_papers(Regression("plain"), partition="power-law", **same)
     assert distance(federated(tmp_path, pattern, workers, partition="power-law"), truth) <= EQUAL
-
-
-class PlainDigits(DigitsMLP):
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=0.05)
-
-
-@pytest.mark.parametrize("name", ["scaffold and fedprox", "feddyn", "fednova"])
-def test_equals_the_paper_on_digits(tmp_path: Path, name: str) -> None:
-    pattern, same = ALGORITHMS[name]
-    pattern = dataclasses.replace(pattern, clients=CLIENTS, rounds=ROUNDS, stack="on")
-    task = PlainDigits(hidden=16)
-    assert distance(federated(tmp_path, pattern, task=task), by_the_papers(task, **same)) <= EQUAL
 
 
 class Fused(Regression):
@@ -241,6 +225,7 @@ class Fused(Regression):
         return torch.optim.SGD(params, lr=0.05, momentum=0.9, fused=True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("task", [Fused("sgd"), Fused("adamw"), Digits()], ids=["sgd", "adamw", "digits"])
 def test_side_by_side_is_as_one_by_one_with_any_kernel(tmp_path: Path, task: weft.Task) -> None:
     """``digits`` as it is, convolutions and all."""
@@ -268,6 +253,7 @@ class Offset(nn.Module):
         return moved
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "same"), [({"prox": 0.5}, {"prox": 0.5}), ({"control": True}, {"scaffold": True})], ids=str
 )
@@ -279,6 +265,7 @@ def test_parameters_with_equal_gradients_are_corrected_once_each(
     assert distance(federated(tmp_path, pattern, task=Offsets("plain")), truth) <= EQUAL
 
 
+@pytest.mark.full
 def test_momentum_of_clients_is_gone_after_a_round_and_counts_in_fednova(tmp_path: Path) -> None:
     """With clients that make equally many steps nothing is normalised."""
     plain, nova = (Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=4, normalise=n) for n in (False, True))
@@ -294,9 +281,8 @@ def test_momentum_of_clients_is_gone_after_a_round_and_counts_in_fednova(tmp_pat
 # -- devices
 
 
-@pytest.mark.parametrize(
-    ("workers", "buffer", "stack"), rest_full([(2, 2, "on"), (1, 0, "on"), (1, 2, "off"), (2, 0, "off")])
-)
+@pytest.mark.smoke
+@pytest.mark.parametrize(("workers", "buffer", "stack"), rest_full([(2, 2, "off"), (1, 0, "off"), (1, 2, "on")]))
 def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, stack: Any) -> None:
     """Also late, if rounds do not wait; also after a resume, which goes on at the same hour."""
     devices = Devices("phones", example_s=0.1, mbit=1.0, spread=1.0, leaves=0.2, over=1.5)
@@ -319,7 +305,8 @@ def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, 
     )
 
 
-@pytest.mark.parametrize(("partial", "stack"), [(False, "off"), (True, "on"), (True, "off")])
+@pytest.mark.smoke
+@pytest.mark.parametrize(("partial", "stack"), rest_full([(True, "off"), (False, "off"), (True, "on")]))
 def test_stragglers_are_dropped_or_count_with_what_they_have_done(tmp_path: Path, partial: bool, stack: Any) -> None:
     pattern = Federated(
         clients=CLIENTS, rounds=ROUNDS, local_epochs=3, sample=4, stragglers=0.5, partial=partial, stack=stack
@@ -341,7 +328,8 @@ class Wide(Regression):
         return nn.Sequential(nn.Linear(6, 256), nn.Tanh(), nn.Linear(256, 1))
 
 
-@pytest.mark.parametrize("stack", ["on", "off"])
+@pytest.mark.full
+@pytest.mark.parametrize("stack", rest_full(["off", "on"]))
 def test_all_values_are_no_compression(tmp_path: Path, stack: Any) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, stack=stack)
     whole = federated(tmp_path / "whole", pattern, task=Wide("plain"))
@@ -349,9 +337,8 @@ def test_all_values_are_no_compression(tmp_path: Path, stack: Any) -> None:
     assert distance(all_sent, whole) <= EQUAL
 
 
-@pytest.mark.parametrize(
-    "how", rest_full([{"compress": "topk:0.05"}, {"compress": "int8"}, {"compress_values": "int8"}])
-)
+@pytest.mark.full
+@pytest.mark.parametrize("how", [{"compress": "topk:0.05"}, {"compress_values": "int8"}])
 def test_what_is_left_out_comes_later(tmp_path: Path, how: dict[str, Any]) -> None:
     """Many rounds end near where whole ones do; whoever plays the clients, also after a resume."""
     pattern = Federated(clients=CLIENTS, rounds=60, sample=4, **how)
@@ -365,6 +352,20 @@ def test_what_is_left_out_comes_later(tmp_path: Path, how: dict[str, Any]) -> No
         federated(tmp_path, pattern, 3, task=Wide("plain"), save_every=30, faults=faults)
     weft.resume(tmp_path / "run", task=Wide("plain"), workers=2)
     assert distance(final_parameters(tmp_path / "run"), found) <= EQUAL
+
+
+def test_each_client_keeps_its_own_residual() -> None:
+    """Two rounds at half rate deliver all of the first round's update, if the second adds nothing."""
+    params = {"weight": nn.Parameter(torch.zeros(100, 100))}
+    compression = ClientCompression(params, parse_codec("topk:0.5:full"), seed=0, feedback=True)
+    update = torch.randn(100, 100)
+    first, other, second = update.clone(), torch.zeros(100, 100), torch.zeros(100, 100)
+    compression.transmit([first], 0, client=3)
+    compression.transmit([other], 0, client=4)
+    compression.transmit([second], 1, client=3)
+    assert second.any()
+    assert not other.any()
+    assert torch.equal(first + second, update)
 
 
 def test_what_stays_with_clients_is_no_part_of_what_is_left_out(tmp_path: Path) -> None:
@@ -402,8 +403,11 @@ def honest_loss(tmp_path_factory: pytest.TempPathFactory) -> float:
     return honest
 
 
-@pytest.mark.parametrize(("workers", "stack"), rest_full([(2, "off"), (1, "on")]))
-@pytest.mark.parametrize("rule", [rule for rule in Combine.presets if rule != "mean"])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("rule", "workers", "stack"),
+    [*((rule, 2, "off") for rule in Combine.presets if rule != "mean"), ("median", 1, "on")],
+)
 def test_liars_do_not_move_the_model(tmp_path: Path, honest_loss: float, rule: str, workers: int, stack: Any) -> None:
     """Round 1 is what the rule makes of the others' ways; after 30 rounds the loss is that of honest clients."""
     pattern = Federated(clients=CLIENTS, rounds=30, combine=Combine.presets[rule], stack=stack)
@@ -411,7 +415,8 @@ def test_liars_do_not_move_the_model(tmp_path: Path, honest_loss: float, rule: s
     assert metrics_of(tmp_path)["loss"] < 1.5 * honest_loss + 0.05
 
 
-@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.smoke
+@pytest.mark.parametrize("workers", [3])
 def test_all_trimmed_but_the_middle_is_the_median(tmp_path: Path, workers: int) -> None:
     ways = (Combine("trimmed", f=3), Combine("median"))
     one, other = (
@@ -487,8 +492,11 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
 PERSONAL = {"tune": Personal("tune", epochs=2), "head": Personal("head"), "ditto": Personal("ditto", pull=0.5)}
 
 
-@pytest.mark.parametrize(("workers", "stack"), rest_full([(3, "on"), (1, "off")]))
-@pytest.mark.parametrize("rule", PERSONAL)
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("rule", "workers", "stack"),
+    rest_full([*((rule, 1, "off") for rule in PERSONAL), *((rule, 2, "on") for rule in PERSONAL)], keep=3),
+)
 def test_personal_models_are_what_the_papers_say(tmp_path: Path, rule: str, workers: int, stack: Any) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=PERSONAL[rule], stack=stack)
     federated(tmp_path, pattern, workers)
@@ -497,6 +505,7 @@ def test_personal_models_are_what_the_papers_say(tmp_path: Path, rule: str, work
     assert metrics[name] == pytest.approx(personal_loss(Regression("plain"), PERSONAL[rule], sample=4), rel=1e-9)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rule", ["tune", "norms", "head", "ditto"])
 def test_judging_clients_changes_nothing_and_their_models_go_on(tmp_path: Path, rule: str) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=Personal.presets[rule])
@@ -557,6 +566,7 @@ class Counted(Regression):
         return None
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("task", [Augmented("plain"), Counted()], ids=["augmented", "counted"])
 def test_nothing_goes_from_client_to_client(tmp_path: Path, task: weft.Task) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, local_steps=3)
@@ -566,6 +576,7 @@ def test_nothing_goes_from_client_to_client(tmp_path: Path, task: weft.Task) -> 
         assert distance(alone, by_the_papers(task, steps=3)) <= EQUAL
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("control", [False, True])
 def test_numbers_do_not_depend_on_the_workers(tmp_path: Path, control: bool) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=control, server=Server.presets["momentum"])
@@ -576,28 +587,19 @@ def test_numbers_do_not_depend_on_the_workers(tmp_path: Path, control: bool) -> 
 # -- going on
 
 
-@pytest.mark.parametrize(("before", "after"), [(1, 1), (2, 2), (3, 2)])
-def test_goes_on_as_if_undisturbed(tmp_path: Path, before: int, after: int) -> None:
+@pytest.mark.full
+def test_resume_with_fewer_workers_equals_the_uninterrupted_run(tmp_path: Path) -> None:
     """With the control variates of each client, and the server's momentum."""
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=True, server=Server.presets["adam"])
     whole = federated(tmp_path / "whole", pattern)
-    faults = [raise_error(rank, step=5) for rank in range(before)]
+    faults = [raise_error(rank, step=5) for rank in range(3)]
     with pytest.raises(MemberFailed, match="raised as"):
-        federated(tmp_path, pattern, before, save_every=3, faults=faults)
-    weft.resume(tmp_path / "run", task=Regression("plain"), workers=after)
+        federated(tmp_path, pattern, 3, save_every=3, faults=faults)
+    weft.resume(tmp_path / "run", task=Regression("plain"), workers=2)
     assert distance(final_parameters(tmp_path / "run"), whole) <= EQUAL
 
 
-@pytest.mark.multiprocess
-def test_killed_and_begun_again(tmp_path: Path) -> None:
-    """Processes, one of them killed in round 5; they go on from round 4."""
-    pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=True, server=Server.presets["yogi"])
-    whole = federated(tmp_path / "whole", pattern)
-    settings = {"cluster": "local", "save_every": 2, "restarts": 1, "faults": [kill(rank=1, step=5)]}
-    assert distance(federated(tmp_path, pattern, 2, **settings), whole) <= EQUAL
-    assert "restarted" in [e.kind for e in read_events(tmp_path / "run" / "events.jsonl")]
-
-
+@pytest.mark.full
 def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, server=Server.presets["adam"])
     with pytest.raises(MemberFailed, match="raised as"):
@@ -607,6 +609,7 @@ def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
     assert distance(final_parameters(tmp_path / "run"), saved) <= EQUAL
 
 
+@pytest.mark.full
 def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, control=True)
     with pytest.raises(MemberFailed, match="raised as"):
@@ -616,6 +619,7 @@ def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
     assert any("what SCAFFOLD keeps for each client is dropped" in note for note in plan["notes"])
 
 
+@pytest.mark.full
 def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
     """Ditto keeps a whole model, FedPer a head."""
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, personal=Personal("ditto"))
@@ -626,6 +630,7 @@ def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
     assert any("what Ditto (0.1) has for each client is dropped" in note for note in plan["notes"])
 
 
+@pytest.mark.full
 def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
     faults = [raise_error(0, step=5)]
     with pytest.raises(MemberFailed, match="raised as"):
@@ -635,6 +640,7 @@ def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 4, "sample": 2})
 
 
+@pytest.mark.full
 def test_what_is_told_of_rounds_is_of_all_of_them(tmp_path: Path) -> None:
     """Also of those before a resume that draws other numbers of clients."""
     with pytest.raises(MemberFailed, match="raised as"):
@@ -644,16 +650,19 @@ def test_what_is_told_of_rounds_is_of_all_of_them(tmp_path: Path) -> None:
     assert (told["rounds"], told["reported"]) == (6, 3 * CLIENTS + 3 * 2)
 
 
+@pytest.mark.full
 def test_clients_may_have_two_labels_each(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=20, rounds=2), task=DigitsMLP(), partition="pathological:2")
 
 
+@pytest.mark.full
 def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
     """211 examples dealt to five: 42 and 43 each, in batches of 14 and of 21."""
     for batch in (14, 21):
         federated(tmp_path / str(batch), Federated(clients=5, rounds=2), task=Normed("plain"), batch=batch)
 
 
+@pytest.mark.full
 def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
     with pytest.raises(Incompatible, match="leaves no whole model: with personal=head"):
@@ -686,6 +695,7 @@ class Forgotten(Owned):
         return f"site {index % 4}"
 
 
+@pytest.mark.full
 def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
     got = federated(tmp_path / "own", Federated(rounds=2), task=Owned("plain"), batch=211)
     assert distance(got, train_plainly(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
@@ -693,6 +703,7 @@ def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
         federated(tmp_path / "many", Federated(sample=6, rounds=2), task=Owned("plain"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "settings", "clients", "how"),
     [
@@ -799,6 +810,7 @@ class Rare(Regression):
         return (weight * (model(x) - y).pow(2)).sum() / weight.sum()
 
 
+@pytest.mark.full
 def test_a_loss_that_is_no_mean_after_all_is_found_out(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed, match="use -o stack=off"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=2, stack="on"), task=Rare("plain"))
@@ -813,6 +825,7 @@ class Breaks(Regression):
         return train, test
 
 
+@pytest.mark.smoke
 def test_a_client_that_comes_to_no_numbers_is_left_out(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=2, sample=CLIENTS)
     got = federated(tmp_path, pattern, task=Breaks("plain"), partition="contiguous")

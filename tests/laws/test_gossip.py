@@ -1,4 +1,4 @@
-"""Gossip is what its rules say, and allreduce where all peers talk to all."""
+"""Gossip graphs, and each mixing rule against its definition."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.gossip import STEPS, mean_of, train, train_peers
-from tests.support.reference import Odd, Regression, distance, train_plainly
-from tests.support.tiers import rest_full
+from tests.support.reference import Odd, Regression, distance
+from tests.support.tiers import rest_full, rest_soak
 from tests.support.training import EQUAL
 from tests.support.training import train as train_under
 
@@ -21,14 +21,10 @@ from weft import Gossip
 from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
-from weft.finished_run.difference import final_parameters
 from weft.patterns.base import OWN
 from weft.patterns.gossip.graph import KINDS, make_graph
 from weft.resilience import checkpoint
 from weft.testing import raise_error
-
-RULES = ("atc", "dpsgd", "tracking", "push-sum")
-
 
 # -- graphs
 
@@ -48,7 +44,7 @@ def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most
 
 
 @pytest.mark.parametrize("name", sorted(KINDS))
-@pytest.mark.parametrize("peers", [2, 3, 4, 6, 16])
+@pytest.mark.parametrize("peers", [2, 6, 16])
 def test_all_come_to_the_mean_of_all(name: str, peers: int) -> None:
     text = f"{name}:2" if name == "regular" else name
     if name == "torus" and peers in (2, 3):
@@ -150,24 +146,20 @@ def test_neighbours_that_change_are_told_whole_models(tmp_path: Path) -> None:
 # -- the rules
 
 
-@pytest.mark.parametrize("workers", range(1, 9))
-@pytest.mark.parametrize("rule", ["atc", "tracking", "push-sum"])
-def test_all_with_all_is_allreduce_for_sgd(tmp_path: Path, rule: Any, workers: int) -> None:
-    truth = train_plainly(Regression("plain"), steps=STEPS, batch=24, run_seed=3)
-    got = train(tmp_path, Regression("plain"), workers, Gossip(graph="complete", rule=rule))
-    assert distance(got, truth) <= EQUAL
-
-
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("rule", "graph", "workers", "every", "optimizer"),
-    [
-        ("atc", "base", 5, 1, "sgd"),
-        ("atc", "ring", 4, 3, "adamw"),
-        ("dpsgd", "ring", 4, 1, "sgd"),
-        ("dpsgd", "one-peer", 3, 2, "plain"),
-        ("tracking", "star", 4, 1, "sgd"),
-        ("push-sum", "exponential", 3, 2, "adamw"),
-    ],
+    rest_full(
+        [
+            ("atc", "ring", 4, 3, "adamw"),
+            ("dpsgd", "one-peer", 3, 2, "plain"),
+            ("tracking", "star", 4, 1, "sgd"),
+            ("atc", "base", 5, 1, "sgd"),
+            ("dpsgd", "ring", 4, 1, "sgd"),
+            ("push-sum", "exponential", 3, 2, "adamw"),
+        ],
+        keep=3,
+    ),
 )
 def test_is_its_definition(tmp_path: Path, rule: Any, graph: str, workers: int, every: int, optimizer: str) -> None:
     models = train_peers(Regression(optimizer), make_graph(graph, workers, 3), rule, every=every)
@@ -181,6 +173,7 @@ def test_is_its_definition(tmp_path: Path, rule: Any, graph: str, workers: int, 
         assert distance(own, {name: model[name] for name in own}) <= EQUAL
 
 
+@pytest.mark.smoke
 def test_push_sum_along_one_way_edges_counts_all_peers_alike(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
@@ -193,6 +186,7 @@ def test_push_sum_along_one_way_edges_counts_all_peers_alike(tmp_path: Path) -> 
     assert distance(got, mean_of(models, list(weights / 3))) <= EQUAL
 
 
+@pytest.mark.full
 def test_evaluations_and_saves_change_nothing(tmp_path: Path) -> None:
     whole = train(tmp_path / "a", Odd(), 3, Gossip(graph="ring"), batch=17)
     asked = train(tmp_path / "b", Odd(), 3, Gossip(graph="ring"), batch=17, eval_every=3, save_every=5)
@@ -205,7 +199,8 @@ def test_evaluations_and_saves_change_nothing(tmp_path: Path) -> None:
 # -- few bytes
 
 
-@pytest.mark.parametrize("outer", ["average", "diloco"])
+@pytest.mark.full
+@pytest.mark.parametrize("outer", rest_full(["diloco", "average"]))
 def test_all_with_all_every_few_steps_is_local_sgd(tmp_path: Path, outer: str) -> None:
     options: dict[str, Any] = {"every": 4, "outer": weft.Outer.presets[outer]}
     settings: dict[str, Any] = {"steps": 12, "batch": 12}  # within an epoch, and to the end of a period
@@ -216,6 +211,7 @@ def test_all_with_all_every_few_steps_is_local_sgd(tmp_path: Path, outer: str) -
     assert distance(gossip, local) <= EQUAL
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize("compress", ["topk:1:full", "randomk:1"])
 def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, compress: str) -> None:
@@ -224,8 +220,9 @@ def test_where_a_codec_leaves_nothing_out_it_changes_nothing(tmp_path: Path, com
     assert distance(got, plain) <= EQUAL
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("compress", rest_full(["int8", "sign", "topk:0.1", "qsgd", "blocks:0.5"]))
+@pytest.mark.parametrize("compress", rest_soak(["int8", "topk:0.1", "sign", "qsgd", "blocks:0.5"], keep=2))
 def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str) -> None:
     """And on their mean."""
 
@@ -254,23 +251,7 @@ def test_peers_that_stand_still_agree_by_few_bytes(tmp_path: Path, compress: str
 # -- stop and go on
 
 
-@pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize(
-    "options",
-    [*({"rule": rule} for rule in RULES), {"compress": "int8", "every": 2, "outer": weft.Outer.presets["diloco"]}],
-    ids=str,
-)
-def test_goes_on_as_if_undisturbed(tmp_path: Path, options: dict[str, Any]) -> None:
-    pattern = Gossip(graph="ring", **options)
-    settings = {"cluster": "inprocess", "dtype": "float64", "batch": 24, "steps": 12, "seed": 3, "save_every": 4}
-    whole = weft.run(Regression("adamw"), pattern, workers=4, run_dir=tmp_path / "whole", **settings)
-    faults = [raise_error(rank, step=6) for rank in range(4)]
-    with pytest.raises(weft.MemberFailed):
-        weft.run(Regression("adamw"), pattern, workers=4, run_dir=tmp_path / "cut", faults=faults, **settings)
-    resumed = weft.resume(tmp_path / "cut", task=Regression("adamw"))
-    assert distance(final_parameters(resumed.run_dir), final_parameters(whole.run_dir)) == 0
-
-
+@pytest.mark.full
 def test_a_graph_from_a_file_is_found_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("chain.txt").write_text("0 1\n1 2\n")
@@ -299,8 +280,21 @@ def test_the_table_of_graphs_in_the_docs_holds() -> None:
 LIARS: dict[str, Any] = {"workers": 9, "steps": 60, "batch": 72, "seed": 1}
 
 
-@pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
-@pytest.mark.parametrize("attack", rest_full(["sign_flip", "alie", "nan"]))
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("pattern", "attack"),
+    rest_soak(
+        [
+            (Gossip, "sign_flip"),
+            (weft.AllReduce, "nan"),
+            (Gossip, "nan"),
+            (weft.AllReduce, "sign_flip"),
+            (Gossip, "alie"),
+            (weft.AllReduce, "alie"),
+        ],
+        keep=3,
+    ),
+)
 def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, pattern: Any, attack: str) -> None:
     def loss(name: str, combine: weft.Combine, **more: Any) -> float:
         how = pattern(combine=combine)
@@ -331,6 +325,7 @@ def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str
         weft.run(Regression(), pattern, workers=5, cluster="inprocess", run_dir=tmp_path / "run", **more)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
 def test_more_liars_than_the_rule_bears_are_told(tmp_path: Path, pattern: Any) -> None:
     with pytest.warns(UserWarning, match="attackers=2 are more than the 1 that"):

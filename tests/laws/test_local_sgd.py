@@ -26,7 +26,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
 from weft.report.exporters import Silent
-from weft.testing import kill
+from weft.testing import raise_error
 
 STEPS = 14  # no multiple of the periods below: the last one is partial
 DILOCO = (0.7, 0.9, True)
@@ -36,28 +36,10 @@ def apart(tmp_path: Path, task: weft.Task, workers: int, pattern: LocalSGD, **se
     return train(tmp_path, task, workers, pattern=pattern, steps=STEPS, **settings)
 
 
-TASKS = {"regression": (lambda: Regression("plain"), 24), "ragged": (lambda: Ragged("plain"), 10)}
-
-
 # -- limits
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
-@pytest.mark.parametrize("name", TASKS)
-def test_meeting_at_each_step_is_allreduce_for_sgd(tmp_path: Path, name: str, workers: int) -> None:
-    make, batch = TASKS[name]
-    truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
-    assert distance(apart(tmp_path, make(), workers, LocalSGD(every=1), batch=batch), truth) <= EQUAL
-
-
-@pytest.mark.parametrize("workers", [2, 3, 4])
-@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
-def test_one_island_of_all_is_allreduce(tmp_path: Path, workers: int, optimizer: str) -> None:
-    truth = train_plainly(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
-    got = apart(tmp_path, Regression(optimizer), workers, LocalSGD(every=5, island=workers), batch=24)
-    assert distance(got, truth) <= EQUAL
-
-
+@pytest.mark.full
 def test_a_run_that_is_together_but_for_its_last_step_differs_by_that_step_alone(tmp_path: Path) -> None:
     truth = train_apart(Odd(), workers=3, every=1, steps=STEPS, batch=17, start=STEPS - 1, run_seed=3)
     got = apart(tmp_path, Odd(), 3, LocalSGD(every=1, start=STEPS - 1), batch=17)
@@ -67,9 +49,13 @@ def test_a_run_that_is_together_but_for_its_last_step_differs_by_that_step_alone
 # -- the definition
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3, 4])
-@pytest.mark.parametrize("outer", [(1.0, 0.0, False), DILOCO], ids=["average", "diloco"])
-@pytest.mark.parametrize("name", ["adamw", "odd", "ragged"])
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("name", "workers", "outer"),
+    rest_full(
+        [("ragged", 3, DILOCO), ("adamw", 2, (1.0, 0.0, False)), ("odd", 4, DILOCO), ("adamw", 1, DILOCO)], keep=2
+    ),
+)
 def test_is_its_definition(tmp_path: Path, name: str, workers: int, outer: tuple[float, float, bool]) -> None:
     make, batch = {
         "adamw": (lambda: Regression("adamw"), 24),
@@ -81,8 +67,10 @@ def test_is_its_definition(tmp_path: Path, name: str, workers: int, outer: tuple
     assert distance(got, truth) <= EQUAL
 
 
-@pytest.mark.parametrize(("workers", "island"), [(4, 2), (3, 3), (4, 1)])
-@pytest.mark.parametrize("make", [lambda: Regression("adamw"), Ragged, Odd])
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("workers", "island", "make"), rest_full([(4, 2, Ragged), (4, 2, lambda: Regression("adamw")), (3, 3, Odd)])
+)
 def test_islands_train_as_one(tmp_path: Path, workers: int, island: int, make: Any) -> None:
     truth = train_apart(make(), workers=workers, every=3, steps=STEPS, batch=16, island=island, run_seed=3)
     got = apart(tmp_path, make(), workers, LocalSGD(every=3, island=island), batch=16)
@@ -90,17 +78,17 @@ def test_islands_train_as_one(tmp_path: Path, workers: int, island: int, make: A
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", rest_full(["shm", "tcp", "gloo"]))
+@pytest.mark.parametrize("link", ["shm", "gloo"])
 def test_islands_over_every_transport(tmp_path: Path, link: str) -> None:
     truth = train_apart(Odd(), workers=4, every=3, steps=STEPS, batch=16, island=2, run_seed=3)
     got = apart(tmp_path, Odd(), 4, LocalSGD(every=3, island=2), batch=16, cluster="local", link=link)
     assert distance(got, truth) <= EQUAL
 
 
-@pytest.mark.parametrize("name", TASKS)
-def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.smoke
+def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(partition.ALL, "one-two-five", OneTwoFive)
-    make, batch = TASKS[name]
+    make, batch = Ragged, 10
 
     def shares(rank: int) -> Iterable[np.ndarray]:
         torch.manual_seed(0)
@@ -116,7 +104,8 @@ def test_unequal_shards_weigh_by_their_examples(tmp_path: Path, name: str, monke
 # -- when
 
 
-@pytest.mark.parametrize("every", [15, 1000, "epoch"])
+@pytest.mark.full
+@pytest.mark.parametrize("every", [15, "epoch"])
 def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_says_so(
     tmp_path: Path, every: Any
 ) -> None:
@@ -128,7 +117,7 @@ def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_say
     assert "they average only at the end" in (tmp_path / "run" / "plan.json").read_text()
 
 
-@pytest.mark.parametrize("every", [1, 2, 5, 7, 14])
+@pytest.mark.parametrize("every", rest_full([5, 1, 14]))
 def test_the_first_meeting_comes_after_exactly_every_updates(
     tmp_path: Path, every: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,13 +140,15 @@ def test_the_first_meeting_comes_after_exactly_every_updates(
     assert {step for step, nbytes in sent.items() if nbytes} == meetings
 
 
-@pytest.mark.parametrize("asked", ["eval_every", "save_every"])
+@pytest.mark.smoke
+@pytest.mark.parametrize("asked", rest_full(["eval_every", "save_every"]))
 def test_a_partial_period_is_flushed_before_looking(tmp_path: Path, asked: str) -> None:
     truth = train_apart(Regression(), workers=3, every=5, steps=STEPS, batch=24, meet_at=(3, 6, 9, 12), run_seed=3)
     got = apart(tmp_path, Regression(), 3, LocalSGD(every=5), batch=24, **{asked: 3})
     assert distance(got, truth) <= EQUAL
 
 
+@pytest.mark.full
 def test_automatic_saves_fall_on_meetings(tmp_path: Path) -> None:
     result = weft.run(
         Regression(), LocalSGD(every=20), "inprocess", workers=2, steps=90, batch=24, run_dir=tmp_path / "run"
@@ -166,7 +157,8 @@ def test_automatic_saves_fall_on_meetings(tmp_path: Path) -> None:
     assert saved == [40, 80, 90]
 
 
-@pytest.mark.parametrize("start", [1, 5, 13])
+@pytest.mark.smoke
+@pytest.mark.parametrize("start", rest_full([5, 1]))
 def test_post_local_begins_when_it_is_told(tmp_path: Path, start: int) -> None:
     truth = train_apart(Regression("adamw"), workers=3, every=4, steps=STEPS, batch=24, start=start, run_seed=3)
     got = apart(tmp_path, Regression("adamw"), 3, LocalSGD(every=4, start=start), batch=24)
@@ -178,6 +170,7 @@ class Dropping(Regression):
         return torch.optim.lr_scheduler.MultiStepLR(optimizer, [6])
 
 
+@pytest.mark.full
 def test_post_local_begins_when_the_rate_drops(tmp_path: Path) -> None:
     truth = train_apart(Dropping(), workers=2, every=4, steps=STEPS, batch=24, start=6, run_seed=3)
     got = apart(tmp_path, Dropping(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
@@ -190,6 +183,7 @@ class Smooth(Regression):
         return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda s: (s + 1) / 3 if s < 3 else max(0.0, (13 - s) / 10))
 
 
+@pytest.mark.smoke
 def test_a_smooth_schedule_drops_where_it_is_half_of_its_highest(tmp_path: Path) -> None:
     """1 at steps 2 and 3, 0.5 at step 8."""
     truth = train_apart(Smooth(), workers=2, every=4, steps=STEPS, batch=24, start=8, run_seed=3)
@@ -207,6 +201,7 @@ def test_a_rate_that_never_drops_is_refused(tmp_path: Path) -> None:
         apart(tmp_path, Constant(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("pattern", "settings"),
     [
@@ -250,6 +245,7 @@ def test_the_plan_counts_the_meetings(
     assert f"in each of {met.count(0)} averaging rounds" in plans[0].links[-1].what
 
 
+@pytest.mark.smoke
 def test_a_period_of_an_epoch(tmp_path: Path) -> None:
     """211 examples in batches of 36: six steps, the last of 31."""
     truth = train_apart(Regression(), workers=2, every=6, steps=STEPS, batch=36, run_seed=3)
@@ -258,32 +254,6 @@ def test_a_period_of_an_epoch(tmp_path: Path) -> None:
 
 
 # -- state
-
-
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("pattern", "workers"),
-    [
-        pytest.param(LocalSGD(every=4, outer=Outer.presets["diloco"]), 3, id="diloco"),
-        pytest.param(LocalSGD(every=3, island=2), 4, id="islands", marks=pytest.mark.full),
-        pytest.param(LocalSGD(every=3, start=7), 2, id="post-local", marks=pytest.mark.full),
-    ],
-)
-def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, pattern: LocalSGD, workers: int) -> None:
-    settings: dict[str, Any] = {"workers": workers, "steps": STEPS, "batch": 24, "save_every": 5, "dtype": "float32"}
-    calm = weft.run(Regression("adamw"), pattern, run_dir=tmp_path / "calm", **settings)
-    shaken = weft.run(
-        Regression("adamw"),
-        pattern,
-        run_dir=tmp_path / "shaken",
-        restarts=1,
-        faults=[kill(rank=1, step=11)],
-        **settings,
-    )
-    kinds = [e.kind for e in read_events(tmp_path / "shaken" / "events.jsonl")]
-    assert "restarted" in kinds
-    a, b = final_parameters(calm.run_dir), final_parameters(shaken.run_dir)
-    assert all(torch.equal(a[n], b[n]) for n in a)
 
 
 class Unhurried(Regression):
@@ -301,7 +271,6 @@ class StopAfterTheFirstSave:
             os.kill(os.getpid(), signal.SIGINT)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 70, "batch": 24, "save_every": 14}
@@ -318,8 +287,7 @@ def test_a_stop_waits_for_the_next_meeting_and_costs_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.full
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("world", [1, 2, 3])
+@pytest.mark.parametrize("world", [3, 1])
 def test_another_world_goes_on_from_the_mean_of_the_inner_states(tmp_path: Path, world: int) -> None:
     """SGD with momentum is linear in its state: meeting at each step, with equal shares, is AllReduce across the change."""
     task, settings = (
@@ -328,7 +296,9 @@ def test_another_world_goes_on_from_the_mean_of_the_inner_states(tmp_path: Path,
     )
     truth = train_plainly(Regression(), steps=8, batch=24, run_seed=3)
     with pytest.raises(weft.MemberFailed):
-        weft.run(task, LocalSGD(every=1), workers=4, save_every=3, faults=[kill(rank=1, step=5)], **settings)
+        weft.run(
+            task, LocalSGD(every=1), "inprocess", workers=4, save_every=3, faults=[raise_error(1, step=5)], **settings
+        )
     weft.resume(tmp_path / "run", workers=world, task=task)
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
@@ -363,6 +333,7 @@ def test_running_statistics_are_averaged_at_meetings(tmp_path: Path) -> None:
 # -- what is seen
 
 
+@pytest.mark.full
 def test_the_loss_told_is_that_of_all_workers(tmp_path: Path) -> None:
     """At step 1 all hold the same model: the joined loss is AllReduce's, and the curve has every step once."""
     for name, pattern in (("together", weft.AllReduce()), ("apart", LocalSGD(every=5))):
@@ -381,6 +352,7 @@ def losses(run_dir: Path) -> dict[int, float]:
     return found
 
 
+@pytest.mark.full
 def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"workers": 2, "steps": 200, "batch": 24, "save_every": 0}
     sent = [

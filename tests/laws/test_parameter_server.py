@@ -1,9 +1,8 @@
-"""A parameter server with staleness 0 is one process on the global batch, whatever the servers and workers; and what is late stays within its bound."""
+"""The parameter server: staleness bounds, failed workers and servers, compression and invalid messages."""
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import os
 import random
@@ -11,7 +10,6 @@ import signal
 import socket
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -22,15 +20,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.facts import facts_of
 from tests.support.parameter_server import EQUAL, STEPS, Constant, Normed, Roomy, train, train_under
-from tests.support.reference import Augmented, Odd, Ragged, Regression, distance, train_ahead, train_plainly
+from tests.support.reference import Augmented, Regression, distance, train_ahead, train_plainly
 from tests.support.streaming import write_shards
 from tests.support.streaming_task import Watched
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_full, rest_soak
 from torch import Tensor, nn
 
 import weft
 import weft.testing as weft_testing
 from weft import AllReduce, ParameterServer
+from weft.codecs.spec import parse as parse_codec
 from weft.comm.tcp import SO_MAX_PACING_RATE
 from weft.config import Config, RunFolder, TaskRef
 from weft.errors import CommError, ConfigError, Incompatible, MemberFailed
@@ -38,12 +37,12 @@ from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.facts import ParamFact
 from weft.patterns.parameter_server import messages, worker
+from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.shard import Pushed, ShardCopy, moved
 from weft.patterns.parameter_server.sharding import Piece
 from weft.patterns.parameter_server.tensor_layout import Flat
 from weft.report.html import write_report
 from weft.tasks.digits import Digits, DigitsMLP
-from weft.tasks.recommend import Recommend
 from weft.testing import delay, freeze, kill, slow
 
 TABLE = ParamFact("table", (9, 2), "float32", 72, True, True)
@@ -58,33 +57,6 @@ def lateness(run_dir: Path) -> dict[int, int]:
     return found
 
 
-TASKS = {
-    "regression": (lambda: Regression(), 24),
-    "adamw": (lambda: Regression("adamw"), 24),
-    "digits": (lambda: Digits(width=4), 30),
-    "odd": (lambda: Odd(), 17),
-    "ragged": (lambda: Ragged(), 10),
-}
-
-
-# each task with each number of workers and of servers, and each of these with each other
-@pytest.mark.parametrize(
-    ("name", "servers", "workers"),
-    [(name, 1 + (k + workers) % 3, workers) for k, name in enumerate(TASKS) for workers in (1, 2, 3, 4)],
-)
-def test_synchronous_equals_one_process(tmp_path: Path, name: str, servers: int, workers: int) -> None:
-    make, batch = TASKS[name]
-    truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
-    assert distance(train(tmp_path, make(), workers, ParameterServer(servers=servers), batch=batch), truth) <= EQUAL
-
-
-@pytest.mark.parametrize("servers", [1, 3])
-def test_clipping_goes_by_the_norm_over_all_servers(tmp_path: Path, servers: int) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
-    pattern = ParameterServer(servers=servers, clip_norm=0.05)
-    assert distance(train(tmp_path, Regression(), 2, pattern, batch=24), truth) <= EQUAL
-
-
 class Whole(torch.optim.SGD):
     """Not known to treat each number by itself: steps along the sign of each tensor's mean."""
 
@@ -94,26 +66,12 @@ class Whole(torch.optim.SGD):
             p.sub_(0.01 * (p.grad + p.grad.mean().sign()))
 
 
-class WithAdafactor(Regression):
-    """Whose state is not of the parameters' shapes."""
-
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.Adafactor(params, lr=0.01)
-
-
-@pytest.mark.multiprocess
-def test_state_of_another_shape_is_saved_and_taken_up(tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "restarts": 1, "save_every": 4}
-    truth = train_plainly(WithAdafactor(), steps=STEPS, batch=24, run_seed=3)
-    pattern, faults = ParameterServer(servers=2), [kill(rank=3, step=6)]
-    assert distance(train(tmp_path, WithAdafactor(), 2, pattern, faults=faults, **settings), truth) <= EQUAL
-
-
 class WithWhole(Regression):
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         return Whole(params, lr=0.01)
 
 
+@pytest.mark.full
 def test_an_optimizer_of_whole_tensors_gets_them_whole(tmp_path: Path) -> None:
     truth = train_plainly(WithWhole(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, WithWhole(), 2, ParameterServer(servers=3), batch=24), truth) <= EQUAL
@@ -121,6 +79,7 @@ def test_an_optimizer_of_whole_tensors_gets_them_whole(tmp_path: Path) -> None:
         train(tmp_path / "5", WithWhole(), 2, ParameterServer(servers=5), batch=24)
 
 
+@pytest.mark.smoke
 def test_running_buffers_and_micro_batches_are_as_under_allreduce(tmp_path: Path) -> None:
     truth = train_under(tmp_path / "all", AllReduce(accumulate=2))
     mine = train_under(tmp_path / "ps", ParameterServer(servers=2, accumulate=2))
@@ -159,7 +118,8 @@ def shrink(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         p.grad.add_(p, alpha=0.01)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.full
+@pytest.mark.parametrize("workers", [2])
 def test_a_task_that_writes_where_gradients_are_recorded_trains_as_in_plain_torch(tmp_path: Path, workers: int) -> None:
     truth = train_plainly(Careless(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Careless(), workers, ParameterServer(), batch=24), truth) <= EQUAL
@@ -174,6 +134,7 @@ class Strided(Digits):
         return model
 
 
+@pytest.mark.full
 def test_weights_in_another_order_of_memory(tmp_path: Path) -> None:
     truth = train_plainly(Strided(width=4), steps=4, batch=30, run_seed=3)
     found = train(tmp_path, Strided(width=4), 2, ParameterServer(servers=3), batch=30, steps=4)
@@ -192,8 +153,8 @@ def lengthened(run_dir: Path) -> Path:
 # -- who is ahead, and who is late
 
 
-@pytest.mark.parametrize("staleness", [1, 4])
-@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.smoke
+@pytest.mark.parametrize(("staleness", "servers"), rest_full([(1, 2), (4, 1)]))
 def test_each_share_counts_once_and_none_is_later_than_the_bound(tmp_path: Path, staleness: int, servers: int) -> None:
     """In batches' order: momentum tells another order from it."""
     truth = train_plainly(Constant(), steps=20, batch=24, run_seed=3)
@@ -205,7 +166,8 @@ def test_each_share_counts_once_and_none_is_later_than_the_bound(tmp_path: Path,
     assert max(late) <= staleness
 
 
-@pytest.mark.parametrize("staleness", [2, "none"])
+@pytest.mark.smoke
+@pytest.mark.parametrize("staleness", rest_full([2, "none"]))
 def test_before_start_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
     truth = train_plainly(Regression(), steps=12, batch=24, run_seed=3, clip=0.5)
     pattern = ParameterServer(servers=2, staleness=staleness, start=12, clip_norm=0.5)
@@ -218,6 +180,7 @@ def test_before_start_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
     assert max(late) > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("staleness", [2, "none"])
 def test_with_much_patience_nobody_is_late(tmp_path: Path, staleness: Any) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
@@ -236,7 +199,7 @@ def test_patience_ends(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("staleness", [2, "none"])
+@pytest.mark.parametrize("staleness", rest_soak(["none", 2]))
 def test_a_slow_worker_makes_others_late_and_loses_nothing(tmp_path: Path, staleness: Any) -> None:
     class Plain(Constant):
         def optimizer(self, params: Any) -> torch.optim.Optimizer:
@@ -293,16 +256,18 @@ def memory_of(flat: Flat, values: Tensor) -> Any:
     return memory
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
-    ("options", "kind"),
-    [
-        ({}, "sgd"),
-        ({"servers": 3, "start": 5}, "adamw"),
-        ({"servers": 2, "clip_norm": 1e9, "ahead": 2.5}, "sgd"),
-        ({"servers": 2, "replicas": 2}, "adamw"),
-    ],
+    ("staleness", "options", "kind"),
+    rest_full(
+        [
+            (1, {"servers": 3, "start": 5}, "adamw"),
+            ("none", {}, "sgd"),
+            ("none", {"servers": 2, "clip_norm": 1e9, "ahead": 2.5}, "sgd"),
+            (1, {"servers": 2, "replicas": 2}, "adamw"),
+        ]
+    ),
 )
-@pytest.mark.parametrize("staleness", [1, "none"])
 def test_ahead_reads_where_the_last_versions_lead(
     tmp_path: Path, staleness: Any, options: dict[str, Any], kind: str
 ) -> None:
@@ -329,7 +294,7 @@ def test_a_resumed_run_reads_ahead_again_from_its_third_version_on(tmp_path: Pat
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("link", "compress_values"), rest_full([("shm", "none"), ("tcp", "bf16"), ("tcp", "none")]))
+@pytest.mark.parametrize(("link", "compress_values"), [("shm", "none"), ("tcp", "bf16")])
 def test_late_gradients_of_what_is_read_ahead_learn(tmp_path: Path, link: str, compress_values: Any) -> None:
     pattern = ParameterServer(
         servers=2, staleness="none", correction="rate", ahead=1.0, start=4, compress_values=compress_values
@@ -342,6 +307,7 @@ def test_late_gradients_of_what_is_read_ahead_learn(tmp_path: Path, link: str, c
     assert max(lateness(tmp_path / "run")) > 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("correction", ["rate", "dc"])
 def test_corrections_learn(tmp_path: Path, correction: Any) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 60, "batch": 24, "seed": 3}
@@ -362,7 +328,7 @@ class Uneven(DigitsMLP):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("staleness", [4, "none"])
+@pytest.mark.parametrize("staleness", rest_soak([4, "none"]))
 def test_by_default_late_gradients_and_momentum_learn(tmp_path: Path, staleness: Any) -> None:
     """In processes: of threads one computes at a time, so that a slow one holds up all."""
     settings: dict[str, Any] = {"cluster": "local", "workers": 4, "steps": 200, "seed": 3}
@@ -403,13 +369,15 @@ def test_backup_workers_close_without_the_slowest(tmp_path: Path) -> None:
     assert sum(lateness(tmp_path / "run").values()) == 20 * 2
 
 
+@pytest.mark.full
 def test_a_batch_is_not_closed_with_shares_of_nothing(tmp_path: Path) -> None:
     """211 examples in batches of 30: the last of an epoch has one, which is one worker's."""
     train(tmp_path, Regression(), 3, ParameterServer(backup_workers=2), batch=30, steps=16)
     assert sum(lateness(tmp_path / "run").values()) in range(16, 16 + 2 * 2 + 1)
 
 
-@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.smoke
+@pytest.mark.parametrize("servers", rest_full([2, 1]))
 def test_backup_shares_are_left_out_of_the_mean(tmp_path: Path, servers: int) -> None:
     """All shares have the same gradient: the mean of some is the mean of all, unless a share is missed or counted twice."""
 
@@ -425,23 +393,15 @@ def test_backup_shares_are_left_out_of_the_mean(tmp_path: Path, servers: int) ->
 # -- who goes
 
 
+@pytest.mark.smoke
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("servers", rest_full([2, 1]))
-def test_a_killed_worker_is_done_without(tmp_path: Path, servers: int) -> None:
+def test_a_killed_worker_is_done_without(tmp_path: Path) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    pattern = ParameterServer(servers=servers)
+    pattern = ParameterServer(servers=2)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=4)]}
     assert distance(train(tmp_path, Regression(), 3, pattern, **settings), truth) <= EQUAL
     (left,) = [e for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "left"]
     assert (left.values["member"], "SIGKILL" in left.values["cause"]) == (1, True)
-
-
-@pytest.mark.multiprocess
-def test_a_frozen_worker_is_done_without(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "deadline_s": 2.0}
-    faults = [freeze(rank=0, step=4)]
-    assert distance(train(tmp_path, Regression(), 2, ParameterServer(), faults=faults, **settings), truth) <= EQUAL
 
 
 @pytest.mark.multiprocess
@@ -467,8 +427,9 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
         train(tmp_path, Regression(), 2, ParameterServer(), **settings)
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("server", rest_full([0, 1]))
+@pytest.mark.parametrize("server", rest_soak([0, 1]))
 def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path: Path, server: int) -> None:
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {
@@ -483,19 +444,11 @@ def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
-@pytest.mark.multiprocess
-def test_a_killed_server_is_restarted(tmp_path: Path) -> None:
-    truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    settings: dict[str, Any] = {"cluster": "local", "batch": 24, "restarts": 1, "save_every": 4}
-    faults = [kill(rank=3, step=6)]
-    found = train(tmp_path, Regression(), 2, ParameterServer(servers=2), faults=faults, **settings)
-    assert distance(found, truth) <= EQUAL
-
-
 # -- compression
 
 
-@pytest.mark.parametrize(("compress", "servers"), [("bf16", 1), ("int8", 2), ("topk:0.3", 2), ("sign", 1)])
+@pytest.mark.full
+@pytest.mark.parametrize(("compress", "servers"), [("bf16", 1), ("topk:0.3", 2), ("sign", 1)])
 def test_pushes_are_made_small_and_still_learn(tmp_path: Path, compress: str, servers: int) -> None:
     """By error feedback what is left out comes later: near the run without, and by a part of its bytes."""
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 60, "batch": 24, "seed": 3}
@@ -510,6 +463,20 @@ def test_pushes_are_made_small_and_still_learn(tmp_path: Path, compress: str, se
     assert loss["some"] < loss["none"] + 0.1
 
 
+def test_a_worker_sends_its_residual_with_the_next_push() -> None:
+    """Two pushes at half rate deliver all of the first gradient, if the second is zero."""
+    flat = Flat([Piece("w", 0, 10_000)], {"w": torch.float64}, [])
+    compressor = ShardCompressor(flat, {"w": (100, 100)}, parse_codec("topk:0.5:full"), total_steps=0, seed=0)
+    gradient, received = torch.randn(10_000, dtype=torch.float64), []
+    for batch, values in enumerate([gradient, torch.zeros_like(gradient)]):
+        memory = flat.memory()
+        compressor.unpack(compressor.pack(memory_of(flat, values), batch, 0, feedback=True), memory, batch, 0)
+        received.append(flat.views(memory)[0][0])
+    assert received[1].any()
+    assert torch.equal(received[0] + received[1], gradient)
+
+
+@pytest.mark.full
 def test_values_are_read_rounded_and_kept_whole(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "steps": 60, "batch": 24, "seed": 3}
     runs = {
@@ -543,15 +510,7 @@ def test_what_one_worker_cannot_encode_alone_is_refused(compress: str) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("workers", "pattern"),
-    rest_full(
-        [
-            (3, ParameterServer(servers=2)),
-            (1, ParameterServer()),
-            (2, ParameterServer(clip_norm=0.05)),
-            (1, ParameterServer(servers=2, clip_norm=0.05)),
-        ]
-    ),
+    ("workers", "pattern"), [(3, ParameterServer(servers=2)), (1, ParameterServer(clip_norm=0.05))]
 )
 def test_by_shared_memory_numbers_are_those_over_tcp(tmp_path: Path, workers: int, pattern: ParameterServer) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "steps": 6}
@@ -563,9 +522,7 @@ def test_by_shared_memory_numbers_are_those_over_tcp(tmp_path: Path, workers: in
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("fault", "servers", "staleness"), rest_full([(kill, 2, 2), (kill, 1, 0), (freeze, 1, 2), (freeze, 2, 0)])
-)
+@pytest.mark.parametrize(("fault", "servers", "staleness"), [(kill, 2, 2), (freeze, 2, 0)])
 def test_who_goes_takes_no_lent_memory_along(tmp_path: Path, fault: Any, servers: int, staleness: int) -> None:
     """Gradients do not depend on the parameters: what is torn, or lent twice, gives another result. What is frozen is never written to again."""
 
@@ -637,7 +594,7 @@ class Writes(Roomy):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", ["shm", "tcp"])
+@pytest.mark.parametrize("link", ["shm"])
 def test_who_writes_to_parameters_and_restores_them_has_its_own(tmp_path: Path, link: str) -> None:
     truth = train_plainly(Roomy(), steps=STEPS, batch=24, run_seed=3)
     found = train(tmp_path, Writes(1, restores=True), 2, ParameterServer(), cluster="local", batch=24, link=link)
@@ -657,68 +614,45 @@ def test_who_writes_to_parameters_unforeseen_is_told(tmp_path: Path, link: str, 
 # -- bad members
 
 
-class Rogue(Regression):
-    """The first worker to compute its third share pushes what it must not."""
-
-    def __init__(self, mark: str, how: str) -> None:
-        super().__init__()
-        self.mark, self.how, self.calls = mark, how, 0
-
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        self.calls += model.training and any(frame.filename == worker.__file__ for frame in inspect.stack(0))
-        if self.calls == 3 and model.training:
-            with contextlib.suppress(FileExistsError):
-                Path(self.mark).touch(exist_ok=False)
-                MISDEEDS[self.how]()
-        return super().loss(model, batch)
+def push_with(**changes: Any) -> Callable[[messages.Push, list[Any]], tuple[Any, list[Any]]]:
+    return lambda push, payload: (msgspec.structs.replace(push, **changes), payload)
 
 
-def misdeed(change: Callable[[messages.Push, list[Any]], tuple[Any, list[Any]]]) -> Callable[[], None]:
-    def commit() -> None:
-        send = worker.ServerConnection.send
-
-        def rogue(self: Any, server: int, message: Any, payload: Any = ()) -> Any:
-            if isinstance(message, messages.Push):
-                message, payload = change(message, list(payload))
-            if isinstance(message, bytes):
-                return self.endpoint.isend(server, 0, message, payload)
-            return send(self, server, message, payload)
-
-        worker.ServerConnection.send = rogue  # type: ignore[method-assign]
-
-    return commit
-
-
-def push_with(**changes: Any) -> Callable[[], None]:
-    return misdeed(lambda push, payload: (msgspec.structs.replace(push, **changes), payload))
-
-
-MISDEEDS = {
-    "short": misdeed(lambda push, payload: (push, [payload[0][:-8]])),
-    "garbage": misdeed(lambda push, payload: (b"\x93garbage", payload)),
+#: Each maps a valid push and its payload to the invalid message and payload that are sent instead.
+INVALID_PUSHES = {
+    "short": lambda push, payload: (push, [payload[0][:-8]]),
+    "garbage": lambda push, payload: (b"\x93garbage", payload),
     "stale": push_with(version=-1),
     "unread": push_with(version=10**6),
     "no such share": push_with(share=99),
     "no such batch": push_with(batch=10**9),
     "weight": push_with(weight=math.nan),
     "absent": push_with(absent=[77]),
-    "close": misdeed(lambda push, payload: (messages.Close(0, 1, 2, [0], 1.0), [])),
-    "leave": misdeed(lambda push, payload: (messages.Leave(), [])),
+    "close": lambda push, payload: (messages.Close(0, 1, 2, [0], 1.0), []),
+    "leave": lambda push, payload: (messages.Leave(), []),
 }
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("how", rest_full(MISDEEDS, keep=2))
-def test_a_worker_that_says_what_it_must_not_is_refused(tmp_path: Path, how: str) -> None:
+@pytest.mark.smoke
+@pytest.mark.parametrize("how", rest_full(INVALID_PUSHES))
+def test_training_continues_without_a_worker_that_sends_invalid_pushes(
+    tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send, faulty = worker.ServerConnection.send, {}
+
+    def send_invalid(self: Any, server: int, message: Any, payload: Any = ()) -> Any:
+        # The first worker to push for the third batch is the faulty one from then on.
+        if isinstance(message, messages.Push) and message.batch >= 2 and faulty.setdefault("worker", self) is self:
+            message, payload = INVALID_PUSHES[how](message, list(payload))
+        if isinstance(message, bytes):
+            return self.endpoint.isend(server, 0, message, payload)
+        return send(self, server, message, payload)
+
+    monkeypatch.setattr(worker.ServerConnection, "send", send_invalid)
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
-    task, settings = Rogue(str(tmp_path / "mark"), how), {"cluster": "local", "batch": 24}
-    assert distance(train(tmp_path, task, 3, ParameterServer(servers=2), **settings), truth) <= EQUAL
-    refused = [
-        e.values["text"]
-        for e in read_events(RunFolder(tmp_path / "run").events)
-        if e.kind == "warning" and "refused" in e.values["text"]
-    ]
-    assert refused, "the servers took it"
+    assert distance(train(tmp_path, Regression(), 3, ParameterServer(servers=2), batch=24), truth) <= EQUAL
+    events = read_events(RunFolder(tmp_path / "run").events)
+    assert any(e.kind == "warning" and "refused" in e.values["text"] for e in events)
 
 
 class NotFinite(Regression):
@@ -744,9 +678,14 @@ class NanLoss(Regression):
         return self.calls > 3
 
 
+@pytest.mark.full
 def test_what_is_no_number_is_refused_by_name(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match=r"parameter '0.weight' that worker [01] pushed at step \d+ is not finite"):
         train(tmp_path / "a", NotFinite(), 2, ParameterServer(), batch=24)
+
+
+@pytest.mark.multiprocess
+def test_a_non_finite_loss_names_the_rank(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match="the loss is nan on rank"):
         train(tmp_path / "b", NanLoss(), 2, ParameterServer(), batch=24, cluster="local")
 
@@ -794,15 +733,21 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
         (ParameterServer(servers=40), {}, "servers=40 cannot share.*servers="),
         (ParameterServer(backup_workers=2), {}, "backup_workers=2.*1 at most"),
         (ParameterServer(accumulate=20), {}, "accumulate=20"),
-        (ParameterServer(), {"link": "gloo", "cluster": "local"}, "link 'gloo'.*--link tcp"),
+        pytest.param(
+            ParameterServer(),
+            {"link": "gloo", "cluster": "local"},
+            "link 'gloo'.*--link tcp",
+            marks=pytest.mark.multiprocess,
+        ),
         (ParameterServer(), {"trace": True}, "--trace"),
         (ParameterServer(), {"check_equivalence": 1}, "--check-equivalence"),
         (ParameterServer(), {"faults": [weft_testing.skip(rank=0, step=1)]}, "fault 'skip'"),
         (ParameterServer(), {"faults": [weft_testing.throttle(0, 10**6)]}, "fault 'throttle'.*'auto'.*--link tcp"),
-        (
+        pytest.param(
             ParameterServer(),
             {"faults": [weft_testing.throttle(2, 10**6)], "link": "shm", "cluster": "local"},
             "fault 'throttle'.*'shm'.*--link tcp",
+            marks=pytest.mark.multiprocess,
         ),
     ],
 )
@@ -869,14 +814,7 @@ def test_throttle_paces_all_sockets_of_a_worker_and_of_a_server(tmp_path: Path) 
 # -- tables, of which rows travel
 
 
-@pytest.mark.parametrize(("rule", "servers"), [("sgd", 1), ("adagrad", 3), ("adam", 3)])
-def test_rows_equal_one_process(tmp_path: Path, rule: Any, servers: int) -> None:
-    make = partial(Recommend, rule=rule, negatives=0, dim=8)
-    truth = train_plainly(make(), steps=6, batch=64, run_seed=3)
-    found = train(tmp_path, make(), 3, ParameterServer(servers=servers, clip_norm=1e6), batch=64, steps=6)
-    assert distance(found, truth) <= EQUAL
-
-
+@pytest.mark.full
 def test_what_travels_of_a_table_are_its_touched_rows(tmp_path: Path) -> None:
     """A table of 3 MB; 24 examples touch at most 24 rows of 12 numbers."""
     train(tmp_path, Wide(), 2, ParameterServer(servers=2), batch=24, steps=5)
@@ -923,6 +861,7 @@ class Bounded(Wide):
         return net
 
 
+@pytest.mark.full
 def test_a_table_that_is_used_in_another_way_is_refused(tmp_path: Path) -> None:
     with pytest.raises(weft.WeftError, match=r"table.weight.*nn.Embedding.*sparse=False"):
         train(tmp_path / "a", Aside(), 2, ParameterServer(), batch=24)
@@ -936,7 +875,7 @@ def test_a_table_that_is_used_in_another_way_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("data", rest_full(["stateful", "npy", "counting", "shuffled"]))
+@pytest.mark.parametrize("data", rest_soak(["stateful", "npy", "shuffled", "counting"], keep=2))
 def test_any_share_of_data_that_streams(tmp_path: Path, data: str) -> None:
     """Over the end of an epoch; what a killed worker was at is drawn by another, who is elsewhere in the data."""
     source = write_shards(tmp_path / "data", [60, 47, 96], "npy") if data == "npy" else data
@@ -990,6 +929,7 @@ def test_a_stop_and_a_resume_are_bit_equal(tmp_path: Path) -> None:
     assert all(torch.equal(a[n], b[n]) for n in a)
 
 
+@pytest.mark.full
 def test_events_and_report_tell_each_step_and_how_late_it_was(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 3, "steps": 20, "batch": 24, "eval_every": 5}
     weft.run(Regression(), ParameterServer(servers=2, staleness=2), run_dir=tmp_path / "run", **settings)

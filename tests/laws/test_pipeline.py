@@ -1,4 +1,4 @@
-"""Pipeline is one process on the global batch: every schedule, every cut, whatever the task's own code does between its blocks."""
+"""Pipelines: random numbers, running buffers, transports and evaluation. Every schedule is in test_reference.py."""
 
 from __future__ import annotations
 
@@ -9,10 +9,8 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.pipeline import STEPS, MaskedNet, train
-from tests.support.reference import NarrowLM, Regression, distance, train_plainly
-from tests.support.tasks import Deep
-from tests.support.tiers import rest_full
+from tests.support.pipeline import STEPS, MaskedBlocks, MaskedNet, train
+from tests.support.reference import Regression, distance, train_plainly
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -25,75 +23,12 @@ from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.backward import input_gradient
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
-from weft.patterns.model_parallel.pipeline.schedule.schedules import names
-from weft.tasks.digits import Digits
 from weft.testing import kill, throttle
 
 EQUAL = 1e-9
 
-pytestmark = pytest.mark.multiprocess
 
-
-class Masked(Regression):
-    """Something made of the batch alone is used in all stages; a block returns two tensors and a None; a last micro-batch is smaller."""
-
-    def model(self) -> nn.Module:
-        return MaskedNet()
-
-
-@pytest.mark.parametrize(
-    "schedule", rest_full(["1f1b", "zbv", *(n for n in names() if n not in ("1f1b", "zbv"))], keep=2)
-)
-def test_every_schedule_equals_one_process(tmp_path: Path, schedule: str) -> None:
-    truth = train_plainly(Masked("adamw"), steps=STEPS, batch=23, run_seed=3)
-    pattern = Pipeline(schedule=schedule, microbatches=5)
-    assert distance(train(tmp_path / "run", Masked("adamw"), pattern, 2, batch=23), truth) <= EQUAL
-
-
-class Attends(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.project, self.out = nn.Linear(6, 6), nn.Linear(6, 6)
-
-    def forward(self, x: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
-        x = x.to(mask.device)
-        weights = (x @ self.project(x).transpose(1, 2)).masked_fill(mask, torch.finfo(x.dtype).min)
-        return torch.tanh(x + self.out(torch.softmax(weights, -1) @ x))
-
-
-class ByAnother(nn.Module):
-    """Makes tensors by the device, type, size and shape of others that it has computed, before the blocks, between and after them."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.word, self.place = nn.Linear(1, 6), nn.Embedding(6, 6)
-        self.blocks, self.end = nn.ModuleList([Attends() for _ in range(4)]), nn.Linear(6, 1)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        word = self.word(x[:, :, None])
-        places = torch.arange(word.size(1), device=word.device)
-        h = word + self.place(places.cpu()).to(word.device, word.dtype).type_as(word).to(word)
-        mask = word.new_ones(word.shape[1], word.size(1)).triu(1).bool().to(h.device)
-        mask = mask.expand_as(word.new_empty(len(h), 6, 6))
-        for k, block in enumerate(self.blocks):
-            h = block(h, mask | torch.zeros_like(mask))
-            h = h * torch.full((), 1 + k / 8, device=word.device, dtype=word.dtype) + torch.ones_like(word)
-        return self.end(h + torch.linspace(0, 1, word.size(-1)).to(word)).mean(1).cpu()
-
-
-class Idioms(Regression):
-    def model(self) -> nn.Module:
-        return ByAnother()
-
-
-@pytest.mark.parametrize("schedule", rest_full(["1f1b", "zbv"]))
-def test_tensors_may_be_made_by_the_device_type_and_shape_of_others(tmp_path: Path, schedule: str) -> None:
-    truth = train_plainly(Idioms(), steps=STEPS, batch=24, run_seed=3)
-    pattern = Pipeline(schedule=schedule)
-    assert distance(train(tmp_path / "run", Idioms(), pattern, 2), truth) <= EQUAL
-
-
-class Noisy(Masked):
+class Noisy(MaskedBlocks):
     """Draws something for all blocks at once, and more in each and between."""
 
     def model(self) -> nn.Module:
@@ -109,67 +44,30 @@ class NoisyNet(MaskedNet):
         return self.end((x + y) * self.scale)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_what_is_drawn_does_not_depend_on_cuts_or_schedule(tmp_path: Path) -> None:
     truth = train(tmp_path / "truth", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2)
-    for name, workers in [("zbv", 2), ("1f1b", 3), ("interleaved-zb", 2)]:
+    for name, workers in [("zbv", 2), ("1f1b", 3)]:
         pattern = Pipeline(schedule=name, microbatches=4)
         assert distance(train(tmp_path / f"{name}-{workers}", Noisy(), pattern, workers), truth) <= EQUAL
     others = train(tmp_path / "others", Noisy(), Pipeline(schedule="gpipe", microbatches=4), 2, seed=4)
     assert distance(others, truth) > 1e-3, "nothing was drawn"
 
 
-TIED = {
-    "data x pipeline": (Mesh(data=2, pipeline=2), 4),
-    "tensor x pipeline": (Mesh(tensor=2, pipeline=2), 4),
-    "three": (Pipeline(), 3),
-}
-
-
-@pytest.mark.parametrize("layout", rest_full(list(TIED), keep=0))
-def test_tied_embeddings_at_both_ends(tmp_path: Path, layout: str) -> None:
-    task = NarrowLM(layers=3, seq_len=16, test_windows=8)
-    truth = train_plainly(task, steps=3, batch=6, run_seed=3)
-    assert distance(train(tmp_path / "run", task, *TIED[layout], batch=6, steps=3), truth) <= EQUAL
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("make", [lambda: Digits(width=4), lambda: Deep()])
-def test_blocks_that_are_found(tmp_path: Path, make: Any) -> None:
-    truth = train_plainly(make(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", make(), Pipeline(), 2), truth) <= EQUAL
-
-
-@pytest.mark.full
-def test_clipping_is_of_the_whole_gradient(tmp_path: Path) -> None:
-    """Also of what stands at both ends, which counts once."""
-    truth = train_plainly(Masked(), steps=STEPS, batch=24, run_seed=3, clip=0.05)
-    for k, (pattern, workers) in enumerate(
-        [(Pipeline(clip_norm=0.05), 2), (Mesh(data=2, pipeline=2, clip_norm=0.05), 4)]
-    ):
-        assert distance(train(tmp_path / f"run{k}", Masked(), pattern, workers), truth) <= 1e-5
-
-
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(("link", "between_stages"), [("auto", "tcp"), ("shm", "shm")])
 def test_what_carries_between_stages_is_in_the_plan_and_changes_nothing(
     tmp_path: Path, link: str, between_stages: str
 ) -> None:
     """Who waits there waits beside a computation; shared memory is taken where it was asked for."""
-    truth = train_plainly(Masked(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", Masked(), Pipeline(schedule="zbv"), 2, link=link), truth) <= EQUAL
+    truth = train_plainly(MaskedBlocks(), steps=STEPS, batch=24, run_seed=3)
+    assert distance(train(tmp_path / "run", MaskedBlocks(), Pipeline(schedule="zbv"), 2, link=link), truth) <= EQUAL
     links = json.loads((tmp_path / "run" / "plan.json").read_text())["links"]
     assert {one["carrier"] for one in links if one["group"] == "pipeline"} == {between_stages}
     assert {one["carrier"] for one in links if one["group"] != "pipeline"} == {"shm"}
 
 
-@pytest.mark.full
-def test_the_last_batch_of_an_epoch_is_smaller(tmp_path: Path) -> None:
-    """211 = 8 x 26 + 3 examples, in four micro-batches."""
-    truth = train_plainly(Masked(), steps=10, batch=26, run_seed=3)
-    assert distance(train(tmp_path / "run", Masked(), Pipeline(microbatches=4), 2, batch=26, steps=10), truth) <= EQUAL
-
-
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,16 +77,16 @@ def test_the_schedule_follows_a_slow_link_and_a_stopped_run_goes_on_by_it(
     job: dict[str, Any] = {"batch": 200, "steps": 6, "save_every": 2, "link": "tcp"}
     slow = [throttle(rank, 2_000_000) for rank in range(2)]
     with pytest.raises(MemberFailed):
-        train(tmp_path / "run", Masked("adamw"), Pipeline(), 2, **job, faults=[*slow, kill(rank=1, step=4)])
+        train(tmp_path / "run", MaskedBlocks("adamw"), Pipeline(), 2, **job, faults=[*slow, kill(rank=1, step=4)])
     before = RunFolder(tmp_path / "run").config().measured
     assert before is not None
     assert before.pipeline is not None
     assert before.neighbours["0-1"].bytes_per_s < 1e7
     assert "measured" in before.pipeline.why
-    assert weft.resume(tmp_path / "run", task=Masked("adamw")).steps == 6
+    assert weft.resume(tmp_path / "run", task=MaskedBlocks("adamw")).steps == 6
     assert RunFolder(tmp_path / "run").config().measured == before
     assert [e.kind for e in read_events(tmp_path / "run" / "events.jsonl")].count("measured") == 1
-    truth = train_plainly(Masked("adamw"), steps=6, batch=200, run_seed=3)
+    truth = train_plainly(MaskedBlocks("adamw"), steps=6, batch=200, run_seed=3)
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
@@ -235,19 +133,14 @@ class NormedNet(nn.Module):
         return out
 
 
-@pytest.mark.parametrize("task", rest_full([NormedFirst(), Normed()]))
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("pattern", "workers"),
-    rest_full(
-        [
-            (
-                Mesh(data=2, pipeline=2, microbatches=3, schedule="zbv"),
-                4,
-            ),  # a worker of two stages asks for the first one's shapes
-            *((Pipeline(microbatches=3, schedule=schedule), 2) for schedule in ("1f1b", "looped-bfs", "dualpipe-v")),
-            (Mesh(tensor=2, pipeline=2, microbatches=3, schedule="1f1b"), 4),
-        ]
-    ),
+    ("task", "pattern", "workers"),
+    [
+        (NormedFirst(), Mesh(data=2, pipeline=2, microbatches=3, schedule="zbv"), 4),
+        (Normed(), Mesh(tensor=2, pipeline=2, microbatches=3, schedule="1f1b"), 4),
+    ],
+    ids=["data x pipeline", "tensor x pipeline"],
 )
 def test_running_buffers_are_those_of_data_parallelism_in_pieces(
     tmp_path: Path, pattern: Pattern, workers: int, task: weft.Task
@@ -258,6 +151,7 @@ def test_running_buffers_are_those_of_data_parallelism_in_pieces(
     assert distance(train(tmp_path / "run", task, pattern, workers, batch=23), truth) <= EQUAL
 
 
+@pytest.mark.multiprocess
 def test_by_default_no_piece_is_too_small_for_a_norm(tmp_path: Path) -> None:
     """Shares of 7 examples: pieces of one could not be normalised. 8 pieces, and these, are the default without a norm."""
     train(tmp_path / "run", Normed(), Mesh(data=2, pipeline=2), 4, batch=14)
@@ -265,8 +159,12 @@ def test_by_default_no_piece_is_too_small_for_a_norm(tmp_path: Path) -> None:
     assert any(note.startswith("3 micro-batches of 3 examples") for note in notes)
 
 
-@pytest.mark.parametrize("task", rest_full([NormedFirst(), Normed()]))
-@pytest.mark.parametrize("pattern", rest_full([Pipeline(schedule="1f1b"), Pipeline(schedule="zbv")]))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    ("task", "pattern"),
+    [(NormedFirst(), Pipeline(schedule="1f1b")), (Normed(), Pipeline(schedule="zbv"))],
+    ids=["1f1b", "zbv"],
+)
 def test_a_last_batch_too_small_for_all_pieces_is_that_of_accumulation(
     tmp_path: Path, task: weft.Task, pattern: Pattern
 ) -> None:
@@ -276,7 +174,7 @@ def test_a_last_batch_too_small_for_all_pieces_is_that_of_accumulation(
     assert distance(train(tmp_path / "run", task, pattern, 2, **job), truth) <= EQUAL
 
 
-class Grouped(Masked):
+class Grouped(MaskedBlocks):
     """Groups by place in the list, or by shape; of the latter some stages have none."""
 
     def __init__(self, by: str) -> None:
@@ -291,7 +189,8 @@ class Grouped(Masked):
         return torch.optim.SGD([group for group in groups if group["params"]], lr=0.05, momentum=0.9)
 
 
-@pytest.mark.parametrize("by", rest_full(["place", "shape"]))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("by", ["place", "shape"])
 def test_groups_of_parameters_are_those_of_the_whole_model(tmp_path: Path, by: str) -> None:
     """Also in what is saved: the second half is another pattern's."""
     truth = train_plainly(Grouped(by), steps=STEPS, batch=24, run_seed=3)
@@ -314,6 +213,7 @@ class Sized(Regression):
         return super().evaluate(model, batch)
 
 
+@pytest.mark.multiprocess
 def test_an_evaluation_takes_as_much_at_once_as_micro_batches_do(tmp_path: Path) -> None:
     train(tmp_path / "run", Sized(), Pipeline(schedule="1f1b"), 2, batch=24, steps=2)
 
@@ -349,7 +249,8 @@ class Forgetful(nn.Module):
         return out
 
 
-@pytest.mark.parametrize("schedule", rest_full(["1f1b", "zbv"]))
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("schedule", ["zbv"])
 def test_blocks_may_be_checkpointed(tmp_path: Path, schedule: str) -> None:
     truth = train(tmp_path / "plain", Checkpointed(), Pipeline(schedule="gpipe", microbatches=4), 4)
     run = train(tmp_path / "run", Checkpointed(), Pipeline(schedule=schedule, microbatches=4), 2)
@@ -364,18 +265,12 @@ class Counts(Regression):
         return {"error": ((model(x) - y).abs().sum(), len(x))}
 
 
+@pytest.mark.multiprocess
 def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "cluster": "local"}
     truth = weft.run(Counts(), workers=1, run_dir=tmp_path / "one", **settings)
     got = weft.run(Counts(), workers=2, pattern=Pipeline(), run_dir=tmp_path / "run", **settings)
     assert (got.loss, got.metrics["error"]) == pytest.approx((truth.loss, truth.metrics["error"]), rel=1e-9)
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("schedule", ["1f1b", "zbv"])
-def test_fewer_microbatches_than_stages_are_slow_and_equal(tmp_path: Path, schedule: str) -> None:
-    truth = train_plainly(Masked(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", Masked(), Pipeline(schedule=schedule, microbatches=1), 2), truth) <= EQUAL
 
 
 # -- what is refused

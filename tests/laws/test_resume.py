@@ -1,23 +1,41 @@
-"""A run saved under one layout goes on under any other as if it had never stopped, and its model leaves for plain torch."""
+"""Resume: bit-exact with the same layout, and equal to one process after a change of pattern or world size."""
 
 from __future__ import annotations
 
 import json
 import shutil
 import sys
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file, load_model
-from tests.support.reference import Regression, distance, seed, train_apart, train_plainly
+from tests.support.parameter_server import WithAdafactor
+from tests.support.reference import Augmented, Regression, distance, seed, train_apart, train_plainly
+from tests.support.split import Broad, Dropped
+from tests.support.state_equality import assert_same
+from tests.support.tasks import Deep
+from tests.support.tiers import rest_full
+from tests.support.training import table_row
 from torch import Tensor, nn
 
 import weft
-from weft import AllReduce, Gossip, LocalSGD, Mesh, Outer, ParameterServer, Pipeline, Sharded
-from weft.codecs import spec
+from weft import (
+    AllReduce,
+    Federated,
+    Gossip,
+    LocalSGD,
+    Mesh,
+    Outer,
+    ParameterServer,
+    Personal,
+    Pipeline,
+    Server,
+    Sharded,
+)
 from weft.config import RunFolder
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
@@ -29,8 +47,9 @@ from weft.events import read_events
 from weft.finished_run.difference import diff_runs, final_parameters
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.patterns.model_parallel.base import SplitPattern
 from weft.report.html import write_report
-from weft.testing import raise_error
+from weft.testing import kill, raise_error
 
 EQUAL = 1e-9
 SLOWMO = Outer.presets["slowmo"]
@@ -45,49 +64,31 @@ JOB: dict[str, Any] = {
     "cluster": "local",
 }
 
-#: Name -> pattern, workers. A new pattern that equals one process on the global batch: one line.
+
+#: Patterns and world sizes that equal one process. Each resumes from a checkpoint of the one before it. One cycle is
+#: enough, because every layout saves the state that a single process would have.
 LAYOUTS: dict[str, tuple[Pattern, int]] = {
     "one": (AllReduce(), 1),
-    "allreduce-3": (AllReduce(shared_step="off"), 3),
-    "sharded-2": (Sharded(), 2),
-    "sharded-4": (Sharded(replicas=2), 4),
-    "tensor-2": (weft.Tensor(), 2),
-    "pipeline-2": (Pipeline(), 2),
-    "data x tensor": (Mesh(data=2, tensor=2), 4),
-    "data x pipeline": (Mesh(data=2, pipeline=2), 4),
     "sharded x tensor": (Mesh(sharded=2, tensor=2), 4),
-    "tensor x pipeline": (Mesh(tensor=2, pipeline=2), 4),
+    "allreduce-3": (AllReduce(shared_step="off"), 3),
+    "data x pipeline": (Mesh(data=2, pipeline=2), 4),
+    "tensor-2": (weft.Tensor(), 2),
+    "sharded-4": (Sharded(replicas=2), 4),
+    "sharded-2": (Sharded(), 2),
     "ps-3": (ParameterServer(servers=2), 3),
+    "pipeline-2": (Pipeline(), 2),
+    "tensor x pipeline": (Mesh(tensor=2, pipeline=2), 4),
 }
-#: Some more, each of which hands over to the next. The last three equal one process if its optimizer is linear in the gradients, as SGD is.
-MORE: dict[str, tuple[Pattern, int]] = {
+#: A second cycle, in threads. Local SGD and gossip equal one process only if the optimizer is linear in the gradients.
+SGD_LAYOUTS: dict[str, tuple[Pattern, int]] = {
     "allreduce-2": (AllReduce(), 2),
-    "clipped-2": (AllReduce(clip_norm=1e6), 2),
+    "ps-4": (ParameterServer(servers=3), 4),
     "localsgd-2": (LocalSGD(every=1), 2),
-    "islands-4": (LocalSGD(every=1, island=2), 4),
     "gossip-3": (Gossip(graph="complete"), 3),
+    "islands-4": (LocalSGD(every=1, island=2), 4),
+    "clipped-3": (AllReduce(clip_norm=1e6), 3),
 }
-ALL = LAYOUTS | MORE
-CORE = [("allreduce-2", "sharded-4"), ("pipeline-2", "data x tensor"), ("sharded-2", "ps-3")]
-
-
-def ring(names: Iterable[str], ahead: int = 1) -> list[tuple[str, str]]:
-    """Each with the one so far after it: each is left once, and gone on with once."""
-    each = list(names)
-    return list(zip(each, each[ahead:] + each[:ahead], strict=True))
-
-
-def pairs(every: Iterable[tuple[str, str]], core: list[tuple[str, str]]) -> list[Any]:
-    of = dict.fromkeys([*core, *every])
-    return [p if p in core else pytest.param(*p, marks=pytest.mark.full) for p in of]
-
-
-#: Not each with each: what is saved is the state that one process would have, whoever saves it and whoever reads it.
-EVERY = [*ring(LAYOUTS), *ring(LAYOUTS, ahead=-1), *ring([*MORE, "one"])]
-
-
-def firsts(names: Iterable[str], core: Collection[str]) -> list[Any]:
-    return [name if name in core else pytest.param(name, marks=pytest.mark.full) for name in names]
+ALL = LAYOUTS | SGD_LAYOUTS
 
 
 class Split(Regression):
@@ -116,25 +117,6 @@ class SplitNet(nn.Module):
         return self.last(x).sum(1, keepdim=True)
 
 
-Stopped = Callable[[str, str], Path]
-
-
-@pytest.fixture(scope="module")
-def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
-    """(layout, optimizer) -> a copy of the folder of a run that was saved at SAVED, and failed after it."""
-    made: dict[tuple[str, str], Path] = {}
-
-    def make(layout: str, optimizer: str) -> Path:
-        root = tmp_path_factory.mktemp("stopped")
-        if (layout, optimizer) not in made:
-            made[layout, optimizer] = root / "made"
-            stop(root / "made", *ALL[layout], Split(optimizer))
-        shutil.copytree(made[layout, optimizer], root / "run")
-        return root / "run"
-
-    return make
-
-
 def stop(run_dir: Path, pattern: Pattern, workers: int, task: weft.Task, at: int = SAVED + 2, **settings: Any) -> None:
     faults = [raise_error(rank, step=at) for rank in range(workers)]  # of a server's, who does not would go on
     with pytest.raises(MemberFailed, match="raised as"):
@@ -146,37 +128,144 @@ def notes_of(run_dir: Path) -> str:
     return "".join(f"{note}\n" for note in json.loads((run_dir / "plan.json").read_text())["notes"])
 
 
-# -- any to any
+# -- the same layout
+
+DILOCO = Outer.presets["diloco"]
+NOISY, DROPOUT, LARGE = Augmented("adamw"), Dropped("adamw"), Broad("adamw")
+#: Five steps follow the checkpoint, and an epoch ends among them.
+EXACT: dict[str, Any] = {"dtype": "float32", "batch": 24, "steps": 11, "seed": 3, "save_every": 6}
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(("before", "after"), pairs(EVERY, CORE))
-def test_another_layout_goes_on_as_if_undisturbed(stopped: Stopped, before: str, after: str) -> None:
-    run_dir = stopped(before, "sgd")
+def row(name: str, tier: str, task: weft.Task, pattern: Pattern, workers: int, how: str = "rewind") -> Any:
+    """Return a row of the exact-resume table. ``how`` selects the interruption.
+
+    "rewind" deletes the last checkpoint of a finished run, which saves one run. "kill" kills a worker and calls
+    ``weft.resume``. "restart" kills a worker and lets the run restart itself.
+    """
+    in_threads = how == "rewind" and not isinstance(pattern, SplitPattern)
+    cluster = "inprocess" if in_threads else "local"
+    settings: dict[str, Any] = {"workers": workers, "cluster": cluster}
+    if isinstance(pattern, Federated):
+        settings["steps"] = None  # its rounds set the length of the run
+    return table_row(name, tier, task, pattern, settings, how, cluster=cluster)
+
+
+def federated(**options: Any) -> Federated:
+    return Federated(clients=7, rounds=EXACT["steps"], sample=4, stack="off", **options)
+
+
+# fmt: off
+SAME_LAYOUT = [
+    row("allreduce", "smoke", NOISY, AllReduce(), 2),
+    row("allreduce-topk", "smoke", NOISY, AllReduce(compress="topk:0.1"), 2),
+    row("allreduce-powersgd", "full", NOISY, AllReduce(compress="powersgd:1"), 2),
+    row("allreduce-topk-restart", "full", Broad(), AllReduce(compress="topk:0.01"), 2, "restart"),
+    row("localsgd-diloco-sign", "smoke", NOISY, LocalSGD(every=4, outer=DILOCO, compress="sign"), 2),
+    row("localsgd-post-local", "full", NOISY, LocalSGD(every=3, start=7), 2),
+    row("localsgd-islands-restart", "full", NOISY, LocalSGD(every=3, island=2, outer=DILOCO), 4, "restart"),
+    row("gossip-tracking", "smoke", NOISY, Gossip(graph="one-peer", rule="tracking"), 3),
+    row("gossip-int8-diloco", "smoke", NOISY, Gossip(graph="ring", compress="int8", every=2, outer=DILOCO), 4),
+    *(row(f"gossip-{rule}", "full", NOISY, Gossip(graph="ring", rule=rule), 4) for rule in ("atc", "dpsgd", "push-sum")),
+    row("federated-scaffold-adam", "smoke", Regression("plain"), federated(control=True, server=Server.presets["adam"]), 2),
+    row("federated-topk-ditto", "smoke", Regression("plain"), federated(compress="topk:0.1", personal=Personal("ditto")), 1),
+    row("federated-restart", "full", Regression("plain"), federated(control=True, server=Server.presets["yogi"]), 2, "restart"),
+    row("ps", "smoke", NOISY, ParameterServer(servers=2), 2),
+    row("ps-adafactor", "full", WithAdafactor(), ParameterServer(servers=2), 2),
+    row("sharded", "smoke", Deep("adamw"), Sharded(), 2),
+    row("sharded-replicas-topk-kill", "full", LARGE, Sharded(replicas=2, compress="topk:0.05"), 4, "kill"),
+    row("tensor", "smoke", DROPOUT, weft.Tensor(), 2),
+    row("pipeline", "smoke", DROPOUT, Pipeline(schedule="1f1b", microbatches=2), 2),
+    row("mesh-data-sign", "smoke", LARGE, Mesh(data=2, compress="sign"), 2),
+    row("mesh-data-tensor-powersgd", "full", LARGE, Mesh(data=2, tensor=2, compress="powersgd:2"), 4),
+    row("mesh-data-pipeline-sign", "full", LARGE, Mesh(data=2, pipeline=2, schedule="1f1b", compress="sign"), 4),
+    # The schedule is fixed, because separate runs could choose different ones and so sum in a different order.
+    row("mesh-tensor-pipeline-kill", "full", DROPOUT, Mesh(tensor=2, pipeline=2, schedule="1f1b"), 4, "kill"),
+]
+# fmt: on
+
+
+@pytest.mark.usefixtures("everything_is_large")
+@pytest.mark.parametrize(("task", "pattern", "settings", "how"), SAME_LAYOUT)
+def test_resume_is_bit_exact(
+    tmp_path: Path, task: weft.Task, pattern: Pattern, settings: dict[str, Any], how: str
+) -> None:
+    run_dir, settings = tmp_path / "run", EXACT | settings
+    expected = weft.run(task, pattern, run_dir=tmp_path / "uninterrupted", **settings)
+    faults = [kill(rank=1, step=10)]
+    if how == "restart":
+        result = weft.run(task, pattern, run_dir=run_dir, faults=faults, restarts=1, **settings)
+    else:
+        if how == "kill":
+            with pytest.raises(MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"):
+                weft.run(task, pattern, run_dir=run_dir, faults=faults, **settings)
+        else:
+            shutil.copytree(expected.run_dir, run_dir)
+            shutil.rmtree(max(RunFolder(run_dir).checkpoints.iterdir()))
+            (run_dir / "result.json").unlink()
+        result = weft.resume(run_dir, task=task)
+
+    events = list(read_events(run_dir / "events.jsonl"))
+    kind, key = ("restarted", "from_step") if how == "restart" else ("resumed", "step")
+    assert [e.values[key] for e in events if e.kind == kind] == [EXACT["save_every"]]
+    assert_same(final_parameters(run_dir), final_parameters(expected.run_dir))
+    assert (result.steps, result.loss, result.metrics) == (EXACT["steps"], expected.loss, expected.metrics)
+    assert "dropped" not in notes_of(run_dir)
+
+
+def test_every_pattern_has_an_exact_resume_in_the_smoke_tier() -> None:
+    covered = {case.values[1].name for case in SAME_LAYOUT if pytest.mark.smoke in case.marks}
+    assert covered == set(registry.PATTERNS)
+
+
+# -- another layout
+
+
+def cycle(layouts: Collection[str], optimizer: str, cluster: str, smoke: Collection[str]) -> list[Any]:
+    """Return a row from each layout to the next. Rows that start from a layout in ``smoke`` are in that tier."""
+    return [
+        table_row(f"{a} to {b}", "smoke" if a in smoke else "full", a, b, optimizer, cluster, cluster=cluster)
+        for a, b in pairwise([*layouts, next(iter(layouts))])
+    ]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "optimizer", "cluster"),
+    [
+        *cycle(LAYOUTS, "adamw", "local", smoke=["sharded-2"]),
+        *cycle(SGD_LAYOUTS, "sgd", "inprocess", smoke=["localsgd-2"]),
+    ],
+)
+def test_resume_with_another_layout_equals_one_process(
+    tmp_path: Path, before: str, after: str, optimizer: str, cluster: str
+) -> None:
+    run_dir, task = tmp_path / "run", Split(optimizer)
+    stop(run_dir, *ALL[before], task, cluster=cluster)
+    assert_export_loads_in_plain_torch(run_dir)
     pattern, workers = ALL[after]
-    result = weft.resume(run_dir, task=Split(), pattern=pattern, workers=workers)
+    result = weft.resume(run_dir, task=task, pattern=pattern, workers=workers)
     assert (result.steps, result.world) == (STEPS, workers)
-    truth = train_plainly(Split(), steps=STEPS, batch=24, run_seed=3)
-    assert distance(final_parameters(run_dir), truth) <= EQUAL
+    assert distance(final_parameters(run_dir), train_plainly(task, steps=STEPS, batch=24, run_seed=3)) <= EQUAL
     assert RunFolder(run_dir).config().pattern == pattern.name
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(("before", "after"), pairs(ring(LAYOUTS, ahead=3), [("sharded-4", "allreduce-2")]))
-def test_another_layout_goes_on_as_if_undisturbed_with_adamw(stopped: Stopped, before: str, after: str) -> None:
-    run_dir = stopped(before, "adamw")
-    pattern, workers = ALL[after]
-    weft.resume(run_dir, task=Split("adamw"), pattern=pattern, workers=workers)
-    truth = train_plainly(Split("adamw"), steps=STEPS, batch=24, run_seed=3)
-    assert distance(final_parameters(run_dir), truth) <= EQUAL
+def assert_export_loads_in_plain_torch(run_dir: Path) -> None:
+    """Check that both export formats reproduce the validation loss that the stopped run reported."""
+    (told,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
+    done = weft.export(run_dir)
+    assert (done.path, done.step) == (run_dir / "model.safetensors", SAVED)
+    assert "last.weight" not in load_file(done.path), "stored once"
+    task, model, same = Split(), SplitNet().double(), SplitNet().double()
+    load_model(model, done.path)
+    same.load_state_dict(torch.load(weft.export(run_dir, "torch").path))
+    seed(key_int(JOB["seed"], "data"))
+    _, held_out = task.data()
+    batch = [torch.stack(each).double() for each in zip(*held_out, strict=True)]
+    for each in (model, same):
+        assert each.last.weight is each.first.weight
+        assert task.loss(each, batch).item() == pytest.approx(told, rel=1e-12)
 
 
 # -- what only one pattern has: on threads, which no split model can use
-
-
-@pytest.fixture
-def everything_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spec, "MIN_NUMEL", 2)
 
 
 #: Of so few values all are sent, and nothing waits; the momentum is taken before it all the same.
@@ -221,19 +310,22 @@ def truth_of(optimizer: str, taken: Collection[int]) -> dict[str, Tensor]:
     return train_plainly(Regression(optimizer), steps=STEPS, batch=24, run_seed=3)
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("everything_is_large")
-@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 @pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ((ALL_SENT, 2), (AllReduce(), 2)),
-        ((ALL_SENT, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
-        ((ALL_SENT, 3), (ALL_SENT, 1)),
-        ((ALL_SENT, 2), (AllReduce(compress="randomk:0.999999"), 3)),
-        ((AllReduce(), 2), (ALL_SENT, 2)),
-        ((ALL_SENT, 1), (ALL_SENT, 3)),
-        ((ALL_SENT, 2), (ALL_SENT, 3)),
-    ],
+    ("optimizer", "before", "after"),
+    rest_full(
+        [
+            ("sgd", (ALL_SENT, 2), (ALL_SENT, 3)),
+            ("adamw", (ALL_SENT, 2), (AllReduce(), 2)),
+            ("sgd", (AllReduce(), 2), (ALL_SENT, 2)),
+            ("sgd", (ALL_SENT, 3), (AllReduce(clip_norm=1e6, compress="topk:1:full"), 2)),
+            ("adamw", (ALL_SENT, 3), (ALL_SENT, 1)),
+            ("adamw", (ALL_SENT, 2), (AllReduce(compress="randomk:0.999999"), 3)),
+            ("adamw", (ALL_SENT, 1), (ALL_SENT, 3)),
+        ],
+        keep=2,
+    ),
 )
 def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
     tmp_path: Path, optimizer: str, before: tuple[Pattern, int], after: tuple[Pattern, int]
@@ -246,6 +338,7 @@ def test_momentum_goes_back_to_the_optimizer_and_comes_from_it(
     assert distance(final_parameters(tmp_path / "run"), truth_of(optimizer, taken)) <= EQUAL
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> None:
     """Adam divides by how many steps its mean has seen: those before the codec took it count."""
@@ -259,7 +352,8 @@ def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> Non
     assert distance(final_parameters(run_dir), truth_of("adamw", [3, 4, 5])) <= EQUAL
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.smoke
+@pytest.mark.parametrize("workers", [2])
 def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, workers: int) -> None:
     """As with start=: each worker goes on with the optimizer that all had."""
     stop(tmp_path / "run", AllReduce(), 3, Regression("adamw"), **INPROCESS)
@@ -278,6 +372,7 @@ def test_training_apart_begins_where_training_together_was_left(tmp_path: Path, 
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -299,16 +394,15 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("before", "after", "says"),
-    [
+    rest_full([
         (
             (AllReduce(compress="topk:0.05"), 2),
             (AllReduce(compress="int8"), 2),
             ["goes on from step 4 of allreduce with 2 workers; what topk held back of gradients is dropped"],
         ),
-        ((AllReduce(compress="topk:0.05"), 2), (AllReduce(compress="topk:0.05"), 1), ["held back of gradients is dropped"]),
-        ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
         (
             (LocalSGD(every=2, outer=SLOWMO, compress="int8"), 3),
             (AllReduce(), 3),
@@ -319,7 +413,9 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
             ],
         ),
         ((AllReduce(), 1), (LocalSGD(every=2), 2), ["goes on from step 4 of allreduce with 1 worker\n"]),
-    ],
+        ((AllReduce(compress="topk:0.05"), 2), (AllReduce(compress="topk:0.05"), 1), ["held back of gradients is dropped"]),
+        ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
+    ], keep=2),
 )  # fmt: skip
 def test_what_is_left_behind_is_said_in_the_plan(
     tmp_path: Path, before: tuple[Pattern, int], after: tuple[Pattern, int], says: list[str]
@@ -330,6 +426,7 @@ def test_what_is_left_behind_is_said_in_the_plan(
     assert all(text in notes for text in says), notes
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(("compress", "options"), [("topk:0.05", {"accumulate": "2"}), ("bf16", {"compress": "int8"})])
 def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: dict[str, str]) -> None:
@@ -343,6 +440,7 @@ def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: 
 # -- settings
 
 
+@pytest.mark.full
 def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     pattern = LocalSGD(every=2, outer=SLOWMO, within=AllReduce(accumulate=2))
@@ -390,6 +488,7 @@ def test_what_another_pattern_has_no_option_for_is_said() -> None:
     ]
 
 
+@pytest.mark.full
 def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
     stop(tmp_path / "run", LocalSGD(every=2), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern="allreduce", workers=3)
@@ -401,6 +500,7 @@ def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
     assert (resumed.values["pattern"], resumed.values["world"], resumed.values["step"]) == ("localsgd", 2, SAVED)
 
 
+@pytest.mark.full
 def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path) -> None:
     stop(tmp_path / "run", AllReduce(compress="auto"), 2, Regression(), **INPROCESS | {"balance": "auto"})
     assert weft.resume(tmp_path / "run", task=Regression(), pattern="localsgd").steps == STEPS
@@ -409,6 +509,7 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
     assert "balance: equal shares from now on" in notes_of(tmp_path / "run")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "kind", "says"),
     [
@@ -447,13 +548,16 @@ ANOTHER = (
 )
 
 
-@pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    "after",
-    firsts(["allreduce-2", "sharded-2", "localsgd-2", "tensor-2", "data x pipeline"], ["allreduce-2", "sharded-2"]),
+    ("after", "cluster"),
+    [
+        table_row(after, tier, after, cluster, cluster=cluster)
+        for after, tier, cluster in [("allreduce-2", "smoke", "inprocess"), ("sharded-2", "full", "local")]
+    ],
 )
-def test_another_model_is_refused_by_what_differs(stopped: Stopped, after: str) -> None:
-    run_dir = stopped("allreduce-2", "sgd")
+def test_another_model_is_refused_by_what_differs(tmp_path: Path, after: str, cluster: str) -> None:
+    run_dir = tmp_path / "run"
+    stop(run_dir, AllReduce(), 2, Split(), cluster=cluster)
     pattern, workers = ALL[after]
     before = (run_dir / "config.json").read_bytes()
     with pytest.raises(CheckpointError, match=ANOTHER):
@@ -461,6 +565,7 @@ def test_another_model_is_refused_by_what_differs(stopped: Stopped, after: str) 
     assert (run_dir / "config.json").read_bytes() == before
 
 
+@pytest.mark.full
 def test_too_little_memory_is_refused_and_the_run_can_still_go_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -474,25 +579,3 @@ def test_too_little_memory_is_refused_and_the_run_can_still_go_on(
             weft.resume(run_dir, task=Regression(), workers=3)
     assert (run_dir / "config.json").read_bytes() == before
     assert weft.resume(run_dir, task=Regression()).steps == STEPS
-
-
-# -- into plain torch
-
-
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("layout", firsts(ALL, {before for before, _ in CORE}))
-def test_the_model_of_every_layout_leaves_for_plain_torch(stopped: Stopped, layout: str) -> None:
-    run_dir = stopped(layout, "sgd")
-    (told,) = [e.values["loss"] for e in read_events(run_dir / "events.jsonl") if e.kind == "eval"]
-    done = weft.export(run_dir)
-    assert (done.path, done.step) == (run_dir / "model.safetensors", SAVED)
-    assert "last.weight" not in load_file(done.path), "stored once"
-    task, model, same = Split(), SplitNet().double(), SplitNet().double()
-    load_model(model, done.path)
-    same.load_state_dict(torch.load(weft.export(run_dir, "torch").path))
-    seed(key_int(JOB["seed"], "data"))
-    _, held_out = task.data()
-    batch = [torch.stack(each).double() for each in zip(*held_out, strict=True)]
-    for each in (model, same):
-        assert each.last.weight is each.first.weight
-        assert task.loss(each, batch).item() == pytest.approx(told, rel=1e-12)

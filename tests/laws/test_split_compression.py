@@ -12,23 +12,18 @@ import msgspec
 import pytest
 import torch
 from tests.support.facts import facts_of
-from tests.support.reference import Regression, distance, train_plainly
-from tests.support.split import train
-from tests.support.tiers import rest_full
+from tests.support.reference import distance, train_plainly
+from tests.support.split import Broad, BroadNet, train
 from torch import nn
 
 import weft
 from weft import AllReduce
 from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible, MemberFailed, WeftError
-from weft.events import read_events
-from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.model_parallel.tensor.pattern import Tensor
-from weft.resilience import checkpoint
 from weft.testing import kill
 
 STEPS = 5
@@ -37,7 +32,6 @@ EQUAL = 1e-9
 LAYOUTS: dict[str, SplitPattern] = {
     "data x tensor": Mesh(data=2, tensor=2),
     "data x pipeline": Mesh(data=2, pipeline=2, schedule="1f1b"),
-    "replicas": Sharded(replicas=2),
 }
 
 
@@ -45,53 +39,11 @@ def compressed(layout: str, compress: str, **options: Any) -> SplitPattern:
     return dataclasses.replace(LAYOUTS[layout], compress=compress, **options)
 
 
-class Broad(Regression):
-    """Matrices of 4096 numbers, so that also a half of one is large enough to be compressed."""
-
-    def model(self) -> nn.Module:
-        return BroadNet()
-
-    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
-        return {"blocks.*.up": "column", "blocks.*.down": "row"}
-
-
-class BroadNet(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.start, self.end = nn.Linear(6, 32), nn.Linear(32, 1)
-        self.blocks = nn.ModuleList([Pair() for _ in range(4)])
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        x = self.start(x)
-        for block in self.blocks:
-            x = block(x)
-        return self.end(x)
-
-
-class Pair(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.up, self.down = nn.Linear(32, 128), nn.Linear(128, 32)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + self.down(torch.tanh(self.up(x)))
-
-
 # -- laws
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("layout", rest_full(list(LAYOUTS)))
-@pytest.mark.parametrize("compress", rest_full(["topk:1:full", "powersgd:64", "blocks:1"]))
-def test_what_leaves_nothing_out_is_one_process(tmp_path: Path, layout: str, compress: str) -> None:
-    truth = train_plainly(Broad("adamw"), steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", Broad("adamw"), compressed(layout, compress), 4), truth) <= EQUAL
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("compress", ["int8", "sign"])
-@pytest.mark.parametrize("clip_norm", [0.05, None])
+@pytest.mark.parametrize(("compress", "clip_norm"), [("int8", 0.05)])
 def test_of_whole_parameters_it_is_allreduce_by_the_same_codec(
     tmp_path: Path, compress: str, clip_norm: float | None
 ) -> None:
@@ -104,23 +56,6 @@ def test_of_whole_parameters_it_is_allreduce_by_the_same_codec(
     assert distance(got, whole) > 10 * EQUAL
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_a_killed_run_comes_back_bit_for_bit(tmp_path: Path, layout: str) -> None:
-    # topk would choose among what a stage has, and where both runs cut the model is measured
-    codecs = {"data x tensor": "powersgd:2", "data x pipeline": "sign", "replicas": "topk:0.05"}
-    pattern = compressed(layout, codecs[layout])
-    job: dict[str, Any] = {"save_every": 4, "steps": 10}
-    undisturbed = train(tmp_path / "undisturbed", Broad("adamw"), pattern, 4, **job)
-    with pytest.raises(MemberFailed):
-        train(tmp_path / "run", Broad("adamw"), pattern, 4, **job, faults=[kill(rank=1, step=7)])
-    assert weft.resume(tmp_path / "run", task=Broad("adamw")).steps == 10
-    got = final_parameters(tmp_path / "run")
-    assert all(torch.equal(got[n], undisturbed[n]) for n in undisturbed)
-    assert "dropped" not in (tmp_path / "run" / "plan.json").read_text()
-
-
 @pytest.fixture(scope="module")
 def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run_dir = tmp_path_factory.mktemp("killed") / "run"
@@ -131,17 +66,10 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("pattern", "workers"),
-    [
-        (AllReduce(compress="topk:0.05"), 2),
-        (Mesh(data=2, tensor=2), 4),
-        (Mesh(data=2, tensor=2, compress="int8"), 4),
-        (Sharded(replicas=2, compress="topk:0.05"), 4),
-        (Tensor(), 2),
-    ],
-    ids=str,
+    [(AllReduce(compress="topk:0.05"), 2), (Sharded(replicas=2, compress="topk:0.05"), 4)],
+    ids=["allreduce", "sharded"],
 )
 def test_another_layout_goes_on_without_what_waited_and_says_so(
     tmp_path: Path, killed: Path, pattern: Pattern, workers: int
@@ -153,7 +81,6 @@ def test_another_layout_goes_on_without_what_waited_and_says_so(
 
 
 @pytest.mark.multiprocess
-@pytest.mark.full
 def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path: Path) -> None:
     pattern = dataclasses.replace(compressed("data x pipeline", "topk:0.05"), schedule="auto")
     with pytest.raises(MemberFailed):
@@ -170,38 +97,6 @@ def test_over_another_transport_a_pipeline_keeps_the_cuts_of_what_waits(tmp_path
 # -- what it takes
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("layout", "compress"),
-    rest_full(
-        [
-            ("replicas", "int8"),
-            ("data x pipeline", "topk:0.05"),
-            ("data x tensor", "powersgd:2"),
-            ("data x tensor", "none"),
-        ]
-    ),
-)
-def test_counted_bytes_and_memory_are_the_planned_ones(tmp_path: Path, layout: str, compress: str) -> None:
-    """On the axis data, by its own link; of memory, what was saved."""
-    run_dir, job = tmp_path / "run", {"dtype": "float32", "steps": 40, "link": "tcp", "save_every": 0}
-    train(run_dir, Broad(), compressed(layout, compress), 4, **job)
-    plan = json.loads((run_dir / "plan.json").read_text())
-    planned = [link["bytes_per_step"] for link in plan["links"] if link["group"] == "data"]
-    told = [event.values for event in read_events(run_dir / "events.jsonl") if "sent" in event.values]
-    counted = sum(values["sent"]["data"] for values in told) / 40
-    assert counted / 4 == pytest.approx(sum(planned) / len(planned), rel=0.03)
-    found, _ = checkpoint.newest_good(run_dir / "checkpoints")
-    assert found is not None
-    if compress == "none":
-        assert "error feedback" not in plan["members"][0]["memory"]
-        return
-    assert f"compressed by {compress}" in "".join(link["what"] for link in plan["links"])
-    kept = [part["compress"]["own"] for part in found.parts.values()]
-    held = [sum(t.nbytes for f in each.values() for t in f["residual"].values()) for each in kept]
-    assert max(held) == plan["members"][0]["memory"]["error feedback"]
-
-
 class Telling(Broad):
     """Of a matrix that is not cut, and large enough to be compressed."""
 
@@ -215,7 +110,6 @@ class Telling(Broad):
         return super().loss(model, batch)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_what_is_not_cut_stays_the_same_on_all_workers(tmp_path: Path) -> None:
     train(tmp_path / "run", Telling(), compressed("data x tensor", "topk:0.05"), 4, steps=12)

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from tests.support.pipeline import STEPS, MaskedNet, train
-from tests.support.reference import distance, train_plainly
+from tests.support.pipeline import MaskedNet, train
+from tests.support.reference import distance
 from tests.support.sequences import TIME, Plain, Sequences
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 
 from weft.errors import ConfigError, Incompatible, TaskError
@@ -25,7 +25,6 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import program
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, rebuilt
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
-from weft.tasks.series import Series
 
 EQUAL = 1e-9
 
@@ -43,9 +42,6 @@ class Positions(Plain):
 class BothWays(Plain):
     def __init__(self) -> None:
         super().__init__(bidirectional=True)
-
-
-# -- in one process
 
 
 def cuts_of(items: int) -> Iterator[list[range]]:
@@ -77,7 +73,8 @@ def by_hand(
     return loss
 
 
-@pytest.mark.parametrize("chunks", [2, 4, TIME])
+@pytest.mark.full
+@pytest.mark.parametrize("chunks", rest_soak([4, TIME, 2], keep=2))
 def test_every_cut_gives_the_gradients_of_the_whole(chunks: int) -> None:
     torch.manual_seed(0)
     task = Sequences()
@@ -105,37 +102,6 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
     with pytest.raises(TaskError, match="chunks=4 is more than the 3 time steps that Sequences's model is given"):
         wave.forward(0, None, lambda: task.loss(model, [batch[0][:, :3], batch[1]]))
     staged.undo()
-
-
-# -- in many
-
-
-RUNS: dict[str, tuple[Any, int]] = {
-    "two": (Pipeline(chunks=4, microbatches=3), 2),
-    "three, all forward first": (Pipeline(chunks=3, microbatches=2, schedule="gpipe"), 3),
-    "two stages each": (Pipeline(chunks=4, microbatches=2, schedule="looped-bfs"), 2),
-    "interleaved": (Pipeline(chunks=2, schedule="interleaved-1f1b"), 3),
-    "one micro-batch": (Pipeline(chunks=TIME, microbatches=1), 3),
-    "each block alone": (Pipeline(chunks=4, microbatches=2), 7),
-    "data x pipeline": (Mesh(data=2, pipeline=2, chunks=4, microbatches=2), 4),
-}
-
-
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("run", rest_full(list(RUNS), keep=2))
-def test_equals_one_process(tmp_path: Path, run: str) -> None:
-    """23 examples: micro-batches are uneven, too."""
-    truth = train_plainly(Sequences(), steps=STEPS, batch=23, run_seed=3)
-    assert distance(train(tmp_path / "run", Sequences(), *RUNS[run], batch=23), truth) <= EQUAL
-
-
-@pytest.mark.multiprocess
-@pytest.mark.full
-@pytest.mark.parametrize(("layers", "workers"), [(1, 2), (3, 3)])
-def test_series(tmp_path: Path, layers: int, workers: int) -> None:
-    task = Series(layers=layers)
-    truth = train_plainly(task, steps=STEPS, batch=24, run_seed=3)
-    assert distance(train(tmp_path / "run", task, Pipeline(chunks=5), workers), truth) <= EQUAL
 
 
 # -- what is refused, before step 1

@@ -75,3 +75,10 @@ class Roomy(Regression):
 
     def optimizer(self, params: Any) -> torch.optim.Optimizer:
         return torch.optim.SGD(params, lr=1e-3, momentum=0.9)
+
+
+class WithAdafactor(Regression):
+    """Whose state is not of the parameters' shapes."""
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.Adafactor(params, lr=0.01)

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.support.reference import Regression
 from torch import nn
 
 import weft
@@ -43,3 +44,46 @@ class MaskedNet(nn.Module):
         for block in self.blocks:
             x, y, _ = block(x, y, mask)
         return self.end((x + y) * self.scale)
+
+
+class MaskedBlocks(Regression):
+    """Something made of the batch alone is used in all stages; a block returns two tensors and a None; a last micro-batch is smaller."""
+
+    def model(self) -> nn.Module:
+        return MaskedNet()
+
+
+class Attends(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.project, self.out = nn.Linear(6, 6), nn.Linear(6, 6)
+
+    def forward(self, x: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
+        x = x.to(mask.device)
+        weights = (x @ self.project(x).transpose(1, 2)).masked_fill(mask, torch.finfo(x.dtype).min)
+        return torch.tanh(x + self.out(torch.softmax(weights, -1) @ x))
+
+
+class ByAnother(nn.Module):
+    """Makes tensors by the device, type, size and shape of others that it has computed, before the blocks, between and after them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.word, self.place = nn.Linear(1, 6), nn.Embedding(6, 6)
+        self.blocks, self.end = nn.ModuleList([Attends() for _ in range(4)]), nn.Linear(6, 1)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        word = self.word(x[:, :, None])
+        places = torch.arange(word.size(1), device=word.device)
+        h = word + self.place(places.cpu()).to(word.device, word.dtype).type_as(word).to(word)
+        mask = word.new_ones(word.shape[1], word.size(1)).triu(1).bool().to(h.device)
+        mask = mask.expand_as(word.new_empty(len(h), 6, 6))
+        for k, block in enumerate(self.blocks):
+            h = block(h, mask | torch.zeros_like(mask))
+            h = h * torch.full((), 1 + k / 8, device=word.device, dtype=word.dtype) + torch.ones_like(word)
+        return self.end(h + torch.linspace(0, 1, word.size(-1)).to(word)).mean(1).cpu()
+
+
+class Idioms(Regression):
+    def model(self) -> nn.Module:
+        return ByAnother()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.nn.functional as F
-from tests.support.reference import Regression
+from tests.support.reference import NarrowLM, Ragged, Regression
 from torch import nn
 
 import weft
@@ -57,3 +58,131 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
     settings = {"dtype": "float64", "steps": STEPS, "batch": 24, "seed": 3, "cluster": "local"} | settings
     result = weft.run(task, workers=workers, pattern=pattern, run_dir=path, **settings)
     return final_parameters(result.run_dir)
+
+
+class Reads(Regression):
+    """What is in parts, as a number: it is that of the whole, on every worker."""
+
+    def model(self) -> nn.Module:
+        return ReadsNet()
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"up": "column", "down": "row"}  # found by itself, the pair would stay whole, for this exchange
+
+
+class ReadsNet(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.up, self.down = nn.Linear(6, 8), nn.Linear(8, 1)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        h = torch.tanh(self.up(x))
+        return self.down(h / (1 + h.detach().pow(2).mean().item()) if h.abs().sum() > 0 else h)
+
+
+class Counted(Ragged, Wide):
+    """Weights are numbers of the task's own, not of examples."""
+
+
+class HalfFrozen(Counted):
+    """All that one stage holds is frozen."""
+
+    def model(self) -> nn.Module:
+        layers = [nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 1)]
+        for layer in layers[:3]:
+            layer.requires_grad_(False)
+        return nn.Sequential(*layers)
+
+
+class SGDLM(NarrowLM):
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(params, lr=0.1)
+
+
+class Stepped(Wide):
+    """AdamW as it is asked for, with weight decay."""
+
+    def __init__(self, **how: bool) -> None:
+        super().__init__("adamw")
+        self.how = how
+
+    def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(params, lr=0.01, weight_decay=0.1, **self.how)
+
+
+class Broad(Regression):
+    """Matrices of 4096 numbers, so that also a half of one is large enough to be compressed."""
+
+    def model(self) -> nn.Module:
+        return BroadNet()
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"blocks.*.up": "column", "blocks.*.down": "row"}
+
+
+class BroadNet(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.start, self.end = nn.Linear(6, 32), nn.Linear(32, 1)
+        self.blocks = nn.ModuleList([Pair() for _ in range(4)])
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.start(x)
+        for block in self.blocks:
+            x = block(x)
+        return self.end(x)
+
+
+class Pair(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.up, self.down = nn.Linear(32, 128), nn.Linear(128, 32)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.down(torch.tanh(self.up(x)))
+
+
+LENGTH = 5  # of two workers or three, none has as much as another; of four, the last has none
+
+
+class Layer(nn.Module):
+    """Norms before and after, a gate that is whole on all, dropout outside the pair."""
+
+    def __init__(self, dropout: float) -> None:
+        super().__init__()
+        self.before, self.after = nn.LayerNorm(4), nn.LayerNorm(4)
+        self.up, self.down = nn.Linear(4, 12), nn.Linear(12, 4)
+        self.gate = nn.Parameter(torch.linspace(0.5, 1.5, 4))
+        self.dropout = dropout
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        made = self.down(F.gelu(self.up(self.before(x))))
+        x = x + F.dropout(made, self.dropout, self.training) * self.gate
+        return self.after(x + F.normalize(x, dim=-1))
+
+
+class ShortSequences(Regression):
+    def __init__(self, optimizer: str = "sgd", dropout: float = 0.0) -> None:
+        super().__init__(optimizer)
+        self.dropout = dropout
+
+    def model(self) -> nn.Module:
+        return SequenceNet(self.dropout)
+
+    def evaluate(self, model: nn.Module, batch: Any) -> Any:
+        with torch.inference_mode():  # in which torch shows what it composes of other operations
+            return super().evaluate(model, batch)
+
+
+class SequenceNet(nn.Module):
+    def __init__(self, dropout: float) -> None:
+        super().__init__()
+        self.first = nn.Linear(6, 4 * LENGTH)
+        self.layers = nn.ModuleList(Layer(dropout) for _ in range(3))
+        self.end = nn.Linear(4, 1)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        x = self.first(x).view(len(x), LENGTH, 4)
+        for layer in self.layers:
+            x = layer(x)
+        return self.end(x[:, 0] + x.mean(1))

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 from torch import Tensor
 
 import weft
@@ -35,3 +36,11 @@ class OneTwoFive(partition.Partitioner):
 
     def _owners(self, groups: Any, shards: int, rng: np.random.Generator) -> Any:
         return rng.choice(np.repeat(np.arange(3), (1, 2, 5)), size=len(groups))
+
+
+def table_row(name: str, tier: str, *values: Any, cluster: str) -> Any:
+    """Return a parameter set in ``tier``, marked ``multiprocess`` unless the cluster runs in threads."""
+    marks = [getattr(pytest.mark, tier)]
+    if cluster != "inprocess":
+        marks.append(pytest.mark.multiprocess)
+    return pytest.param(*values, id=name, marks=marks)
