@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 import torch
 from tests.support.reference import distance
-from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -145,12 +144,26 @@ PATTERNS: dict[str, tuple[Pattern, int, str]] = {
     "tensor": (weft.Tensor(), 2, "local"),
     "mesh": (weft.Mesh(data=2, pipeline=2), 4, "local"),
 }
-#: Each pattern meets another form, then all the rest.
-DRAWN = [(p, f) for k in range(len(FORMS)) for p, f in zip(PATTERNS, [*FORMS][k:] + [*FORMS][:k], strict=False)]
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize(("pattern", "form"), rest_full(DRAWN, keep=len(PATTERNS)))
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("pattern", "form"),
+    [
+        *(
+            pytest.param("allreduce", form, marks=pytest.mark.unit if form in ("attributes", "frozen") else ())
+            for form in FORMS
+        ),
+        ("localsgd", "dict-like"),
+        ("gossip", "dataclass"),
+        ("ps", "named tuple"),
+        ("federated", "object"),
+        pytest.param("pipeline", "attributes", marks=pytest.mark.multiprocess),
+        pytest.param("sharded", "frozen", marks=pytest.mark.multiprocess),
+        pytest.param("tensor", "namespace", marks=pytest.mark.multiprocess),
+        pytest.param("mesh", "dict", marks=pytest.mark.multiprocess),
+    ],
+)
 def test_any_batch_weighs_what_it_was_drawn_of_and_keeps_its_types(tmp_path: Path, pattern: str, form: str) -> None:
     task, (how, workers, cluster) = Visits(form), PATTERNS[pattern]
     run = weft.run(task, how, cluster, workers=workers, run_dir=tmp_path / "run", partition="shuffle", steps=STEPS)

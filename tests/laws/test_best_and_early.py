@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import math
 import os
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 from tests.support.reference import Regression, distance, seed
+from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from typer.testing import CliRunner
@@ -27,6 +29,8 @@ from weft.errors import CheckpointError, Paused
 from weft.events import read_events
 from weft.resilience import checkpoint
 from weft.testing import kill, raise_error
+
+pytestmark = pytest.mark.full
 
 EVERY, PATIENCE, STEPS = 3, 4, 120
 JOB: dict[str, Any] = {
@@ -107,18 +111,14 @@ def check_consistent(result: weft.RunResult, rates: bool = True) -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    "pattern",
-    [
-        weft.AllReduce(shared_step="on"),
-        weft.ParameterServer(servers=2),
-        "sharded",
-        "tensor",
-        weft.Pipeline(schedule="1f1b"),
-    ],
-    ids=str,
+    "pattern", [weft.AllReduce(shared_step="on"), "sharded", weft.Pipeline(schedule="1f1b")], ids=str
 )
 def test_equal_to_a_plain_loop(tmp_path: Path, truth: Truth, pattern: Any) -> None:
     check_equal(weft.run(Plateau(), pattern=pattern, run_dir=tmp_path, **JOB), truth)
+
+
+def test_two_servers_equal_a_plain_loop(tmp_path: Path, truth: Truth) -> None:
+    check_equal(weft.run(Plateau(), pattern=weft.ParameterServer(servers=2), run_dir=tmp_path, **QUICK), truth)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,14 @@ def broken_off(run_dir: Path, step: int) -> Path:
     return run_dir
 
 
-@pytest.mark.parametrize(("after_best", "pattern"), [(0, "allreduce"), (2, "ps"), (7, "allreduce"), (11, "ps")])
+@pytest.mark.parametrize(
+    ("after_best", "pattern"),
+    [
+        (0, "allreduce"),
+        pytest.param(7, "allreduce", marks=pytest.mark.smoke),
+        pytest.param(11, "ps", marks=pytest.mark.ci),
+    ],
+)
 def test_a_resume_goes_on_counting(tmp_path: Path, truth: Truth, after_best: int, pattern: str) -> None:
     broken_off(tmp_path, truth.best_step + after_best)
     check_equal(weft.resume(tmp_path, task=Plateau(), pattern=pattern, workers=3), truth)
@@ -187,17 +194,23 @@ class DiesSaving(Plateau):
         return super().data()
 
 
+RECOVERIES: dict[str, dict[str, Any]] = {
+    "restart": {"restarts": 1},
+    "server": {"pattern": "ps"},
+    "new lead": {"pattern": REPLICATED, "restarts": 0},
+}
+ALL_KILLS = list(itertools.product(RECOVERIES, ("best_step", "steps"), ("before", "after")))
+KILLS = [("restart", "steps", "after"), ("server", "best_step", "after"), ("new lead", "best_step", "before")]
+
+
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize("step", ["best_step", "steps"])
 @pytest.mark.parametrize(
-    "job",
-    [{"restarts": 1}, {"pattern": "ps"}, {"pattern": REPLICATED, "restarts": 0}],
-    ids=["restart", "server", "new lead"],
+    ("recovery", "step", "when"),
+    [*KILLS, *rest_soak([row for row in ALL_KILLS if row not in KILLS], keep=0)],
 )
-def test_killed_while_saving(tmp_path: Path, truth: Truth, job: dict[str, Any], step: str, when: str) -> None:
+def test_killed_while_saving(tmp_path: Path, truth: Truth, recovery: str, step: str, when: str) -> None:
     task = DiesSaving(getattr(truth, step), when, tmp_path / "died")
-    check_equal(weft.run(task, run_dir=tmp_path / "run", **JOB | job), truth)
+    check_equal(weft.run(task, run_dir=tmp_path / "run", **JOB | RECOVERIES[recovery]), truth)
     assert task.mark.exists()
 
 
@@ -236,6 +249,7 @@ class Scripted(Regression):
         return {"score": (self.values[(int(model.steps) - 1) % len(self.values)], 1)}
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(
     ("values", "options", "best", "end"),
     [
@@ -257,6 +271,7 @@ def test_what_is_better(tmp_path: Path, values: tuple[float, ...], options: str,
             result.model(best=True)
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
@@ -274,6 +289,7 @@ def test_refusals(tmp_path: Path, asked: dict[str, Any], words: str) -> None:
         weft.run(Scripted(1), cluster="inprocess", run_dir=tmp_path, **asked)
 
 
+@pytest.mark.unit
 def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> None:
     class Named(Scripted):
         schedule_metric = "score"

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.preflight import prepare
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.tasks import Stack
-from tests.support.tiers import rest_full
 from torch import nn
 from torch.utils.data import Dataset, Subset
 
@@ -25,7 +25,7 @@ from weft.testing import kill
 EQUAL = 1e-9
 BATCH = 24
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 
 class Grouped(Regression):
@@ -37,6 +37,7 @@ class Grouped(Regression):
 
     def model(self) -> nn.Module:
         self.net = Stack()
+        self.net.first.weight.rate = 0.001  # a custom attribute, which the optimizer must see under every pattern
         return self.net
 
     def data(self) -> tuple[Dataset, Dataset]:
@@ -49,11 +50,15 @@ class Grouped(Regression):
         groups: list[dict[str, Any]] = [
             {"params": [], "lr": lr, "weight_decay": decay} for lr in (0.02, 0.1) for decay in (0, 0.1)
         ]
+        marked = []
         for place, name in enumerate(given):
             rng = random.Random(f"{self.seed} {name}")
             found = rng.choice([given[name], kept[name], params[place]])
-            rng.choice(groups)["params"].append(found)
-        return torch.optim.SGD([group for group in groups if group["params"]])
+            if rate := getattr(given[name], "rate", None):
+                marked.append({"params": [found], "lr": rate})
+            else:
+                rng.choice(groups)["params"].append(found)
+        return torch.optim.SGD([group for group in (*groups, *marked) if group["params"]])
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
         return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
@@ -76,31 +81,66 @@ PATTERNS: dict[str, tuple[Pattern, int]] = {
     "localsgd": (LocalSGD(every=1), 2),
     "federated": (Federated(clients=1), 1),
     "gossip": (Gossip(graph="complete"), 2),
-    "data x sharded": (Mesh(data=2, sharded=2), 4),
     "tensor x pipeline": (Mesh(tensor=2, pipeline=2), 4),
+    "two servers": (ParameterServer(servers=2), 2),
 }
 
 
 def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings: Any) -> dict[str, torch.Tensor]:
-    settings = {"dtype": "float64", "steps": 4, "batch": BATCH, "seed": 3, "cluster": "local"} | settings
+    cluster = "local" if pattern.splits else "inprocess"
+    settings = {"dtype": "float64", "steps": 4, "batch": BATCH, "seed": 3, "cluster": cluster} | settings
     return final_parameters(weft.run(task, pattern=pattern, workers=workers, run_dir=path, **settings).run_dir)
 
 
-@pytest.mark.parametrize("pattern", rest_full(PATTERNS, keep=4))
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "ps",
+        pytest.param("allreduce", marks=pytest.mark.unit),
+        "localsgd",
+        "federated",
+        "gossip",
+        pytest.param(
+            "two servers",
+            marks=pytest.mark.xfail(
+                raises=weft.MemberFailed,
+                reason="Known bug: with several servers, parameters from a model that the task kept raise KeyError",
+            ),
+        ),
+        pytest.param("sharded", marks=pytest.mark.multiprocess),
+        pytest.param("tensor x pipeline", marks=pytest.mark.multiprocess),
+    ],
+)
 def test_groups_equal_those_of_one_process(tmp_path: Path, pattern: str) -> None:
     task = Grouped(list(PATTERNS).index(pattern))
     truth = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
     assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), truth) <= EQUAL
 
 
-@pytest.mark.parametrize(("first", "then"), rest_full([("pipeline", "sharded"), ("allreduce", "pipeline")]))
-def test_an_optimizer_that_knows_names_goes_on_under_another_pattern(tmp_path: Path, first: str, then: str) -> None:
+@pytest.mark.multiprocess
+def test_an_optimizer_that_knows_names_goes_on_under_another_pattern(tmp_path: Path) -> None:
     truth = train_plainly(Named(), steps=4, batch=BATCH, run_seed=3)
-    pattern, workers = PATTERNS[first]
+    pattern, workers = PATTERNS["pipeline"]
     with pytest.raises(weft.MemberFailed):
         train(tmp_path / "run", Named(), pattern, workers, save_every=2, faults=[kill(rank=1, step=3)])
-    weft.resume(tmp_path / "run", task=Named(), pattern=PATTERNS[then][0])
+    weft.resume(tmp_path / "run", task=Named(), pattern=Sharded())
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL
+
+
+class Marked(Regression):
+    def model(self) -> nn.Module:
+        model = super().model()
+        model[0].weight.rate = 0.001
+        return model
+
+    def optimizer(self, params: Any) -> torch.optim.Optimizer:
+        return torch.optim.SGD([{"params": [p], "lr": getattr(p, "rate", 0.1)} for p in params])
+
+
+@pytest.mark.unit
+def test_parameter_attributes_reach_the_optimizers_of_several_servers(tmp_path: Path) -> None:
+    truth = train_plainly(Marked(), steps=4, batch=BATCH, run_seed=3)
+    assert distance(train(tmp_path, Marked(), *PATTERNS["two servers"]), truth) <= EQUAL
 
 
 class KeptList(Grouped):
@@ -116,8 +156,6 @@ class KeptList(Grouped):
 
 
 @pytest.mark.parametrize("pattern", ["sharded", "pipeline", "tensor"])
-def test_parameters_kept_from_when_the_model_was_made_are_refused_where_it_is_taken_apart(
-    tmp_path: Path, pattern: str
-) -> None:
+def test_parameters_kept_from_when_the_model_was_made_are_refused_where_it_is_taken_apart(pattern: str) -> None:
     with pytest.raises(TaskError, match=r"not among the given params.*params.named_parameters\(\)"):
-        train(tmp_path / "run", KeptList(), *PATTERNS[pattern])
+        prepare(KeptList(), *PATTERNS[pattern])

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import Regression, distance, train_plainly
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -19,6 +20,8 @@ from weft import AllReduce, LocalSGD, ParameterServer
 from weft.errors import DataError, Incompatible, WeftError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
+
+pytestmark = pytest.mark.full
 
 SETTINGS: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 24, "steps": 6, "dtype": "float64"}
 
@@ -67,8 +70,12 @@ class Plainly(WithModes):
         return super().model().train()
 
 
-@pytest.mark.parametrize("pattern", [AllReduce(), ParameterServer()], ids=str)
-@pytest.mark.parametrize("adapted", [False, True])
+@pytest.mark.unit
+@pytest.mark.parametrize(
+    ("adapted", "pattern"),
+    rest_full([(True, AllReduce()), (False, AllReduce()), (False, ParameterServer()), (True, ParameterServer())]),
+    ids=str,
+)
 def test_modules_enter_and_leave_training_by_their_own_methods(tmp_path: Path, adapted: bool, pattern: Pattern) -> None:
     run = tmp_path / "run"
     weft.run(WithModes(adapted), pattern, run_dir=run, eval_every=2, **SETTINGS)
@@ -129,6 +136,7 @@ class KeepsMean(EvaluatesElsewhere):
         return self.kept[-1]
 
 
+@pytest.mark.unit
 def test_an_optimizer_that_evaluates_elsewhere_goes_there(tmp_path: Path) -> None:
     result = weft.run(EvaluatesElsewhere(), run_dir=tmp_path / "run", eval_every=2, **SETTINGS)
     task = KeepsMean()
@@ -160,6 +168,7 @@ class KeepsGradients(EvaluatesElsewhere):
         return Leaky(params, lr=0.01)
 
 
+@pytest.mark.unit
 def test_gradients_that_stay_from_step_to_step_are_refused(tmp_path: Path) -> None:
     with pytest.raises(Incompatible, match=r"Leaky.zero_grad leaves a gradient in parameter '0.weight'"):
         weft.run(KeepsGradients(), run_dir=tmp_path / "run", **SETTINGS)
@@ -177,7 +186,8 @@ class SplitsAnew(Regression):
         return TensorDataset(x[order[:200]], y[order[:200]]), TensorDataset(x[order[200:]], y[order[200:]])
 
 
-@pytest.mark.parametrize("pattern", [AllReduce(), ParameterServer()], ids=str)
+@pytest.mark.unit
+@pytest.mark.parametrize("pattern", rest_full([AllReduce(), ParameterServer()]), ids=str)
 def test_data_that_differ_between_workers_are_refused(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.raises(WeftError, match="SplitsAnew.data gives other examples in the process of rank [12]") as caught:
         weft.run(SplitsAnew(), pattern, run_dir=tmp_path / "run", **SETTINGS)

@@ -24,6 +24,8 @@ from weft.patterns.facts import Facts
 from weft.patterns.preflight.trial import preflight
 from weft.testing import raise_error
 
+pytestmark = pytest.mark.full
+
 EXAMPLES, STEPS = 24, 8
 
 
@@ -169,13 +171,13 @@ def train(path: Path, task: weft.Task, pattern: Pattern, **more: Any) -> dict[st
     ("make", "pattern", "workers"),
     [
         (lambda: InHook(closure=False), AllReduce(), 2),
-        (lambda: InHook(closure=True), AllReduce(), 2),
-        (lambda: Slow(Lookahead), AllReduce(), 2),
+        pytest.param(lambda: InHook(closure=True), AllReduce(), 2, marks=pytest.mark.ci),
+        pytest.param(lambda: Slow(Lookahead), AllReduce(), 2, marks=pytest.mark.smoke),
         (lambda: Slow(Telling), AllReduce(), 2),
         (lambda: Slow(Lookahead), LocalSGD(every=2), 2),
         (lambda: Slow(Lookahead), Gossip(), 2),
-        (Counting, AllReduce(), 2),
-        (Centred, AllReduce(), 1),
+        pytest.param(Counting, AllReduce(), 2, marks=pytest.mark.smoke),
+        pytest.param(Centred, AllReduce(), 1, marks=pytest.mark.ci),
     ],
     ids=["hook", "closure", "attribute", "state_dict", "localsgd", "gossip", "task", "model"],
 )
@@ -216,6 +218,7 @@ def looked_at(task: weft.Task, pattern: Pattern) -> Facts:
     )
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(
     ("task", "pattern", "told"),
     [
@@ -250,6 +253,7 @@ def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.Mon
     assert [text for text in told if "self.calls" in text and "it began anew" in text]
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(("task", "is_told"), [(Centred(), True), (Centred(reads=False), False), (Counting(), False)])
 def test_a_running_mean_that_is_no_buffer_is_told(task: weft.Task, is_told: bool) -> None:
     warnings = looked_at(task, AllReduce()).warnings

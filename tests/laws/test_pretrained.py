@@ -22,7 +22,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.preflight.model import about_eval_mode
 from weft.patterns.registry import PATTERNS
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 ROOT = Path(__file__).parents[2]
 EXAMPLE = str(ROOT / "examples" / "fine_tune.py")
@@ -65,25 +65,28 @@ def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
         pattern=pattern,
         pattern_options=OPTIONS.get(pattern, {}),
         workers=4 if pattern == "mesh" else 2,
+        cluster="local" if PATTERNS[pattern].splits else "inprocess",
         dtype="float64",
         run_dir=run_dir,
         **LENGTH,
     )
 
 
-OTHERS = [
-    ("bert", "all", "allreduce"),
-    ("bert", "head", "sharded"),
-    ("bert", "head", "pipeline"),
-    ("gpt2", "lora", "tensor"),
-]
-
-
 @pytest.mark.parametrize(
     ("model", "train", "pattern"),
     [
-        *(("bert", "lora", pattern) for pattern in PATTERNS),
-        *(pytest.param(*each, marks=pytest.mark.full) for each in OTHERS),
+        *(
+            pytest.param("bert", "lora", name, marks=pytest.mark.multiprocess if pattern.splits else ())
+            for name, pattern in PATTERNS.items()
+            if name != "mesh"  # combines patterns that have their own rows
+        ),
+        ("bert", "all", "allreduce"),
+        ("bert", "head", "allreduce"),
+        pytest.param("gpt2", "lora", "tensor", marks=pytest.mark.multiprocess),
+        *(
+            pytest.param("bert", train, name, marks=[pytest.mark.multiprocess, pytest.mark.soak])
+            for train, name in [("lora", "mesh"), ("head", "sharded"), ("head", "pipeline")]
+        ),
     ],
 )
 def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pattern: str, tmp_path: Path) -> None:
@@ -108,6 +111,7 @@ def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pat
         )
 
 
+@pytest.mark.multiprocess
 def test_the_guide_gives_folders_that_compute_what_was_trained(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a checkpoint without a pooler, which is then random: an adapter that left it out would compute something else."""
     page = (ROOT / "docs" / "pretrained.md").read_text().replace(" examples/fine_tune.py", f" {shlex.quote(EXAMPLE)}")

@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from tests.support.reference import distance, train_on_all
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -19,6 +18,8 @@ from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 from weft.testing import raise_error
+
+pytestmark = pytest.mark.full
 
 EXAMPLES, STEPS = 24, 8
 EQUAL = 1e-9
@@ -116,19 +117,17 @@ def train(path: Path, drawn: Drawn, pattern: Pattern, **more: Any) -> dict[str, 
     return final_parameters(path)
 
 
-DRAWN = st.builds(
-    Drawn,
-    buffers=st.sampled_from(["in place", "anew"]),
-    since=st.sampled_from([0, 3]),
-    frozen=st.sampled_from([(0, 0), (3, 99), (0, 4)]),
-    optimizer=st.sampled_from(["sgd", "wrapper", "wrapper that shows", "average"]),
+@pytest.mark.parametrize(
+    "drawn",
+    [
+        pytest.param(Drawn("anew", since=3, frozen=(0, 4), optimizer="wrapper"), marks=pytest.mark.unit),
+        Drawn("anew", since=0, frozen=(3, 99), optimizer="average"),
+        Drawn("in place", since=3, frozen=(3, 99), optimizer="wrapper that shows"),
+        Drawn("in place", since=0, frozen=(0, 4), optimizer="sgd"),
+    ],
 )
-
-
-@settings(max_examples=12, deadline=None, derandomize=True, database=None)
-@given(drawn=DRAWN)
-def test_allreduce_follows_all_of_it(tmp_path_factory: pytest.TempPathFactory, drawn: Drawn) -> None:
-    got = train(tmp_path_factory.mktemp("run") / "run", drawn, AllReduce())
+def test_allreduce_follows_all_of_it(tmp_path: Path, drawn: Drawn) -> None:
+    got = train(tmp_path, drawn, AllReduce())
     assert distance(got, one_process(drawn)) <= EQUAL
 
 
@@ -137,7 +136,7 @@ PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {
     "shared step": (AllReduce(shared_step="auto"), {"cluster": "local"}),
     "localsgd": (LocalSGD(every=1), {}),
     "gossip": (Gossip(graph="complete"), {}),
-    "ps": (ParameterServer(), {"cluster": "local"}),
+    "ps": (ParameterServer(), {}),
     "federated": (Federated(**ONE_STEP), {"partition": "contiguous"}),
     "sharded": (Sharded(), {"cluster": "local"}),
     "pipeline": (Pipeline(), {"cluster": "local"}),
@@ -150,46 +149,50 @@ CASES = {
     "thawed": Drawn(since=NEVER, frozen=(0, 4)),
     "wrapper": Drawn(since=NEVER, optimizer="wrapper that shows"),
     "average": Drawn(since=NEVER, optimizer="average"),
+    "buffers later, wrapper": Drawn(buffers="anew", since=3, optimizer="wrapper that shows"),
+    "all at once": Drawn(buffers="anew", since=3, frozen=(3, 6), optimizer="average"),
 }
-#: By words of the cause. All else equals one process.
-REFUSED = {
-    ("gossip", "buffers later"): "first that writes to buffer",
-    ("ps", "buffers later"): "first that writes to buffer",
-    ("federated", "buffers later"): "first that writes to buffer",
-    ("pipeline", "buffers later"): "first that writes to buffer",
-    ("pipeline", "frozen later"): "freezes parameter",
-    ("pipeline", "thawed"): "freezes parameter",
-    ("sharded", "frozen later"): "freezes parameter",
-    ("sharded", "thawed"): "freezes parameter",
-    **{
-        (name, "average"): "weight average" for name in ("localsgd", "gossip", "ps", "federated", "sharded", "pipeline")
-    },
-}
-#: By design no steps of one process: each worker or client steps by itself with more than plain SGD, or micro-batches are normalised one by one.
-OTHER_STEPS = {("localsgd", "wrapper"), ("gossip", "wrapper"), ("federated", "wrapper"), ("pipeline", "buffers anew")}
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("name", PATTERNS)
-def test_every_pattern_follows_it_or_says_why_not(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "case"),
+    [
+        ("localsgd", "buffers later"),
+        ("localsgd", "thawed"),
+        ("gossip", "buffers anew"),
+        ("gossip", "frozen later"),
+        ("ps", "buffers anew"),
+        ("ps", "thawed"),
+        ("ps", "wrapper"),
+        ("federated", "buffers anew"),
+        ("federated", "frozen later"),
+        pytest.param("shared step", "all at once", marks=pytest.mark.multiprocess),
+        pytest.param("sharded", "buffers later, wrapper", marks=pytest.mark.multiprocess),
+    ],
+)
+def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) -> None:
     pattern, more = PATTERNS[name]
-    wrong = []
-    for case, drawn in CASES.items():
-        if (name, case) in OTHER_STEPS:
-            continue
-        cause = REFUSED.get((name, case), "")
-        try:
-            far = distance(train(tmp_path / case, drawn, pattern, **more), one_process(drawn))
-        except WeftError as error:
-            if not cause or cause not in str(error):
-                wrong.append(f"{case}: {error}")
-        else:
-            if cause or far > EQUAL:
-                wrong.append(f"{case}: {far:.1e} from one process, expected {cause or 'none'}")
-    assert not wrong, "\n".join(wrong)
+    assert distance(train(tmp_path, CASES[case], pattern, **more), one_process(CASES[case])) <= EQUAL
 
 
-@pytest.mark.parametrize("optimizer", ["wrapper", "wrapper that shows"])
+@pytest.mark.parametrize(
+    ("name", "case", "cause"),
+    [
+        *((name, "buffers later", "first that writes to buffer") for name in ("gossip", "ps", "federated")),
+        *((name, "average", "weight average") for name in ("localsgd", "gossip", "ps", "federated")),
+        pytest.param("pipeline", "buffers later", "first that writes to buffer", marks=pytest.mark.multiprocess),
+        pytest.param("pipeline", "frozen later", "freezes parameter", marks=pytest.mark.multiprocess),
+        pytest.param("sharded", "thawed", "freezes parameter", marks=pytest.mark.multiprocess),
+    ],
+)
+def test_other_patterns_reject_what_they_cannot_follow(tmp_path: Path, name: str, case: str, cause: str) -> None:
+    pattern, more = PATTERNS[name]
+    with pytest.raises(WeftError, match=cause):
+        train(tmp_path, CASES[case], pattern, **more)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("optimizer", rest_full(["wrapper", "wrapper that shows"]))
 def test_an_optimizer_with_others_inside_goes_on_after_a_stop(tmp_path: Path, optimizer: str) -> None:
     drawn = Drawn(buffers="anew", optimizer=optimizer)
     with pytest.raises(WeftError):
@@ -238,8 +241,9 @@ class Replaces(Task):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("what", ["parameter", "module"])
-@pytest.mark.parametrize("pattern", [Sharded(), Mesh(sharded=2)], ids=lambda p: p.name)
+@pytest.mark.parametrize(
+    ("pattern", "what"), [(Sharded(), "parameter"), (Mesh(sharded=2), "module")], ids=["sharded", "mesh"]
+)
 def test_a_model_taken_apart_keeps_its_modules(tmp_path: Path, pattern: Pattern, what: str) -> None:
     with pytest.raises(WeftError, match=f"Replaces replaces {what} '3.*in place"):
         weft.run(
@@ -254,6 +258,7 @@ class Grows(Task):
         return (model[1:](batch[0]) - batch[1]).pow(2).mean()
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(
     ("task", "cause"),
     [

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.preflight import prepare
 from tests.support.reference import Regression, distance, train_plainly
-from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 import weft
-from weft import Mesh, Pipeline, Sharded
+from weft import Pipeline, Sharded
 from weft.errors import TaskError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
@@ -24,7 +24,7 @@ from weft.patterns.base import Pattern
 EQUAL = 1e-9
 NETS = 8  # in one model: a run tries them all
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 
 class Block(nn.Module):
@@ -102,27 +102,21 @@ class Boxed(Reused):
         return super().loss(lambda x: model(x).made, batch)
 
 
-LAYOUTS: dict[str, tuple[Pattern, int]] = {
-    "sharded": (Sharded(), 2),
-    "accumulated": (Sharded(accumulate=3), 2),
-    "kept gathered": (Sharded(reshard=False), 2),
-    "data x sharded": (Mesh(data=2, sharded=2), 4),
-}
-
-
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("task", "layout"), [(Boxed, "sharded"), *rest_full([(Reused, name) for name in LAYOUTS], keep=0)]
+    ("task", "pattern"),
+    [(Boxed, Sharded()), (Reused, Sharded(accumulate=3, reshard=False))],
+    ids=["opaque output", "accumulated and kept gathered"],
 )
 def test_blocks_used_again_under_checkpoints_equal_one_process(
-    tmp_path: Path, task: type[weft.Task], layout: str
+    tmp_path: Path, task: type[weft.Task], pattern: Pattern
 ) -> None:
     settings: dict[str, Any] = {"dtype": "float64", "steps": 3, "batch": 24, "seed": 3, "cluster": "local"}
-    pattern, workers = LAYOUTS[layout]
-    run = weft.run(task(), pattern=pattern, workers=workers, run_dir=tmp_path / "run", **settings)
+    run = weft.run(task(), pattern=pattern, workers=2, run_dir=tmp_path / "run", **settings)
     truth = train_plainly(task(), steps=3, batch=24, run_seed=3)
     assert distance(final_parameters(run.run_dir), truth) <= EQUAL
 
 
-def test_a_pipeline_refuses_them_before_training(tmp_path: Path) -> None:
+def test_a_pipeline_refuses_them_before_training() -> None:
     with pytest.raises(TaskError, match="a pipeline needs"):
-        weft.run(Reused(), pattern=Pipeline(), workers=2, steps=3, run_dir=tmp_path / "run")
+        prepare(Reused(), Pipeline(), workers=2)

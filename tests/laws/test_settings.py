@@ -23,6 +23,8 @@ from weft.plan import Plan
 from weft.report.exporters import Silent
 from weft.testing import kill
 
+pytestmark = pytest.mark.full
+
 BASE: dict[str, Any] = {"workers": 2, "cluster": "inprocess", "steps": 6, "batch": 24, "save_every": 0}
 
 #: For each field of Config: a value that differs from BASE and the default.
@@ -227,6 +229,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return outcome(tmp_path_factory.mktemp("base") / "run")
 
 
+@pytest.mark.unit
 def test_the_table_knows_every_setting() -> None:
     assert CHANGES.keys() == set(Config.__struct_fields__) - NOT_SETTINGS
     for name, pattern in PATTERNS.items():
@@ -262,7 +265,6 @@ def test_pattern_option_is_seen(tmp_path: Path, as_they_were: dict[str, Any], pa
     assert changed != as_they_were[pattern]
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [name for name, pattern in PATTERNS.items() if pattern.splits])
 def test_every_option_of_a_split_model_is_seen(tmp_path: Path, pattern: str) -> None:
@@ -279,6 +281,7 @@ def test_every_option_of_a_split_model_is_seen(tmp_path: Path, pattern: str) -> 
     assert [name for name in unseen if trained[name] == trained["base"]] == []
 
 
+@pytest.mark.ci
 def test_keep_is_seen(tmp_path: Path) -> None:
     for keep in (1, 3):
         outcome(tmp_path / str(keep), save_every=1, keep=keep)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.preflight import prepare
 from tests.support.reference import Regression, distance, train_plainly
 from torch import Tensor, nn
 
@@ -15,13 +16,14 @@ import weft
 from weft.errors import Incompatible, MemberFailed
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 EQUAL = 1e-9
 
 
 def off(task: weft.Task, pattern: str, path: Path, **options: Any) -> float:
-    weft.run(task, pattern, pattern_options=options, dtype="float64", steps=4, batch=24, workers=2, run_dir=path)
+    settings: dict[str, Any] = {"dtype": "float64", "steps": 4, "batch": 24, "workers": 2, "run_dir": path}
+    weft.run(task, pattern, "local" if pattern == "pipeline" else "inprocess", pattern_options=options, **settings)
     return distance(final_parameters(path), train_plainly(task, steps=4, batch=24))
 
 
@@ -29,27 +31,18 @@ def layers(*between: nn.Module) -> nn.Sequential:
     return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), *between, nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 1))
 
 
-class Marked(Regression):
-    def model(self) -> nn.Module:
-        model = layers()
-        model[0].weight.rate = 0.001
-        return model
-
-    def optimizer(self, params: Any) -> torch.optim.Optimizer:
-        return torch.optim.SGD([{"params": [p], "lr": getattr(p, "rate", 0.1)} for p in params])
-
-
-@pytest.mark.parametrize("pattern", ["ps", "sharded", "tensor", "pipeline"])
-def test_the_optimizer_sees_attributes_of_parameters(pattern: str, tmp_path: Path) -> None:
-    assert off(Marked(), pattern, tmp_path, **({"servers": 2} if pattern == "ps" else {})) < EQUAL
-
-
 class Spectral(Regression):
     def model(self) -> nn.Module:
         return layers(nn.utils.spectral_norm(nn.Linear(8, 8)))
 
 
-@pytest.mark.parametrize(("pattern", "options"), [("pipeline", {}), ("allreduce", {"accumulate": 2})])
+@pytest.mark.parametrize(
+    ("pattern", "options"),
+    [
+        pytest.param("pipeline", {}, marks=pytest.mark.multiprocess),
+        pytest.param("allreduce", {"accumulate": 2}, marks=pytest.mark.unit),
+    ],
+)
 def test_buffers_that_each_micro_batch_moves_are_told(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="weight_u.*each micro-batch"):
         off(Spectral(), pattern, tmp_path, **options)
@@ -72,9 +65,9 @@ class Taught(Regression):
         return WithTeacher()
 
 
-def test_assigning_data_is_refused_where_tensors_are_cut(tmp_path: Path) -> None:
+def test_assigning_data_is_refused_where_tensors_are_cut() -> None:
     with pytest.raises(Incompatible, match=r"assigns to \.data"):
-        off(Taught(), "tensor", tmp_path)
+        prepare(Taught(), weft.Tensor(), workers=2)
 
 
 def test_writes_that_are_the_same_for_all_batches_need_no_word(tmp_path: Path) -> None:
@@ -99,6 +92,7 @@ class Centred(Regression):
         return layers(Centre())
 
 
+@pytest.mark.unit
 def test_a_parameter_that_the_first_batch_sets_is_told(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match=r"'2\.mean' by the examples"), pytest.raises(MemberFailed):
         off(Centred(), "allreduce", tmp_path)

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.preflight import prepare
 from tests.support.reference import distance
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -18,9 +20,9 @@ from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
-GIVEN = {"workers": 2, "batch": 16, "steps": 6, "dtype": "float64", "seed": 5, "cluster": "local"}
+GIVEN = {"workers": 2, "batch": 16, "steps": 6, "dtype": "float64", "seed": 5, "cluster": "inprocess"}
 
 
 class Langevin(torch.optim.SGD):
@@ -76,7 +78,10 @@ def train(path: Path, rate: str, pattern: Pattern, **more: Any) -> dict[str, Ten
     return final_parameters(path)
 
 
-@pytest.mark.parametrize("pattern", [AllReduce(), LocalSGD(every=1), ParameterServer()], ids=lambda p: p.name)
+@pytest.mark.unit
+@pytest.mark.parametrize(
+    "pattern", rest_full([AllReduce(), LocalSGD(every=1), ParameterServer()]), ids=lambda p: p.name
+)
 def test_the_noise_of_a_step_is_that_of_one_process(tmp_path: Path, pattern: Pattern) -> None:
     one = train(tmp_path / "one", "", AllReduce(), workers=1)
     assert distance(train(tmp_path / "two", "", pattern), one) < 1e-9
@@ -93,6 +98,7 @@ def test_a_rate_by_the_number_of_calls_is_that_of_one_process(tmp_path: Path) ->
     assert distance(train(tmp_path / "two", "calls", AllReduce()), one) < 1e-9
 
 
+@pytest.mark.unit
 @pytest.mark.parametrize(
     ("rate", "pattern", "cause"),
     [
@@ -100,7 +106,6 @@ def test_a_rate_by_the_number_of_calls_is_that_of_one_process(tmp_path: Path) ->
         ("loss", ParameterServer(), "goes by what Task.loss leaves"),
         ("calls", ParameterServer(), "not counted once a step"),
         ("clock", AllReduce(), "after step 1 the workers' models differ"),
-        ("", Mesh(data=2, sharded=1), "draws random numbers"),
     ],
 )
 def test_a_step_that_workers_would_make_in_different_ways_is_refused(
@@ -108,6 +113,12 @@ def test_a_step_that_workers_would_make_in_different_ways_is_refused(
 ) -> None:
     with pytest.raises(WeftError, match=f"(?s){cause}"):
         train(tmp_path, rate, pattern)
+
+
+@pytest.mark.unit
+def test_a_random_step_is_rejected_for_replicated_shards() -> None:
+    with pytest.raises(WeftError, match="draws random numbers"):
+        prepare(Task(), Mesh(data=2, sharded=1), workers=2)
 
 
 def test_copies_that_drift_apart_later_are_told(tmp_path: Path) -> None:
@@ -130,10 +141,11 @@ class Falls(Task):
         return loss
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [AllReduce(shared_step="on"), Sharded()], ids=lambda p: p.name)
 def test_rates_that_drift_apart_are_told_where_no_copies_can_be_compared(tmp_path: Path, pattern: Pattern) -> None:
     with pytest.warns(UserWarning, match="the workers' learning rates.* differ"):
-        weft.run(Falls(), pattern=pattern, run_dir=tmp_path, **GIVEN | {"steps": 40, "batch": 6})
+        weft.run(Falls(), pattern=pattern, run_dir=tmp_path, **GIVEN | {"steps": 40, "batch": 6, "cluster": "local"})
 
 
 class Backward(Task):
@@ -154,5 +166,6 @@ def test_a_loss_that_goes_back_itself_does_so_where_it_is_alone(tmp_path: Path) 
     assert weft.run(Backward(), run_dir=tmp_path / "one", **GIVEN | {"workers": 1})
 
 
+@pytest.mark.multiprocess
 def test_parts_of_a_model_may_be_given_noise_of_their_own(tmp_path: Path) -> None:
-    assert train(tmp_path, "", Sharded())
+    assert train(tmp_path, "", Sharded(), cluster="local")

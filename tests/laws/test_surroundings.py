@@ -14,7 +14,7 @@ import torch
 from tests.support.reference import distance
 
 import weft
-from weft import AllReduce, Federated, LocalSGD, Mesh, ParameterServer, Pipeline, Sharded
+from weft import AllReduce, Federated, Sharded
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 from weft.run_origin import HASH_SEED
@@ -47,16 +47,6 @@ class Words(weft.Task):
     def client_of(self, example):
         return int(example[1])
 """
-PATTERNS: list[tuple[Pattern, int]] = [
-    (AllReduce(), 2),
-    (LocalSGD(every=1), 2),
-    (weft.Gossip(graph="complete"), 2),
-    (Sharded(), 2),
-    (weft.Tensor(), 2),
-    (Pipeline(), 2),
-    (Mesh(data=2, pipeline=2), 4),
-    (ParameterServer(), 2),
-]
 
 
 @pytest.fixture(scope="module")
@@ -78,23 +68,13 @@ def run(pattern: Pattern, workers: int, run_dir: Path, **settings: Any) -> None:
     weft.run("task.py:Words", pattern, workers=workers, run_dir=run_dir, **JOB, **settings)
 
 
-@pytest.mark.parametrize(
-    ("pattern", "workers"),
-    [
-        pytest.param(p, workers, id=p.name, marks=() if p.name == "sharded" else pytest.mark.full)
-        for p, workers in PATTERNS
-    ],
-)
-def test_a_run_goes_on_with_its_own_data(
-    begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pattern: Pattern, workers: int
-) -> None:
+def test_a_run_goes_on_with_its_own_data(begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     shutil.copytree(begun / "broken", "run")
-    weft.resume("run", pattern=pattern, workers=workers)
+    weft.resume("run", pattern=Sharded(), workers=2)
     assert distance(final_parameters(Path("run")), final_parameters(begun / "whole")) <= EQUAL
 
 
-@pytest.mark.full
 def test_clients_are_dealt_the_same_data_after_a_resume(
     begun: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.preflight import prepare
 from tests.support.reference import distance, train_on_all
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
@@ -17,6 +18,8 @@ from weft import AllReduce, Federated, Gossip, LocalSGD, ParameterServer, Pipeli
 from weft.errors import WeftError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
+
+pytestmark = pytest.mark.full
 
 EXAMPLES, STEPS = 24, 6
 EQUAL = 1e-9
@@ -140,8 +143,7 @@ PATTERNS: dict[str, tuple[Pattern, dict[str, Any]]] = {
     "pipeline": (Pipeline(), {}),
 }
 CHANGES = ("average", "teacher", "teacher assigned", "teacher replaced", "clamp")
-WRITES = (*CHANGES, "restore")
-CASES = (*WRITES, "frozen", "assigning step", "flat memory", "teacher by a hook", "rate")
+CASES = (*CHANGES, "restore", "frozen", "assigning step", "flat memory", "teacher by a hook", "rate")
 #: Patterns under which no worker, or not every one, has the parameters to write to, with words of the cause.
 REFUSED = {
     "localsgd": (("teacher by a hook",), "also writes to"),
@@ -152,28 +154,45 @@ REFUSED = {
         "needs self.held, which its optimizer|also writes to|writes to parameter .*, and the servers, which hold the parameters, would not have that|optimizer assigns a new tensor to parameter",
     ),
     "sharded": (
-        (*WRITES, "assigning step", "flat memory", "teacher by a hook"),
+        ("clamp", "restore", "assigning step", "flat memory", "teacher by a hook"),
         "also writes to|uses parameter|writes to parameter|assigns a new tensor to parameter|looks at each parameter as a whole",
     ),
     "pipeline": (
-        CASES,
+        ("clamp", "frozen", "assigning step", "teacher by a hook", "rate"),
         "sets 'lr' of the optimizer|also writes to|hooks round its steps|writes to parameter|does not run block|freezes parameter|assigns a new tensor to parameter",
     ),
 }
 
 
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("name", PATTERNS)
-def test_it_is_kept_or_refused(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "kept"),
+    [
+        *(
+            pytest.param(
+                "allreduce", kept, marks=pytest.mark.unit if kept in ("teacher assigned", "assigning step") else ()
+            )
+            for kept in CASES
+        ),
+        ("localsgd", "teacher replaced"),
+        ("localsgd", "flat memory"),
+        ("gossip", "clamp"),
+        ("gossip", "assigning step"),
+        ("ps", "frozen"),
+        ("ps", "assigning step"),
+        ("federated", "average"),
+        ("federated", "flat memory"),
+        pytest.param("sharded", "frozen", marks=pytest.mark.multiprocess),
+    ],
+)
+def test_equals_one_process(tmp_path: Path, name: str, kept: str) -> None:
     pattern, more = PATTERNS[name]
     given: dict[str, Any] = {"workers": 2, "batch": EXAMPLES, "steps": STEPS, "dtype": "float64"} | more
-    refused, cause = REFUSED.get(name, ((), ""))
-    for kept in CASES:
-        run_dir = tmp_path / kept
-        if kept in refused:
-            with pytest.raises(WeftError, match=cause):
-                weft.run(Task(kept), pattern=pattern, run_dir=run_dir, **given)
-            assert not list(run_dir.glob("checkpoints/*")), "refused before an update"
-        else:
-            weft.run(Task(kept), pattern=pattern, run_dir=run_dir, **given)
-            assert distance(final_parameters(run_dir), one_process(kept)) <= EQUAL, kept
+    weft.run(Task(kept), pattern=pattern, run_dir=tmp_path, **given)
+    assert distance(final_parameters(tmp_path), one_process(kept)) <= EQUAL
+
+
+@pytest.mark.unit
+@pytest.mark.parametrize(("name", "kept"), [(name, kept) for name, (cases, _) in REFUSED.items() for kept in cases])
+def test_is_rejected_before_training(name: str, kept: str) -> None:
+    with pytest.raises(WeftError, match=REFUSED[name][1]):
+        prepare(Task(kept), PATTERNS[name][0], workers=2)

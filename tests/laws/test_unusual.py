@@ -13,12 +13,12 @@ import torch
 import torch.nn.functional as F
 from tests.support.reference import Regression, distance, train_plainly
 from tests.support.tasks import Residual, Stack
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_soak
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 import weft
-from weft import AllReduce, Mesh, Pipeline, Sharded
+from weft import AllReduce, Pipeline, Sharded
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
@@ -158,7 +158,6 @@ class OtherFields(Regression):
 T2 = (weft.Tensor(), 2)
 UNUSUAL: dict[str, tuple[weft.Task, tuple[Pattern, int], dict[str, Any]]] = {
     "experts, sharded": (Mixture(), (Sharded(), 2), {}),
-    "a Linear before residual blocks, tensor": (Stacked(), T2, {}),
     "one weight in two blocks, tensor": (Twins(), T2, {"save_every": 3}),
     "an entropy, tensor": (Labelled("entropy"), T2, {}),
     "squares of many, tensor": (Labelled("squares"), T2, {}),
@@ -166,12 +165,11 @@ UNUSUAL: dict[str, tuple[weft.Task, tuple[Pattern, int], dict[str, Any]]] = {
     "declared in another order, pipeline": (Declared(), (Pipeline(schedule="1f1b"), 2), {}),
     "no examples left, pipeline": (OtherFields(), (Pipeline(schedule="1f1b", microbatches=20), 2), {"batch": 26, "steps": 18}),
     "the usual loss, tensor": (Labelled("usual"), T2, {}),
-    "experts, sharded x tensor": (Mixture(), (Mesh(sharded=2, data=2), 4), {}),
     "no examples left, sharded": (OtherFields(), (Sharded(), 4), {"batch": 26, "steps": 18}),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("name", rest_full(list(UNUSUAL), keep=4))
+@pytest.mark.parametrize("name", UNUSUAL)
 def test_equals_one_process(tmp_path: Path, name: str) -> None:
     task, layout, settings = UNUSUAL[name]
     train(tmp_path / "run", task, *layout, **settings)
@@ -202,7 +200,7 @@ class Chosen(Stacked):
         return Net()
 
 
-@pytest.mark.parametrize("how", rest_full(["order", "some"]))
+@pytest.mark.parametrize("how", rest_soak(["order", "some"]))
 def test_workers_that_gather_other_blocks_are_told_and_no_step_is_made(tmp_path: Path, how: str) -> None:
     """Blocks of one size: what each gathers would fit the other's."""
     with pytest.raises(

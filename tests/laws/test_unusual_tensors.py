@@ -19,7 +19,7 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
 from weft.testing import kill
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 EQUAL = 1e-9
 EXAMPLES, STEPS = 24, 6
@@ -95,18 +95,15 @@ class Remembers(Drawn):
         return Counting()
 
 
-class Transposed(Drawn):
-    def model(self) -> nn.Module:
-        model = super().model()
-        model[0].weight = nn.Parameter(torch.randn(6, 8).t())
-        return model
+class NonContiguous(Drawn):
+    """A channels-last convolution and a transposed weight."""
 
-
-class ChannelsLast(Drawn):
     def model(self) -> nn.Module:
         torch.manual_seed(1)
-        layers = nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 3, (1, 2)), nn.Tanh(), nn.Flatten(), nn.Linear(6, 1)
-        return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+        layers = nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 3, (1, 2)), nn.Tanh(), nn.Flatten(), nn.Linear(6, 8)
+        model = nn.Sequential(*layers, nn.Tanh(), nn.Linear(8, 1)).to(memory_format=torch.channels_last)
+        model[4].weight = nn.Parameter(torch.randn(6, 8).t())
+        return model
 
 
 @pytest.mark.parametrize(
@@ -116,19 +113,19 @@ class ChannelsLast(Drawn):
         (Told(), weft.ParameterServer()),
         (Empty(), weft.ParameterServer()),
         (Remembers(), weft.ParameterServer()),
-        (Remembers(), weft.Sharded()),
-        (Transposed(), weft.Sharded()),
-        (ChannelsLast(), weft.Sharded()),
+        pytest.param(NonContiguous(), weft.Sharded(), marks=pytest.mark.multiprocess),
     ],
     ids=lambda each: type(each).__name__,
 )
 def test_a_run_is_equal_to_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
-    got = final_parameters(weft.run(task, pattern=pattern, run_dir=tmp_path / "run", **settings).run_dir)
+    cluster = "local" if pattern.splits else "inprocess"
+    got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
     truth = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
     assert distance({n: got[n] for n in truth}, truth) < EQUAL
 
 
+@pytest.mark.multiprocess
 def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "pattern": "sharded"}
     with pytest.raises(MemberFailed):
@@ -139,10 +136,11 @@ def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
     assert distance({n: got[n] for n in truth}, truth) < EQUAL
 
 
+@pytest.mark.unit
 def test_a_count_that_is_no_number_is_told(tmp_path: Path) -> None:
     class Both(Drawn):
         def num_examples(self, batch: Any) -> Any:
             return torch.tensor([2, 3])
 
     with pytest.raises(TaskError, match=r"Both.num_examples returned tensor\(\[2, 3\]\): return one number"):
-        weft.run(Both(), steps=1, batch=EXAMPLES, run_dir=tmp_path / "run")
+        weft.run(Both(), cluster="inprocess", steps=1, batch=EXAMPLES, run_dir=tmp_path / "run")

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.preflight import prepare
 from tests.support.reference import Merging, Regression, distance, train_plainly
 from torch import Tensor, nn
 from torch.nn.utils import parametrizations
@@ -15,8 +16,10 @@ from torch.nn.utils import parametrizations
 import weft
 from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
+from weft.patterns.base import Pattern
+from weft.patterns.registry import PATTERNS
 
-pytestmark = pytest.mark.multiprocess
+pytestmark = pytest.mark.full
 
 EQUAL = 1e-9
 
@@ -26,7 +29,7 @@ class Rotary(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.up, self.out = nn.Linear(6, 8), nn.Linear(8, 1)
+        self.up, self.out = parametrizations.weight_norm(nn.Linear(6, 8)), nn.Linear(8, 1)
         self.register_buffer("turn", torch.polar(torch.ones(4), torch.arange(4.0)))
 
     def forward(self, x: Tensor) -> Tensor:
@@ -35,15 +38,10 @@ class Rotary(nn.Module):
 
 
 class Turned(Regression):
+    """A complex buffer and a parametrized weight."""
+
     def model(self) -> nn.Module:
         return Rotary()
-
-
-class Normalised(Regression):
-    """Weights that are made of others at each step."""
-
-    def model(self) -> nn.Module:
-        return nn.Sequential(parametrizations.weight_norm(nn.Linear(6, 12)), nn.Tanh(), nn.Linear(12, 1))
 
 
 class Smooth(Regression):
@@ -76,38 +74,39 @@ class Adapted(Regression):
         return nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
 
 
-def run(task: weft.Task, pattern: str, path: Path) -> dict[str, Tensor]:
-    settings = {"dtype": "float64", "steps": 5, "batch": 24, "seed": 3, "workers": 2}
-    return final_parameters(weft.run(task, pattern=pattern, run_dir=path, **settings).run_dir)
-
-
-@pytest.mark.parametrize("pattern", ["allreduce", "ps", "sharded", "pipeline"])
-@pytest.mark.parametrize("task", [Turned(), Normalised()], ids=lambda task: type(task).__name__)
-def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> None:
-    assert distance(run(task, pattern, tmp_path / "run"), train_plainly(task, steps=5, batch=24, run_seed=3)) < EQUAL
-
-
-@pytest.mark.parametrize("pattern", ["allreduce", "ps"])
-@pytest.mark.parametrize("task", [Smooth(), Hooked()], ids=lambda task: type(task).__name__)
-def test_equals_one_process_where_each_worker_has_the_whole_model(
-    task: weft.Task, pattern: str, tmp_path: Path
-) -> None:
-    assert distance(run(task, pattern, tmp_path / "run"), train_plainly(task, steps=5, batch=24, run_seed=3)) < EQUAL
-
-
-@pytest.mark.parametrize("pattern", ["sharded", "tensor", "pipeline"])
 @pytest.mark.parametrize(
-    ("task", "words"),
-    [(Smooth(), "takes a gradient itself"), (Hooked(), "has a hook on its gradient"), (Compiled(), "torch.compile")],
-    ids=["Smooth", "Hooked", "Compiled"],
+    ("task", "pattern"),
+    [
+        pytest.param(Turned(), "allreduce", marks=pytest.mark.unit),
+        (Smooth(), "allreduce"),
+        (Hooked(), "allreduce"),
+        (Adapted(), "allreduce"),
+        (Turned(), "ps"),
+        (Hooked(), "ps"),
+        (Adapted(), "ps"),
+        pytest.param(Turned(), "sharded", marks=pytest.mark.multiprocess),
+        pytest.param(Adapted(), "pipeline", marks=pytest.mark.multiprocess),
+    ],
+    ids=lambda each: each if isinstance(each, str) else type(each).__name__,
 )
-def test_is_refused_where_the_model_is_taken_apart(task: weft.Task, words: str, pattern: str, tmp_path: Path) -> None:
-    with pytest.raises(Incompatible, match=words):
-        run(task, pattern, tmp_path / "run")
-
-
-@pytest.mark.parametrize("pattern", ["allreduce", "ps", "pipeline"])
-def test_a_layer_that_evaluation_merges_trains_on_after_it(pattern: str, tmp_path: Path) -> None:
+def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> None:
+    """Evaluates during training, because ``Adapted`` merges its adapters in eval mode."""
     settings = {"dtype": "float64", "steps": 5, "batch": 24, "seed": 3, "workers": 2, "eval_every": 2}
-    got = final_parameters(weft.run(Adapted(), pattern=pattern, run_dir=tmp_path, **settings).run_dir)
-    assert distance(got, train_plainly(Adapted(), steps=5, batch=24, run_seed=3)) < EQUAL
+    weft.run(task, pattern, "local" if PATTERNS[pattern].splits else "inprocess", run_dir=tmp_path, **settings)
+    assert distance(final_parameters(tmp_path), train_plainly(task, steps=5, batch=24, run_seed=3)) < EQUAL
+
+
+@pytest.mark.unit
+@pytest.mark.parametrize(
+    ("task", "pattern", "words"),
+    [
+        (Smooth(), weft.Sharded(), "takes a gradient itself"),
+        (Hooked(), weft.Tensor(), "has a hook on its gradient"),
+        (Hooked(), weft.Pipeline(), "has a hook on its gradient"),
+        pytest.param(Compiled(), weft.Sharded(), "torch.compile", marks=pytest.mark.full),
+    ],
+    ids=["Smooth", "Hooked-tensor", "Hooked-pipeline", "Compiled"],
+)
+def test_is_refused_where_the_model_is_taken_apart(task: weft.Task, pattern: Pattern, words: str) -> None:
+    with pytest.raises(Incompatible, match=words):
+        prepare(task, pattern, workers=2)

@@ -17,47 +17,32 @@ TOLD = {"mesh": ["-o", "tensor=2"], "federated": ["-o", "clients=4"]}  # what th
 IN_TURN = """
 import json, sys, weft, weft.cli
 
+print(weft.__file__)
 with weft.warm():
     for command in json.loads(sys.argv[1]):
         weft.cli.app(command, standalone_mode=False)
 """
 
 
-@pytest.mark.full
-@pytest.mark.timeout(600)
+@pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_the_built_wheel_runs_every_pattern(tmp_path: Path) -> None:
-    build = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(tmp_path / "dist"), str(ROOT)]
-    subprocess.run(build, check=True, capture_output=True, timeout=110)
-    (wheel,) = (tmp_path / "dist").glob("*.whl")
     site = tmp_path / "site"
-    install = [
-        sys.executable,
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--no-deps",
-        "--no-index",
-        "--target",
-        str(site),
-        str(wheel),
-    ]
-    subprocess.run(install, check=True, capture_output=True, timeout=110)
-    env = os.environ | {"PYTHONPATH": str(site)}
 
-    def python(*arguments: str) -> str:
+    def python(*arguments: str | Path) -> str:
+        env = os.environ | {"PYTHONPATH": str(site)}
         done = subprocess.run(
-            [sys.executable, *arguments], env=env, cwd=tmp_path, capture_output=True, text=True, timeout=110
+            [sys.executable, *arguments], env=env, cwd=tmp_path, capture_output=True, text=True, timeout=250
         )
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    where = python("-c", "import weft; print(weft.__file__)").strip()
-    assert where.startswith(str(site)), "not the wheel's"
+    python("-m", "build", "--wheel", "--no-isolation", "--outdir", "dist", ROOT)
+    (wheel,) = (tmp_path / "dist").glob("*.whl")
+    python("-m", "pip", "install", "--no-deps", "--no-index", "--no-compile", "--target", site, wheel)
     assert (site / "weft" / "py.typed").exists()
     run = ["run", "digits-mlp", "--workers", "2", "--steps", "1", "--json"]
-    assert json.loads(python("-m", "weft.cli", *run).splitlines()[-1])["steps"] == 1
     commands = [[*run, "--pattern", name, *TOLD.get(name, [])] for name in PATTERNS]
-    results = python("-c", IN_TURN, json.dumps(commands)).splitlines()
+    imported_from, *results = python("-c", IN_TURN, json.dumps(commands)).splitlines()
+    assert Path(imported_from).is_relative_to(site)
     assert [json.loads(line)["steps"] for line in results] == [1] * len(PATTERNS)

@@ -14,7 +14,6 @@ import pytest
 import torch
 from tests.support.reference import distance
 from tests.support.script_workers import on_workers
-from tests.support.tiers import rest_full
 
 ROOT = Path(__file__).parents[2]
 SHORT = {"classifier": "--epochs 2", "gpt": "--steps 10 --no-amp", "accelerate": "--epochs 2"}
@@ -46,7 +45,7 @@ def test_the_page_shows_all_changes(number: int, name: str) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("name", rest_full(SHORT))
+@pytest.mark.parametrize("name", SHORT)
 def test_trains_as_before(tmp_path: Path, name: str) -> None:
     import sklearn.datasets  # noqa: F401  (once, for all that are forked)
 

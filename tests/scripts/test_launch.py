@@ -48,6 +48,7 @@ def logged_steps(run: Path) -> list[int]:
     return [event.step for event in read_events(run / "events.jsonl") if event.kind == "log"]
 
 
+@pytest.mark.ci
 def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None:
     command = [*LAUNCH, "-p", "localsgd", "-o", "every=2", "--track", "tensorboard", "train.py", "--workers", "7", "-o"]
     failed = start(tmp_path, command, TRAINS)
@@ -65,7 +66,6 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     assert any((tmp_path / "run" / "tensorboard").iterdir())
 
 
-@pytest.mark.full
 def test_torchrun_starts_it_again(tmp_path: Path) -> None:
     torchrun = (
         "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 train.py"
@@ -78,10 +78,11 @@ def test_torchrun_starts_it_again(tmp_path: Path) -> None:
     assert logged_steps(tmp_path / "run") == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("script", "status", "said"),
     [
-        ("print()", 2, "gave Weft no model"),
+        pytest.param("print()", 2, "gave Weft no model", marks=pytest.mark.smoke),
         (
             "import os, time\nos.abort() if '\"rank\":1' in os.environ['WEFT_LAUNCH'] else time.sleep(600)",
             1,
@@ -96,6 +97,7 @@ def test_a_script_that_does_not_train_leaves_nothing(tmp_path: Path, script: str
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
 def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: int) -> None:
     (tmp_path / "train.py").write_text("import time\nprint('here')\ntime.sleep(600)")
@@ -108,7 +110,6 @@ def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: in
     assert all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(workers, 10)[1])
 
 
-@pytest.mark.full
 @pytest.mark.hosts
 def test_two_hosts_with_unequal_numbers_of_workers(tmp_path: Path) -> None:
     script = TRAINS.replace("attach()", "attach(insecure=True); torch.manual_seed(0)").replace(

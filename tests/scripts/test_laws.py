@@ -8,6 +8,7 @@ import itertools
 import math
 import pickle
 import random
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ import torch
 import torch.nn.functional as F
 from tests.support.reference import distance
 from tests.support.script_workers import on_workers
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, TensorDataset, WeightedRandomSampler
@@ -129,25 +131,41 @@ def train(attach: Any, kind: str) -> dict[str, Tensor]:
     return model.state_dict() | {"told": torch.tensor([*told, scaler.get_scale() / 65536]).nan_to_num()}
 
 
-SYNCHRONOUS = ("plain", "accumulates", "tokens", "sum", "overflow", "skips late", "skips together", "reentrant")
+def check_equal(scripts: Mapping[str, Callable[[Any], Any]], folder: Path, workers: int, pattern: str) -> None:
+    """Compare each script with itself without Weft. The scripts run in turn, so that the workers start only once."""
+
+    def run_all(attach: Any) -> dict[str, Any]:
+        results = {}
+        for name, script in scripts.items():
+            results[name] = script(attach)
+            torch.manual_seed(len(results))  # a script may end while each rank has its own random state
+        return results
+
+    (expected,) = on_workers(partial(run_all, Plain), folder / "plain", 1)
+    for found in on_workers(partial(run_all, weft.attach), folder, workers, pattern):
+        for name in scripts:
+            assert distance(found[name], expected[name]) < 1e-9, name
+
+
+LOOPS = ("plain", "accumulates", "no_sync", "tokens", "sum", "overflow", "zeros", "thawed", "sparse", "reentrant")
+SKIPS = ("skips", "skips late", "skips together")
 LOADERS = ("weighted", "endless", "generator", "processes", "persistent", "stream", "fetched ahead")
 
 
 @pytest.mark.parametrize(
-    ("pattern", "kind"),
+    ("pattern", "kinds"),
     [
-        *(("allreduce", kind) for kind in (*SYNCHRONOUS, *LOADERS, "no_sync", "zeros", "skips", "sparse", "thawed")),
-        *(("allreduce overlap=on", kind) for kind in ("accumulates", "skips", "reentrant")),
-        *(("sharded", kind) for kind in (*SYNCHRONOUS, "thawed", "skips")),
-        ("sharded reshard=false", "skips"),
-        ("localsgd every=1", "sgd"),
-        ("gossip graph=complete", "sgd"),
+        pytest.param("allreduce", (*LOOPS, *SKIPS), id="allreduce", marks=pytest.mark.smoke),
+        pytest.param("allreduce", LOADERS, id="loaders", marks=pytest.mark.ci),
+        pytest.param("allreduce overlap=on", ("accumulates", "skips", "reentrant"), id="overlap", marks=pytest.mark.ci),
+        pytest.param("sharded", ("tokens", "accumulates"), id="sharded", marks=pytest.mark.smoke),
+        pytest.param("sharded", ("sum", "overflow", "thawed", "reentrant", *SKIPS), id="sharded edge cases"),
+        pytest.param("sharded reshard=false", ("skips",), id="no reshard"),
+        pytest.param("gossip graph=complete", ("sgd",), id="gossip", marks=pytest.mark.smoke),
     ],
 )
-def test_equal_to_the_script_without_weft(tmp_path: Path, pattern: str, kind: str) -> None:
-    (truth,) = on_workers(partial(train, Plain, kind), tmp_path / "plain", 1)
-    for found in on_workers(partial(train, weft.attach, kind), tmp_path, 3, pattern):
-        assert distance(found, truth) < 1e-9
+def test_equal_to_the_script_without_weft(tmp_path: Path, pattern: str, kinds: tuple[str, ...]) -> None:
+    check_equal({kind: partial(train, kind=kind) for kind in kinds}, tmp_path, 3, pattern)
 
 
 def test_alone_it_also_draws_the_same_random_numbers(tmp_path: Path) -> None:
@@ -245,24 +263,24 @@ def evaluation(attach: Any) -> Any:
         return {"mean": mean, "count": torch.tensor(count * 1.0), "all": torch.cat([run.gather(x) for x, _ in loader])}
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("pattern", rest_full(["allreduce", "sharded"]))
+def test_other_loops_are_equal_too(tmp_path: Path, pattern: str) -> None:
+    scripts = [two_models, one_after_the_other, own_checkpoints, time_first_with_a_penalty, evaluation]
+    if pattern == "allreduce":
+        scripts.append(line_search)
+    check_equal({script.__name__: script for script in scripts}, tmp_path, 2, pattern)
+
+
 @pytest.mark.parametrize(
-    ("pattern", "script"),
+    ("pattern", "skipped", "last"),
     [
-        *itertools.product(
-            ("allreduce", "sharded"),
-            (two_models, one_after_the_other, own_checkpoints, time_first_with_a_penalty, evaluation),
-        ),
-        ("allreduce", line_search),
+        pytest.param("localsgd every=3", 2, 5, marks=pytest.mark.smoke),
+        ("localsgd every=3", 3, 7),
+        ("localsgd every=3", 7, 7),
+        ("gossip every=3 graph=complete", 3, 5),
     ],
 )
-def test_other_loops_are_equal_too(tmp_path: Path, pattern: str, script: Any) -> None:
-    (truth,) = on_workers(partial(script, Plain), tmp_path / "plain", 1)
-    for found in on_workers(partial(script, weft.attach), tmp_path, 2, pattern):
-        assert distance(found, truth) < 1e-9
-
-
-@pytest.mark.parametrize("pattern", ["localsgd every=3", "gossip every=3 graph=complete"])
-@pytest.mark.parametrize(("skipped", "last"), [(0, 7), (3, 7), (2, 7), (7, 7), (0, 5)])
 def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, last: int) -> None:
     """Worker 1 does not make step ``skipped``. The loop is left after step ``last`` of 7, and worker 0 alone asks for the model."""
 
@@ -322,10 +340,11 @@ def saving(kind: str, crashes_at: int = 0, noisy: bool = True) -> Any:
 @pytest.mark.parametrize(
     ("pattern", "kind"),
     [
-        *(("allreduce", kind) for kind in ("", "generator", "processes", "stream")),
-        ("allreduce compress=topk:0.1", ""),
+        pytest.param("allreduce compress=topk:0.1", "generator", marks=pytest.mark.smoke),
+        ("allreduce", "processes"),
+        ("allreduce", "stream"),
         ("sharded", ""),
-        ("localsgd every=3 outer=diloco compress=int8", ""),
+        pytest.param("localsgd every=3 outer=diloco compress=int8", "", marks=pytest.mark.ci),
         ("gossip every=3 compress=int8", ""),
         ("gossip rule=tracking", ""),
     ],

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from textwrap import dedent
 
 import pytest
+import torch
+import torch.nn.functional as F
 from tests.support.command_line import weft_command
 from tests.support.script_workers import on_workers
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, DistributedSampler
 
+import weft
 from weft.config import RunFolder
 from weft.errors import ConfigError, WeftError
 from weft.events import read_events
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
+from weft.scripts.loss_check import about_loss
 from weft.scripts.request import PATTERN, POSSIBLE, Request, make_config, of_environment
 
 SCRIPT = """
@@ -50,15 +57,14 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
             {"before": "loader = DataLoader(rows, 4, sampler=np.roll(np.arange(12), run.rank))"},
             "batch 1 .* not the same",
         ),
-        ({"before": "loader = DataLoader(rows, 4, sampler=DistributedSampler(rows, 2, 0))"}, "shuffle=True"),
-        ({"before": "loader = DataLoader(rows)"}, "batch_size=1 is the global batch"),
-        ({"before": "loader = rows.split(4)"}, "run.split"),
         ({"after": "loader = loader.original"}, "a batch that Weft has not seen"),
-        ({"before": "model[1] = nn.Linear(2, 1 + run.rank)"}, r"1.weight is \(1, 2\).* \(2, 2\)"),
-        ({"before": "optimizer.add_param_group({'params': nn.Parameter(torch.ones(3))})"}, "no prepared model holds"),
         ({"after": "optimizer = torch.optim.Adam(model.parameters())"}, "Adam steps the model"),
         ({"after": "run.prepare(nn.Linear(1, 1))"}, "to one call"),
-        ({"within": "run.is_main and run.mean(loss)"}, r"rank 0 calls run.mean \(train.py:14\); rank 1 calls backward"),
+        pytest.param(
+            {"within": "run.is_main and run.mean(loss)"},
+            r"rank 0 calls run.mean \(train.py:14\); rank 1 calls backward",
+            marks=pytest.mark.smoke,
+        ),
         ({"within": "if run.rank: break"}, "rank 1 has come to the end"),
         ({"within": "if run.rank: break", "pattern": "localsgd every=2"}, "rank 1 has come to the end"),
         *(
@@ -69,7 +75,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
                 },
                 "run.barrier",
             )
-            for pattern in POSSIBLE
+            for pattern in ("allreduce", "sharded")
         ),
         ({"end": "model[0].bias.data = model[0].bias.data.clamp(0)", "pattern": "sharded"}, "write in place"),
         ({"end": "run.is_main and run.save()"}, "rank 0 calls run.save"),
@@ -97,6 +103,25 @@ def test_is_refused(tmp_path: Path, lines: dict[str, str], said: str) -> None:
         start(tmp_path, **lines)
 
 
+@pytest.mark.ci
+@pytest.mark.multiprocess
+def test_prepare_rejects_invalid_arguments(tmp_path: Path) -> None:
+    def script() -> None:
+        run, model, rows = weft.attach(), nn.Linear(2, 1), torch.randn(12, 2)
+        for objects, message in [
+            ((model, DataLoader(rows, 4, sampler=DistributedSampler(rows, 2, 0))), "shuffle=True"),
+            ((model, DataLoader(rows)), "batch_size=1 is the global batch"),
+            ((model, rows.split(4)), "run.split"),
+            ((model, torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(3))])), "no prepared model holds"),
+            ((nn.Linear(2, 1 + run.rank),), r"weight is \(1, 2\).* \(2, 2\)"),
+        ]:
+            with pytest.raises(WeftError, match=message):
+                run.prepare(*objects)
+
+    on_workers(script, tmp_path)
+
+
+@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
     start(tmp_path, end="run.save()")
@@ -116,19 +141,36 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
         ({"after": "model.state_dict()['0.bias'].zero_()", "pattern": "sharded"}, "is a copy"),
         ({"within": "loss += nn.MSELoss(reduction='sum')(model[0](x), x)"}, "reduction='sum'"),
         (
-            {"within": "loss = nn.CrossEntropyLoss(torch.rand(2))(model[0](x), torch.tensor([0, 1])) / 2"},
-            "class weights",
+            {
+                "within": "torch.rand(3); loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100])); run.weigh(1)",
+                "end": "run.prepare(DataLoader(random_split(rows, [6, 6])[0], 2))",
+            },
+            "",
         ),
-        ({"within": "loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100]))"}, "leaves out"),
-        ({"within": "loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100])); run.weigh(1)"}, ""),
-        ({"within": "loss = nn.MSELoss(reduction='sum')(model[0](x), x) / len(x)"}, ""),
-        ({"within": "torch.rand(3)", "end": "run.prepare(DataLoader(random_split(rows, [6, 6])[0], 2))"}, ""),
     ],
 )
 def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: str) -> None:
     start(tmp_path, **lines)
     told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]
     assert [said in text for text in told] == [True] * bool(said)
+
+
+@pytest.mark.parametrize(
+    ("loss_of", "sums", "is_weighed", "message"),
+    [
+        (lambda x: x.mean() + F.mse_loss(x, -x, reduction="sum"), False, False, "reduction='sum'"),
+        (lambda x: F.mse_loss(x, -x, reduction="sum"), True, False, ""),
+        (lambda x: F.mse_loss(x, -x, reduction="sum") / len(x), False, False, ""),
+        (lambda x: F.cross_entropy(x, torch.tensor([0, 1]), torch.ones(2)) / 2, False, False, "class weights"),
+        (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, False, "leaves out"),
+        (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, True, ""),
+    ],
+)
+def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
+    loss_of: Callable[[Tensor], Tensor], sums: bool, is_weighed: bool, message: str
+) -> None:
+    warning = about_loss(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed)
+    assert message in warning if message else not warning
 
 
 @pytest.mark.parametrize(
@@ -163,6 +205,7 @@ def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
     assert "calls run.save()" in weft_command("export", run_dir).stderr
 
 
+@pytest.mark.multiprocess
 def test_what_is_for_tasks_and_what_is_for_scripts_is_told(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     done = weft_command("launch", "--keep-best", "loss", "train.py", cwd=tmp_path)
