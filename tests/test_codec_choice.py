@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
+from tests.support.hypothesis_settings import few_examples
 
 from weft.codec_choice import (
     MIN_GAIN,
@@ -65,6 +66,7 @@ def test_a_stronger_codec_must_pay_for_itself() -> None:
     assert choose(WHOLE, [TOPK], link, 25_000_000, between_s=0.1).compress == "topk:0.01"
 
 
+@few_examples
 @given(st.lists(ways, max_size=4), ways, speeds, st.floats(0, 10))
 def test_the_choice_is_never_slower_and_always_worth_it(
     found: list[Way], whole: Way, speed: LinkSpeed, s: float
@@ -81,6 +83,7 @@ def test_the_choice_is_never_slower_and_always_worth_it(
     assert all(total[chosen] < MIN_GAIN * total[way.compress] for way in found[at + 1 :]), "a later one would pay"
 
 
+@few_examples
 @given(ways, ways, st.floats(0, 1e-2))
 def test_below_the_break_even_it_pays_and_above_it_does_not(whole: Way, way: Way, latency_s: float) -> None:
     whole = Way(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)

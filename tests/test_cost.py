@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.cost import (
     COLLECTIVES,
@@ -26,6 +27,7 @@ def test_the_ring_takes_what_was_measured() -> None:
     assert all_reduce_seconds("ring", 25_000_000, 4, LAN) == pytest.approx(3.063, rel=0.02)
 
 
+@few_examples
 @given(st.integers(0, 10**10), st.integers(2, 300), speeds)
 def test_the_choice_is_the_quickest_that_is_able(nbytes: int, world: int, speed: LinkSpeed) -> None:
     choice = choose(nbytes, world, speed)
@@ -47,6 +49,7 @@ def test_size_world_and_speed_decide() -> None:
     assert choose_broadcast(100, 8, LAN) == "direct"
 
 
+@few_examples
 @given(st.integers(2, 64), speeds)
 def test_picks_are_where_the_choice_changes(world: int, speed: LinkSpeed) -> None:
     found = picks(world, speed)

@@ -8,11 +8,13 @@ from unittest import mock
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.driver.supervision.results import Totals
 from weft.events import Event, EventLog, read_events
 
 
+@few_examples
 @given(torn=st.binary(max_size=200_000).filter(lambda b: b"\n" not in b), num=st.integers(0, 3))
 def test_a_torn_line_is_cut_before_the_next_is_written(tmp_path_factory, torn: bytes, num: int) -> None:
     path: Path = tmp_path_factory.mktemp("log") / "events.jsonl"

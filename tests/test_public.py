@@ -6,6 +6,8 @@ import inspect
 import subprocess
 import sys
 
+import pytest
+
 import weft
 from weft import run_settings
 from weft.config import SETTING_NAMES
@@ -26,6 +28,8 @@ def test_run_stays_a_function() -> None:
     assert weft.run is weft.driver.run
 
 
+@pytest.mark.smoke
+@pytest.mark.multiprocess
 def test_importing_and_help_do_not_import_torch() -> None:
     code = (
         "import sys, weft, weft.cli, weft.driver, weft.validation, weft.patterns.registry, weft.clusters.local, weft.clusters.torchrun, weft.report.terminal\n"

@@ -21,7 +21,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.preflight.data_samples import sample_of, samples_of
 from weft.run_origin import HASH_SEED, Launch, Origin, Sample, differing, hash_seed_for
-from weft.testing import kill
+from weft.testing import kill, raise_error
 
 SETTINGS = {"partition": "shuffle", "steps": 5}
 
@@ -107,11 +107,16 @@ def test_a_resume_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pyt
     assert not list(other.iterdir()), "nothing of the run is written where it was resumed"
 
 
-@pytest.mark.multiprocess
+@pytest.mark.full
 def test_a_run_of_before_surroundings_were_kept_still_opens(tmp_path: Path) -> None:
     with pytest.raises(weft.MemberFailed):
         weft.run(
-            "digits-mlp", workers=2, steps=8, save_every=2, run_dir=tmp_path / "run", faults=[kill(rank=1, step=5)]
+            "digits-mlp",
+            cluster="inprocess",
+            steps=8,
+            save_every=2,
+            run_dir=tmp_path / "run",
+            faults=[raise_error(rank=0, step=5)],
         )
     (tmp_path / "run" / "origin.json").unlink()
     assert weft.resume(tmp_path / "run").steps == 8
@@ -161,6 +166,7 @@ def test_a_sample_of_anything() -> None:
     assert isinstance(sample_of(itself), Sample)
 
 
+@pytest.mark.smoke
 def test_other_data_than_when_the_run_began_is_told(tmp_path: Path) -> None:
     """In threads of this program no hash seed can be set."""
     data = tmp_path / "words.txt"

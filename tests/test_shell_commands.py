@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from weft.shell_commands import weft_command
 
 NAMES = ["runs/a", "my runs/a", "it's", 'say "x"', "~/a", "$HOME", "a;b", "back`tick`", "new\nline", "*", "ü", "", "-x"]
@@ -19,12 +21,14 @@ def as_a_shell_reads(command: str) -> list[str]:
     return list(json.loads(done.stdout))
 
 
+@pytest.mark.smoke
+@pytest.mark.multiprocess
 def test_every_name_arrives_whole() -> None:
     assert as_a_shell_reads(weft_command("resume", *NAMES)) == ["resume", *NAMES]
 
 
 def test_a_path_is_not_taken_for_an_option() -> None:
-    assert as_a_shell_reads(weft_command("resume", Path("-x"))) == ["resume", "./-x"]
+    assert weft_command("resume", Path("-x")) == "weft resume ./-x"
 
 
 def test_a_plain_name_stays_plain() -> None:

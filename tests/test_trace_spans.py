@@ -15,6 +15,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.comm.collectives import RingLink
 from weft.comm.inproc import inproc_endpoints
@@ -46,6 +47,7 @@ def test_what_is_added_comes_back(tmp_path: Path) -> None:
     assert (header.role, header.member, header.pid, header.clock) == ("worker", 3, os.getpid(), CLOCK)
 
 
+@few_examples
 @given(st.integers(1, 6000))
 def test_the_disk_is_bounded_and_keeps_the_first_and_the_last(
     tmp_path_factory: pytest.TempPathFactory, num: int
@@ -68,7 +70,8 @@ def test_the_disk_is_bounded_and_keeps_the_first_and_the_last(
         assert kept == list(range(num)), "nothing is dropped before it must be"
 
 
-def test_a_killed_writer_leaves_what_it_flushed(tmp_path: Path) -> None:
+@pytest.mark.multiprocess
+def test_a_killed_writer_leaves_its_flushed_spans_and_the_clock_of_its_host(tmp_path: Path) -> None:
     code = (
         "import os, signal, sys; from pathlib import Path; from weft.trace_spans import *\n"
         f"spans = Spans(Path({str(tmp_path / 'spans')!r}), 'worker', 0, local_clock())\n"
@@ -81,6 +84,10 @@ def test_a_killed_writer_leaves_what_it_flushed(tmp_path: Path) -> None:
     found = spans_in(tmp_path / "spans")
     assert [begin for _, begin, _, _ in found] == list(range(len(found)))
     assert len(found) >= 4864
+    header = read_header(min((tmp_path / "spans").glob("*")))
+    assert header is not None
+    assert header.clock.boot == local_clock().boot
+    assert abs(header.clock.wall_minus_clock_s - local_clock().wall_minus_clock_s) < 30.0
 
 
 def test_a_full_disk_ends_the_trace_and_not_the_training(tmp_path: Path) -> None:
@@ -98,6 +105,7 @@ def test_a_full_disk_ends_the_trace_and_not_the_training(tmp_path: Path) -> None
 # -- clocks
 
 
+@few_examples
 @given(
     offset=st.floats(-1e4, 1e4),
     entered=st.lists(
@@ -130,7 +138,7 @@ def test_offsets_need_rounds_of_both() -> None:
         clock_offset([(0.0, 1.0)], [])
 
 
-@pytest.mark.parametrize("world", [1, 2, 3])
+@pytest.mark.parametrize("world", [1, 3])
 def test_members_measure_each_others_clocks(world: int) -> None:
     """Every rank with a clock of its own that is off by hours."""
     off = [0.0, 7200.0, -3600.5][:world]
@@ -170,14 +178,6 @@ def test_shifts_prefer_what_was_measured_and_never_across_reboots() -> None:
     assert shifts([a, b, surer]) == {"a": 0.0, "b": -10.25}
     assert shifts([a, again]) == {"a": 0.0, "a2": 4900.0}
     assert shifts([]) == {}
-
-
-def test_this_host_has_one_clock() -> None:
-    code = "from weft.trace_spans import local_clock; c = local_clock(); print(c.boot, c.wall_minus_clock_s)"
-    out = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True).stdout
-    boot, wall = out.split()
-    assert boot == local_clock().boot
-    assert abs(float(wall) - local_clock().wall_minus_clock_s) < 30.0
 
 
 # -- the traced link

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 from tests.support.recorded_runs import event, make_folder
+from tests.support.tiers import rest_full
 
 import weft
 from weft.comparison.entries import parse_entries
@@ -42,6 +43,7 @@ class Prints(weft.Observer):
         print(event.kind)
 
 
+@pytest.mark.smoke
 def test_a_terminal_shows_progress_and_stdout_stays_the_programs(capsys: pytest.CaptureFixture[str]) -> None:
     with redirect_stderr(Screen()) as screen, pytest.raises(weft.MemberFailed):
         weft.run("digits-mlp", **JOB, run_dir="run", faults=[raise_error(rank=0, step=4)], observer=Prints())
@@ -53,7 +55,7 @@ def test_a_terminal_shows_progress_and_stdout_stays_the_programs(capsys: pytest.
         assert text in screen.getvalue()
 
 
-@pytest.mark.parametrize(("stream", "quiet"), [(Screen, True), (io.StringIO, False)])
+@pytest.mark.parametrize(("stream", "quiet"), rest_full([(Screen, True), (io.StringIO, False)]))
 def test_silence(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, stream: type, quiet: bool
 ) -> None:
@@ -70,6 +72,7 @@ def test_warnings_stay_pythons(quiet: bool) -> None:
     assert (caught[0].filename, screen.getvalue()) == (__file__, "")
 
 
+@pytest.mark.full
 def test_a_notebook_updates_one_output(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     display = Mock()
     shell = SimpleNamespace(kernel=object())
@@ -85,6 +88,7 @@ def test_a_notebook_updates_one_output(capsys: pytest.CaptureFixture[str], monke
     assert HIDE_CURSOR not in out + err
 
 
+@pytest.mark.full
 def test_an_observer_need_not_derive() -> None:
     heard: list[Event] = []
     weft.run("digits-mlp", **JOB, observer=SimpleNamespace(on_event=heard.append))

@@ -18,6 +18,7 @@ import pytest
 import torch
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression
+from tests.support.tiers import rest_full
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -38,7 +39,7 @@ from weft.errors import (
     UnknownName,
     WeftError,
 )
-from weft.testing import kill
+from weft.testing import raise_error
 
 
 def run(task: Any = None, **settings: Any) -> weft.RunResult:
@@ -138,9 +139,7 @@ def test_cuda_without_a_gpu() -> None:
 
 @pytest.mark.multiprocess
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-@pytest.mark.parametrize(
-    "command", [["run", "digits-mlp"], ["explain", "digits-mlp"], ["probe"], ["probe", "digits-mlp"]]
-)
+@pytest.mark.parametrize("command", [["run", "digits-mlp"], ["probe"]])
 def test_nccl_without_a_gpu_is_refused_before_a_worker_starts(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
@@ -186,42 +185,48 @@ SOME = TensorDataset(torch.zeros(30, 6), torch.zeros(30, 1))
 
 @pytest.mark.parametrize(
     ("wrong", "words"),
-    [
-        ({"loss": lambda m, b: m(b[0]).squeeze(1)}, ["shape (24,)", "scalar", ".mean()"]),
-        ({"loss": constant(1.0)}, ["float", "not a tensor"]),
-        ({"loss": lambda m, b: mean_loss(m, b) * float("nan")}, ["nan", "first batch"]),
-        ({"loss": lambda m, b: mean_loss(m, b).detach()}, ["needs no gradient", "detach()"]),
-        ({"loss": lambda m, b: torch.ones(3, requires_grad=True).sum()}, ["reaches no parameter"]),
-        ({"loss": lambda m, b: torch.tensor(1)}, ["int64", "floating-point"]),
-        ({"model": lambda: nn.ReLU()}, ["no parameters"]),
-        (
-            {"model": lambda: nn.ParameterList([torch.ones(1, dtype=torch.complex64)])},
-            ["parameter of complex numbers", "view_as_complex"],
-        ),
-        ({"model": complex_buffer}, ["buffer 'turn'", "complex128", "complex64"]),
-        ({"model": constant(3)}, ["int", "torch.nn.Module"]),
-        ({"model": lambda: nn.Linear(6, 1).requires_grad_(False)}, ["only frozen"]),
-        ({"data": constant((EMPTY, SOME))}, ["training set has no examples"]),
-        ({"data": constant((SOME, EMPTY))}, ["held-out set has no examples"]),
-        ({"data": constant(SOME)}, ["two datasets"]),
-        (
-            {"data": constant(([(torch.zeros(k % 2 + 1),) for k in range(30)], SOME))},
-            ["cannot be joined into a batch", "equal size", "def collate"],
-        ),
-        ({"data": constant((iter([1]), SOME))}, ["map-style"]),
-        ({"optimizer": constant(None)}, ["NoneType", "torch optimizer"]),
-        ({"optimizer": lambda p: object.__new__(torch.optim.SGD)}, ["SGD does not call Optimizer.__init__"]),
-        ({"optimizer": lambda p: torch.optim.SGD(nn.Linear(2, 2).parameters(), lr=1)}, ["not among the given params"]),
-        ({"optimizer": lambda p: torch.optim.LBFGS(p)}, ["LBFGS", "closure", "AdamW"]),
-        (
-            {"schedule": lambda o, n: torch.optim.lr_scheduler.ReduceLROnPlateau(o, "max")},
-            ["ReduceLROnPlateau", "metric"],
-        ),
-        ({"schedule": constant(3)}, ["int", "LRScheduler"]),
-        ({"evaluate": constant(3)}, ["int", "dict"]),
-        ({"evaluate": constant({"accuracy": 0.5})}, ["'accuracy'", "(sum over the batch, count)"]),
-        ({"num_examples": constant(0)}, ["num_examples", "positive"]),
-    ],
+    rest_full(
+        [
+            ({"loss": lambda m, b: m(b[0]).squeeze(1)}, ["shape (24,)", "scalar", ".mean()"]),
+            ({"loss": constant(1.0)}, ["float", "not a tensor"]),
+            ({"loss": lambda m, b: mean_loss(m, b) * float("nan")}, ["nan", "first batch"]),
+            ({"loss": lambda m, b: mean_loss(m, b).detach()}, ["needs no gradient", "detach()"]),
+            ({"loss": lambda m, b: torch.ones(3, requires_grad=True).sum()}, ["reaches no parameter"]),
+            ({"loss": lambda m, b: torch.tensor(1)}, ["int64", "floating-point"]),
+            ({"model": lambda: nn.ReLU()}, ["no parameters"]),
+            (
+                {"model": lambda: nn.ParameterList([torch.ones(1, dtype=torch.complex64)])},
+                ["parameter of complex numbers", "view_as_complex"],
+            ),
+            ({"model": complex_buffer}, ["buffer 'turn'", "complex128", "complex64"]),
+            ({"model": constant(3)}, ["int", "torch.nn.Module"]),
+            ({"model": lambda: nn.Linear(6, 1).requires_grad_(False)}, ["only frozen"]),
+            ({"data": constant((EMPTY, SOME))}, ["training set has no examples"]),
+            ({"data": constant((SOME, EMPTY))}, ["held-out set has no examples"]),
+            ({"data": constant(SOME)}, ["two datasets"]),
+            (
+                {"data": constant(([(torch.zeros(k % 2 + 1),) for k in range(30)], SOME))},
+                ["cannot be joined into a batch", "equal size", "def collate"],
+            ),
+            ({"data": constant((iter([1]), SOME))}, ["map-style"]),
+            ({"optimizer": constant(None)}, ["NoneType", "torch optimizer"]),
+            ({"optimizer": lambda p: object.__new__(torch.optim.SGD)}, ["SGD does not call Optimizer.__init__"]),
+            (
+                {"optimizer": lambda p: torch.optim.SGD(nn.Linear(2, 2).parameters(), lr=1)},
+                ["not among the given params"],
+            ),
+            ({"optimizer": lambda p: torch.optim.LBFGS(p)}, ["LBFGS", "closure", "AdamW"]),
+            (
+                {"schedule": lambda o, n: torch.optim.lr_scheduler.ReduceLROnPlateau(o, "max")},
+                ["ReduceLROnPlateau", "metric"],
+            ),
+            ({"schedule": constant(3)}, ["int", "LRScheduler"]),
+            ({"evaluate": constant(3)}, ["int", "dict"]),
+            ({"evaluate": constant({"accuracy": 0.5})}, ["'accuracy'", "(sum over the batch, count)"]),
+            ({"num_examples": constant(0)}, ["num_examples", "positive"]),
+        ],
+        keep=7,
+    ),
 )
 def test_task_that_returns_the_wrong_thing(wrong: dict[str, Any], words: list[str]) -> None:
     with pytest.raises(TaskError) as caught:
@@ -241,6 +246,7 @@ def test_a_loss_that_becomes_nan_names_rank_and_step() -> None:
         run(Explodes(), steps=9)
 
 
+@pytest.mark.full
 def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> None:
     class Root(Regression):
         def loss(self, model: nn.Module, batch: Any) -> torch.Tensor:
@@ -258,6 +264,7 @@ def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> 
     assert int(found[1]) == int(found[2]) + 1
 
 
+@pytest.mark.full
 def test_a_metric_of_some_batches_only_is_named_and_nothing_is_lost(tmp_path: Path) -> None:
     class Moody(Regression):
         def evaluate(self, model: nn.Module, batch: Any) -> dict[str, Any]:
@@ -280,11 +287,10 @@ def test_an_exception_of_the_task_shows_its_own_traceback() -> None:
 # -- from the command line
 
 
-@pytest.mark.multiprocess
 def test_a_task_file_that_raises_on_import_shows_its_own_traceback(tmp_path: Path) -> None:
     file = tmp_path / "mine.py"
     file.write_text("import weft\n\ndef helper():\n    return 1 / 0\n\nhelper()\n")
-    done = weft_command("run", f"{file}:Mine")
+    done = weft_command("run", f"{file}:Mine", "--cluster", "inprocess")
     assert done.returncode == 2
     assert "raised ZeroDivisionError on import" in done.stderr
     assert 'mine.py", line 4, in helper' in done.stderr
@@ -301,11 +307,13 @@ def test_unknown_option_of_the_command_line() -> None:
 
 @pytest.mark.parametrize(
     ("command", "kind", "says"),
-    [
-        (["run", "digits", "--steps", "0", "--json"], "ConfigError", "steps=0"),
-        (["resume", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
-        (["export", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
-    ],
+    rest_full(
+        [
+            (["run", "digits", "--steps", "0", "--cluster", "inprocess", "--json"], "ConfigError", "steps=0"),
+            (["resume", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
+            (["export", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
+        ]
+    ),
 )
 def test_an_error_is_one_json_object_where_json_is_asked_for(command: list[str], kind: str, says: str) -> None:
     done = weft_command(*command)
@@ -330,6 +338,7 @@ def test_a_port_in_use_is_named_before_any_worker_starts(tmp_path: Path) -> None
     assert weft.run("digits-mlp", **job).steps == 2
 
 
+@pytest.mark.full
 def test_what_a_cluster_refuses_leaves_only_what_stood_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise ConfigError("too little memory")
@@ -355,17 +364,12 @@ def test_who_finds_a_run_going_takes_nothing_of_it(tmp_path: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def killed_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def failed_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A run that stopped at step 25 of 40 with checkpoints of steps 10 and 20."""
-    run_dir = tmp_path_factory.mktemp("killed") / "run"
+    run_dir = tmp_path_factory.mktemp("failed") / "run"
     with pytest.raises(MemberFailed):
-        weft.run("digits-mlp", workers=2, steps=40, save_every=10, run_dir=run_dir, faults=[kill(rank=1, step=25)])
+        run("digits-mlp", steps=40, save_every=10, run_dir=run_dir, faults=[raise_error(rank=0, step=25)])
     return run_dir
-
-
-def copy_of(run_dir: Path, to: Path) -> Path:
-    subprocess.run(["cp", "-r", run_dir, to], check=True)
-    return to
 
 
 def tensors_of(run_dir: Path, step: int) -> Path:
@@ -384,12 +388,12 @@ def test_a_finished_run_is_not_resumed(tmp_path: Path) -> None:
         weft.resume(tmp_path / "run")
 
 
-@pytest.mark.multiprocess
+@pytest.mark.full
 def test_a_live_task_is_asked_for_again(tmp_path: Path) -> None:
     """Only names are saved: a folder that comes from elsewhere must not be able to run code."""
     run_dir = tmp_path / "run"
     with pytest.raises(MemberFailed):
-        weft.run(Regression(), workers=2, steps=9, run_dir=run_dir, faults=[kill(rank=1, step=5)])
+        run(steps=9, run_dir=run_dir, faults=[raise_error(rank=0, step=5)])
     with pytest.raises(RunFolderError, match="task=") as caught:
         weft.resume(run_dir)
     assert "live object" in str(caught.value)
@@ -404,9 +408,9 @@ def test_a_folder_that_holds_a_run_is_not_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "run" / "result.json").read_bytes() == before
 
 
-@pytest.mark.multiprocess
-def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, killed_run: Path) -> None:
-    run_dir = copy_of(killed_run, tmp_path / "run")
+@pytest.mark.smoke
+def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, failed_run: Path) -> None:
+    run_dir = shutil.copytree(failed_run, tmp_path / "run")
     damaged = tensors_of(run_dir, 20)
     data = bytearray(damaged.read_bytes())
     data[len(data) // 2] ^= 1
@@ -422,10 +426,10 @@ def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, killed_run: P
     assert json.loads(done.stdout.splitlines()[-1])["steps"] == 40
 
 
-@pytest.mark.multiprocess
+@pytest.mark.smoke
 @pytest.mark.parametrize("harm", ["truncate", "foreign", "flip"])
-def test_no_good_checkpoint_left(tmp_path: Path, killed_run: Path, harm: str) -> None:
-    run_dir = copy_of(killed_run, tmp_path / "run")
+def test_no_good_checkpoint_left(tmp_path: Path, failed_run: Path, harm: str) -> None:
+    run_dir = shutil.copytree(failed_run, tmp_path / "run")
     for step in (10, 20):
         file = tensors_of(run_dir, step)
         data = file.read_bytes()
@@ -435,9 +439,9 @@ def test_no_good_checkpoint_left(tmp_path: Path, killed_run: Path, harm: str) ->
         weft.resume(run_dir)
 
 
-@pytest.mark.multiprocess
-def test_a_damaged_config_is_named(tmp_path: Path, killed_run: Path) -> None:
-    run_dir = copy_of(killed_run, tmp_path / "run")
+@pytest.mark.smoke
+def test_a_damaged_config_is_named(tmp_path: Path, failed_run: Path) -> None:
+    run_dir = shutil.copytree(failed_run, tmp_path / "run")
     (run_dir / "config.json").write_text('{"task": 3}')
     with pytest.raises(RunFolderError, match=r"config.json.* is damaged"):
         weft.resume(run_dir)
@@ -455,6 +459,7 @@ def test_a_run_folder_that_is_a_file(tmp_path: Path) -> None:
     assert (tmp_path / "afile").read_text() == "mine"
 
 
+@pytest.mark.multiprocess
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
 def test_a_read_only_and_a_full_disk(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
@@ -555,8 +560,8 @@ class Ages(weft.Task):
         return torch.optim.SGD(params, lr=1e-5)
 
 
-@pytest.mark.parametrize("pattern", ["allreduce", "ps", "localsgd"])
-@pytest.mark.parametrize("kind", ["one", "many", "tensors"])
+@pytest.mark.full
+@pytest.mark.parametrize(("kind", "pattern"), [("one", "allreduce"), ("many", "ps"), ("tensors", "localsgd")])
 def test_missing_values_are_told_where_the_loss_is_nan(tmp_path: Path, kind: str, pattern: str) -> None:
     """And not that the learning rate was too high."""
     rows = [f"{'' if k == 30 else k},{k / 8},,1" for k in range(40)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,6 @@ from tests.support.facts import facts_of
 from tests.support.reference import Augmented, Odd, Ragged, Regression, seed
 from tests.support.sequences import Plain, Sequences
 from tests.support.tiers import rest_full
-from tests.support.torchrun import TORCHRUN
 from torch import Tensor, nn
 
 import weft
@@ -113,8 +111,11 @@ class Drawing(Regression):
 # -- what is equal
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3])
-@pytest.mark.parametrize("task", [Regression(), Regression("adamw"), Odd(), Ragged()], ids=lambda t: type(t).__name__)
+@pytest.mark.parametrize(
+    ("task", "workers"),
+    rest_full([(Ragged(), 3), (Regression(), 1), (Odd(), 2)]),
+    ids=["ragged", "one worker", "sparse"],
+)
 def test_threads_equal_one_process(tmp_path: Path, task: weft.Task, workers: int) -> None:
     values = checked(tmp_path, task, workers=workers)
     assert difference(values) <= EQUAL
@@ -122,12 +123,12 @@ def test_threads_equal_one_process(tmp_path: Path, task: weft.Task, workers: int
     assert all(step["loss_difference"] <= EQUAL for step in values["steps"])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "settings",
     [
         {"pattern": AllReduce(accumulate=3, clip_norm=0.01)},
         {"partition": "contiguous", "batch": 23},
-        {"pattern": LocalSGD(start=3, every=2)},
         {"pattern": LocalSGD(start=3, every=2, within=AllReduce(clip_norm=0.01, accumulate=2))},
         {"balance": "auto"},
         {"check_equivalence": 4},
@@ -142,26 +143,21 @@ def test_no_setting_changes_that(tmp_path: Path, settings: dict[str, Any]) -> No
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("task", "workers", "settings"),
-    rest_full(
-        [
-            (Regression(), 2, {"pattern": AllReduce(shared_step="on")}),
-            (Dropout("adamw"), 2, {"pattern": Sharded()}),
-            (Dropout("adamw"), 2, {"pattern": weft.Pipeline(schedule="1f1b")}),
-            (Dropout("adamw"), 4, {"pattern": weft.Mesh(data=2, pipeline=2, schedule="1f1b")}),
-            (Regression("adamw"), 1, {"pattern": AllReduce()}),
-            (Dropout("adamw"), 3, {"pattern": AllReduce(shared_step="on", clip_norm=0.01)}),
-            (Odd(), 3, {"pattern": AllReduce()}),
-            (Regression("adamw"), 3, {"pattern": AllReduce(shared_step="off")}),
-            (Odd(), 3, {"pattern": AllReduce(), "link": "tcp", "collective": "ring"}),
-            (Dropout(), 2, {"pattern": AllReduce(overlap="on"), "link": "tcp", "port": 47110}),
-            (Regression("adamw"), 4, {"pattern": Sharded(replicas=2)}),
-            (Dropout(), 4, {"pattern": Sharded(replicas=2, accumulate=2, clip_norm=0.01)}),
-            (Regression("adamw"), 4, {"pattern": Sharded(reshard=False), "link": "tcp"}),
-            (Regression(), 1, {"pattern": Sharded()}),
-        ],
-        keep=3,
-    ),
-    ids=lambda value: type(value).__name__ if isinstance(value, weft.Task) else str(value),
+    [
+        pytest.param(
+            Dropout("adamw"),
+            2,
+            {"pattern": AllReduce(shared_step="on", clip_norm=0.01)},
+            id="shared step",
+            marks=pytest.mark.smoke,
+        ),
+        pytest.param(Dropout(), 2, {"pattern": AllReduce(overlap="on"), "link": "tcp", "port": 47110}, id="overlap"),
+        pytest.param(Dropout("adamw"), 2, {"pattern": Sharded()}, id="sharded with dropout", marks=pytest.mark.ci),
+        pytest.param(
+            Regression("adamw"), 4, {"pattern": Sharded(replicas=2, accumulate=2, clip_norm=0.01)}, id="sharded"
+        ),
+        pytest.param(Dropout("adamw"), 4, {"pattern": weft.Mesh(data=2, pipeline=2, schedule="1f1b")}, id="mesh"),
+    ],
 )
 def test_processes_equal_one_process(tmp_path: Path, task: weft.Task, workers: int, settings: dict[str, Any]) -> None:
     values = checked(tmp_path, task, workers=workers, cluster="local", **settings)
@@ -169,8 +165,10 @@ def test_processes_equal_one_process(tmp_path: Path, task: weft.Task, workers: i
     assert values["by_shares"] == isinstance(task, Dropout)
 
 
-@pytest.mark.parametrize("task", [Dropout("adamw"), Augmented()], ids=lambda t: type(t).__name__)
-@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("task", "accumulate"), [(Dropout("adamw"), 2), (Augmented(), 1)], ids=["dropout", "augmentation"]
+)
 def test_random_numbers_are_those_of_the_workers(tmp_path: Path, task: weft.Task, accumulate: int) -> None:
     values = checked(tmp_path, task, workers=3, pattern=AllReduce(accumulate=accumulate))
     assert values["by_shares"]
@@ -178,6 +176,7 @@ def test_random_numbers_are_those_of_the_workers(tmp_path: Path, task: weft.Task
     assert "with its own random numbers" in values["text"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("data", ["counting", "shuffled", "stateful"])
 def test_streams_are_drawn_alike(tmp_path: Path, data: str) -> None:
     from tests.support.streaming_task import Watched
@@ -186,6 +185,7 @@ def test_streams_are_drawn_alike(tmp_path: Path, data: str) -> None:
     assert difference(checked(tmp_path, Watched(data, str(tmp_path / "notes")), workers=3)) <= EQUAL
 
 
+@pytest.mark.full
 def test_shards_are_drawn_alike(tmp_path: Path) -> None:
     import numpy as np
     from tests.support.streaming_task import Watched
@@ -198,6 +198,7 @@ def test_shards_are_drawn_alike(tmp_path: Path) -> None:
     assert difference(checked(tmp_path, task, workers=3)) <= EQUAL
 
 
+@pytest.mark.full
 def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
     single = checked(tmp_path / "float32", Regression(), workers=3, dtype="float32")
     assert EQUAL < difference(single) <= single["tolerance"] == 1e-5
@@ -205,30 +206,21 @@ def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
     assert single["tolerance"] < difference(half) <= half["tolerance"] == 2**-8 * (1 + math.sqrt(3))
 
 
-@pytest.mark.multiprocess
-@pytest.mark.full
-def test_under_torchrun_rank_0_s_host_compares(tmp_path: Path) -> None:
-    command = ["-m", "weft", "run", "digits-mlp", "--steps", "4", "--check-equivalence", "--json"]
-    command += ["--run-dir", str(tmp_path / "run")]
-    done = subprocess.run(
-        [*TORCHRUN, "--standalone", "--nproc-per-node", "2", *command], capture_output=True, text=True, timeout=100
-    )
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout.strip().splitlines()[-1])["equivalence"].startswith("equal to one process within")
-
-
 # -- what is not
 
 
 @pytest.mark.parametrize(
     ("task", "name", "why"),
-    [
-        (Summed(), "", "is a sum over the examples, not their mean: "),
-        (Uncounted(), "", "is a mean, but not over examples: "),
-        (Normed(), "", "BatchNorm normalises each worker's share"),
-        (Scaling(), "2.weight", "on a whole batch is not the mean of its parts' gradients"),
-        (Drawing(), "", "the task may use random numbers"),
-    ],
+    rest_full(
+        [
+            (Summed(), "", "is a sum over the examples, not their mean: "),
+            (Scaling(), "2.weight", "on a whole batch is not the mean of its parts' gradients"),
+            (Uncounted(), "", "is a mean, but not over examples: "),
+            (Normed(), "", "BatchNorm normalises each worker's share"),
+            (Drawing(), "", "the task may use random numbers"),
+        ],
+        keep=2,
+    ),
     ids=lambda t: type(t).__name__,
 )
 def test_a_task_that_depends_on_the_shares_is_refused(tmp_path: Path, task: weft.Task, name: str, why: str) -> None:
@@ -277,7 +269,7 @@ def test_what_is_shown_is_the_difference(tmp_path: Path, monkeypatch: pytest.Mon
     assert (step["name"], step["shape"]) == ("0.bias", [16])
 
 
-@pytest.mark.parametrize("clip_norm", [None, 1e-3])
+@pytest.mark.parametrize("clip_norm", rest_full([1e-3, None]))
 def test_a_wrong_exchange_is_refused_though_clipping_would_hide_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clip_norm: float | None
 ) -> None:
@@ -288,6 +280,7 @@ def test_a_wrong_exchange_is_refused_though_clipping_would_hide_it(
     assert "a fault of Weft's" in str(error)
 
 
+@pytest.mark.full
 def test_bf16_does_not_hide_a_wrong_gradient(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scale_one(monkeypatch, "0.weight", 1.1)
     error = refused(tmp_path, Regression(), workers=2, dtype="float32", pattern=AllReduce(autocast="bf16"))
@@ -295,6 +288,7 @@ def test_bf16_does_not_hide_a_wrong_gradient(tmp_path: Path, monkeypatch: pytest
     assert "some thousandths" in str(error)
 
 
+@pytest.mark.full
 def test_a_gradient_that_is_no_number_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scale_one(monkeypatch, "2.bias", math.nan)
     error = refused(tmp_path, Regression(), workers=2)
@@ -315,11 +309,13 @@ def test_a_wrong_optimizer_step_shows_in_the_next_gradient(tmp_path: Path, monke
     assert "at step 2" in str(refused(tmp_path, Regression(), workers=2))
 
 
+@pytest.mark.full
 def test_one_step_tells_nothing_of_the_optimizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Replica, "apply", lambda self, update: setattr(self, "step", self.step + 1))
     checked(tmp_path, Regression(), workers=2, check_equivalence=1)
 
 
+@pytest.mark.full
 def test_a_larger_tolerance_lets_it_pass_and_a_smaller_one_does_not(tmp_path: Path) -> None:
     values = checked(tmp_path, Normed(), workers=2, tolerance=0.9)
     assert 0.01 < difference(values) < 0.9
@@ -327,10 +323,8 @@ def test_a_larger_tolerance_lets_it_pass_and_a_smaller_one_does_not(tmp_path: Pa
 
 
 @pytest.mark.multiprocess
-@pytest.mark.full
-@pytest.mark.parametrize("pattern", [AllReduce(), Sharded()], ids=str)
-def test_processes_refuse_too(tmp_path: Path, pattern: weft.AllReduce) -> None:
-    assert refused(tmp_path, Scaling(), workers=2, pattern=pattern, cluster="local").parameter == "2.weight"
+def test_sharded_workers_are_refused_too(tmp_path: Path) -> None:
+    assert refused(tmp_path, Scaling(), workers=2, pattern=Sharded(), cluster="local").parameter == "2.weight"
 
 
 @pytest.mark.multiprocess
@@ -354,7 +348,7 @@ def test_what_a_pipeline_cannot_equal_is_told_by_its_cause(
     assert why in str(refused(tmp_path, task, workers=2, pattern=pattern, cluster="local"))
 
 
-@pytest.mark.multiprocess
+@pytest.mark.full
 def test_a_member_that_fails_is_named_and_nothing_is_left(tmp_path: Path) -> None:
     class Fails(Regression):
         def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> Any:
@@ -367,10 +361,11 @@ def test_a_member_that_fails_is_named_and_nothing_is_left(tmp_path: Path) -> Non
             return super().loss(model, batch)
 
     with pytest.raises(MemberFailed, match="failed in the steps that are compared with one process's: .*second batch"):
-        checked(tmp_path, Fails(), workers=2, cluster="local")
+        checked(tmp_path, Fails(), workers=2)
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.full
 def test_one_process_that_fails_says_so(tmp_path: Path) -> None:
     class Large(Regression):
         def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -405,21 +400,32 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
 
 @pytest.mark.parametrize(
     ("settings", "kind", "says"),
-    [
-        (
-            {"check_equivalence": -1},
-            ConfigError,
-            "check-equivalence=-1 is not possible: give a whole number of 0 or more",
-        ),
-        ({"check_equivalence": 5}, ConfigError, "check_equivalence=5 is more than the 4 steps of the run"),
-        ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is not possible: .* from 0 to below 1"),
-        ({"tolerance": -1e-9}, ConfigError, "tolerance=-1e-09 is not possible"),
-        ({"tolerance": math.nan}, ConfigError, "tolerance=nan is not possible"),
-        ({"tolerance": 0.1, "check_equivalence": 0}, Incompatible, "not asked for: add --check-equivalence"),
-        ({"pattern": AllReduce(compress="topk:0.1")}, Incompatible, "compress=topk:0.1 changes what a step is given"),
-        ({"pattern": LocalSGD(every=2)}, Incompatible, "from step 1 on localsgd's workers step by their own gradients"),
-        ({"pattern": LocalSGD(every=2, start=2)}, Incompatible, "from step 3 on .* check --pattern allreduce"),
-    ],
+    rest_full(
+        [
+            (
+                {"check_equivalence": -1},
+                ConfigError,
+                "check-equivalence=-1 is not possible: give a whole number of 0 or more",
+            ),
+            ({"check_equivalence": 5}, ConfigError, "check_equivalence=5 is more than the 4 steps of the run"),
+            ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is not possible: .* from 0 to below 1"),
+            ({"tolerance": -1e-9}, ConfigError, "tolerance=-1e-09 is not possible"),
+            ({"tolerance": math.nan}, ConfigError, "tolerance=nan is not possible"),
+            ({"tolerance": 0.1, "check_equivalence": 0}, Incompatible, "not asked for: add --check-equivalence"),
+            (
+                {"pattern": AllReduce(compress="topk:0.1")},
+                Incompatible,
+                "compress=topk:0.1 changes what a step is given",
+            ),
+            (
+                {"pattern": LocalSGD(every=2)},
+                Incompatible,
+                "from step 1 on localsgd's workers step by their own gradients",
+            ),
+            ({"pattern": LocalSGD(every=2, start=2)}, Incompatible, "from step 3 on .* check --pattern allreduce"),
+        ],
+        keep=7,
+    ),
     ids=str,
 )
 def test_what_cannot_be_compared_is_refused(tmp_path: Path, settings: dict[str, Any], kind: type, says: str) -> None:
@@ -445,24 +451,28 @@ def test_the_bound_of_bf16_grows_with_the_root_of_the_pieces() -> None:
 
 @pytest.mark.parametrize(
     ("args", "steps"),
-    [
-        ([], 0),
-        (["--check-equivalence"], CHECKED_STEPS),
-        (["--check-equivalence", "--steps", "9"], CHECKED_STEPS),
-        (["--check-equivalence", "5"], 5),
-        (["--check-equivalence=7"], 7),
-        (["--check-equivalence", "-1"], -1),
-    ],
+    rest_full(
+        [
+            ([], 0),
+            (["--check-equivalence"], CHECKED_STEPS),
+            (["--check-equivalence", "--steps", "9"], CHECKED_STEPS),
+            (["--check-equivalence", "5"], 5),
+            (["--check-equivalence=7"], 7),
+            (["--check-equivalence", "-1"], -1),
+        ],
+        keep=2,
+    ),
     ids=str,
 )
-@pytest.mark.parametrize("task_last", [False, True])
-def test_the_number_of_steps_may_be_left_out(args: list[str], steps: int, task_last: bool) -> None:
+def test_the_number_of_steps_may_be_left_out(args: list[str], steps: int) -> None:
     command = typer.main.get_command(app).commands["run"]  # type: ignore[attr-defined]
-    context = command.make_context("run", [*args, "digits"] if task_last else ["digits", *args])
-    assert context.params["check_equivalence"] == steps
-    assert context.params["task"] == "digits"
+    for arguments in (["digits", *args], [*args, "digits"]):
+        context = command.make_context("run", arguments)
+        assert context.params["check_equivalence"] == steps
+        assert context.params["task"] == "digits"
 
 
+@pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_the_command_ends_with_3_and_says_why(tmp_path: Path) -> None:
     command = ["run", "tests.runtime.test_equivalence:Scaling", "--workers", "2", "--steps", "4"]

@@ -14,6 +14,7 @@ from rich.console import Console
 from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression
+from tests.support.tiers import rest_full
 from tests.support.torchrun import finished, on_two_hosts
 
 import weft
@@ -64,7 +65,8 @@ def assert_whole(found: Probe, world: int) -> None:
 # -- weft probe
 
 
-@pytest.mark.parametrize("task", [None, "digits-mlp"])
+@pytest.mark.smoke
+@pytest.mark.parametrize("task", rest_full(["digits-mlp", None]))
 def test_threads_are_probed_with_and_without_a_task(task: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_benchmark, "THOROUGH", link_benchmark.QUICK)
     monkeypatch.setattr(benchmark, "BUDGET_S", {True: 0.0})
@@ -100,6 +102,7 @@ class WithoutMomentum(Regression):
         }[self.kind]()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["adagrad", "sgd", "nesterov"])
 def test_a_task_without_momentum_is_probed_and_runs_by_auto(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -127,9 +130,8 @@ def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: P
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("link", ["tcp", pytest.param("shm", marks=pytest.mark.full)])
-def test_the_command_prints_one_object(link: str) -> None:
-    done = weft_command("probe", "--link", link, "--json")
+def test_the_command_prints_one_object() -> None:
+    done = weft_command("probe", "--link", "tcp", "--json")
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout)
     advice = told.pop("advice")
@@ -184,7 +186,7 @@ def probe_two_hosts() -> Probe:
 
 
 @pytest.mark.hosts
-@pytest.mark.full
+@pytest.mark.soak
 @pytest.mark.multiprocess
 def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
     """What else runs on the machine may spoil a measurement: one of three must be right."""
@@ -206,11 +208,14 @@ def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
 
 @pytest.mark.parametrize(
     ("workers", "pattern", "why"),
-    [
-        (1, AllReduce(compress="auto"), "one worker has nobody to talk to"),
-        (2, AllReduce(compress="auto"), "inside this host nothing pays"),
-        (2, LocalSGD(every=2, compress="auto"), "inside this host nothing pays"),
-    ],
+    rest_full(
+        [
+            (1, AllReduce(compress="auto"), "one worker has nobody to talk to"),
+            (2, AllReduce(compress="auto"), "inside this host nothing pays"),
+            (2, LocalSGD(every=2, compress="auto"), "inside this host nothing pays"),
+        ],
+        keep=2,
+    ),
 )
 def test_where_nothing_can_pay_nothing_is_measured(tmp_path: Path, workers: int, pattern: Any, why: str) -> None:
     run_dir = tmp_path / "run"
@@ -296,15 +301,32 @@ def test_auto_stands_only_where_all_workers_meet() -> None:
         LocalSGD(island=2, within=AllReduce(compress="auto"))
 
 
+PROBE_THEN_RUN = """
+import sys
+
+from weft.cli import app
+from weft.cli.exit_status import exit_status_of
+
+if __name__ == "__main__":
+    run = ["run", "codelm", "-t", "size=tiny", "--steps", "6", "--compress", "auto", "--run-dir", sys.argv[1]]
+    for command in (["probe", "--json"], run):
+        sys.argv[1:] = [*command, "--insecure"]
+        assert exit_status_of(app) == 0
+"""
+
+
 @pytest.mark.hosts
-@pytest.mark.full
 @pytest.mark.multiprocess
-def test_between_hosts_auto_compresses_and_says_why(tmp_path: Path) -> None:
-    command = ["run", "codelm", "-t", "size=tiny", "--steps", "6", "--compress", "auto", "--insecure"]
+def test_between_hosts_probe_recommends_compression_and_auto_uses_it(tmp_path: Path) -> None:
+    """The two commands share a launch because torchrun is slow."""
+    (tmp_path / "program.py").write_text(PROBE_THEN_RUN)
     with hosts(2, rate="100mbit") as pair:
-        here, there = on_two_hosts(pair, ["-m", "weft", *command, "--run-dir", str(tmp_path / "run")])
-        (code, _, err), (other_code, _, other_err) = finished(here), finished(there)
+        here, there = on_two_hosts(pair, [str(tmp_path / "program.py"), str(tmp_path / "run")])
+        (code, out, err), (other_code, other_out, other_err) = finished(here), finished(there)
         assert (code, other_code) == (0, 0), err + other_err
+    (report,) = (json.loads(line) for line in (out + other_out).splitlines() if line.startswith("{"))
+    assert "pays here" in report.pop("advice")
+    assert_whole(msgspec.convert(report, Probe), 2)
     config = RunFolder(tmp_path / "run").config()
     assert config.measured is not None
     assert HUNDRED_MBIT / 7 < config.measured.bytes_per_s < 1.5 * HUNDRED_MBIT  # a busy machine only makes it less

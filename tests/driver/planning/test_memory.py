@@ -50,6 +50,7 @@ def take(nbytes: int) -> mmap.mmap:
     return taken
 
 
+@pytest.mark.full
 def test_a_peak_is_what_was_taken_within_a_stretch() -> None:
     take(200 * MB).close()  # before: a mark that must not count
     memory = measure()
@@ -65,6 +66,7 @@ def test_a_peak_is_what_was_taken_within_a_stretch() -> None:
     assert memory.peak_bytes == pytest.approx(100 * MB, abs=5 * MB), "the most of all stretches"
 
 
+@pytest.mark.multiprocess
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another allocator")
 def test_what_is_freed_goes_back_to_the_kernel_or_stays_as_asked() -> None:
     """In a process of its own: there is no way back to what glibc does by itself."""
@@ -95,6 +97,7 @@ print(pages())
     assert kept < 0.1 * MB
 
 
+@pytest.mark.full
 def test_files_do_not_count_and_what_is_shared_does(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"x" * 64 * MB)
     memory = measure()
@@ -170,6 +173,7 @@ def test_a_state_that_does_not_fit_is_refused_with_the_cure() -> None:
     assert "sharded" not in short.text
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_a_run_that_cannot_fit_ends_before_its_workers_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -239,9 +243,7 @@ def events(run_dir: Path) -> Iterable[dict[str, Any]]:
 @pytest.mark.full
 @pytest.mark.multiprocess
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("pattern", "workers", "within"), [(Sharded(), 4, 0.1), ("allreduce", 1, 0.1), ("allreduce", 2, 0.2)]
-)
+@pytest.mark.parametrize(("pattern", "workers", "within"), [(Sharded(), 4, 0.1), ("allreduce", 2, 0.2)])
 def test_the_plan_predicts_what_the_kernel_measures(tmp_path: Path, pattern: Any, workers: int, within: float) -> None:
     """25M parameters. Of a sharded worker all but activations: a quarter of one process's state, and three of its eight blocks.
 

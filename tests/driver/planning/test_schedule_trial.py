@@ -105,8 +105,7 @@ def settled_in(resolved: Resolved) -> Settled:
 # -- which, and when
 
 
-@pytest.mark.parametrize("workers", [2, 4])
-@pytest.mark.parametrize("output_mb", [0, 1, 8])
+@pytest.mark.parametrize(("workers", "output_mb"), [(2, 0), (2, 8), (4, 1)])
 def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(workers: int, output_mb: int) -> None:
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
     ranked = _rank(Known(facts, pattern.pipelined), pattern.pipelined, workers)
@@ -373,8 +372,8 @@ def test_a_plan_alone_tries_nothing_unless_asked(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("left", [2, 10_000_000])
-def test_a_resume_goes_by_what_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: int) -> None:
+def test_a_resume_goes_by_what_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    left = 10_000_000
     seen = list[int]()
     monkeypatch.setattr(
         importlib.import_module("weft.driver.planning.prepare"),

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from tests.support.facts import facts_of
 from tests.support.reference import Odd, Ragged, Regression, distance, train_plainly
 from tests.support.training import EQUAL, STEPS, train
 from torch import Tensor, nn
@@ -169,10 +170,9 @@ class Reentrant(Wide):
 @pytest.mark.parametrize(
     ("make", "batch", "workers", "options"),
     [
-        pytest.param(Wide, 24, 3, {}, id="unused"),
-        pytest.param(WideRagged, 10, 2, {"accumulate": 3, "clip_norm": 0.5}, id="accumulate"),
-        pytest.param(Wide, 26, 4, {}, id="nothing drawn", marks=pytest.mark.full),
-        pytest.param(Odd, 17, 3, {}, id="one bucket", marks=pytest.mark.full),
+        pytest.param(WideRagged, 10, 3, {"accumulate": 3}, id="accumulate", marks=pytest.mark.smoke),
+        pytest.param(Wide, 26, 4, {"clip_norm": 0.5}, id="clipping, unused parameters and an empty batch"),
+        pytest.param(Odd, 17, 3, {}, id="one bucket"),
     ],
 )
 def test_equals_one_process_on_the_joined_batch(
@@ -184,6 +184,7 @@ def test_equals_one_process_on_the_joined_batch(
     assert distance(train(tmp_path, make(), workers, **settings), truth) <= EQUAL
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_it_leaves_as_many_bytes_as_planned_and_some_of_them_early(tmp_path: Path) -> None:
     """Two workers add up in one order whatever is cut: so all is bit-equal, and also after a kill and a resume."""
@@ -237,16 +238,17 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("cluster", "transport", "compress", "words"),
     [
-        ({"cluster": "local", "link": "shm"}, "overlap=on is not possible: inside a host.* Use --link tcp, or"),
-        ({"cluster": "inprocess", "link": "auto"}, "link 'inproc' .* backward. Use --cluster local --link tcp, or"),
-        ({"pattern": AllReduce(overlap="on", compress="int8")}, "compress=int8 leaves little to hide. Leave it out"),
+        ("local", "shm", "none", "overlap=on is not possible: inside a host.* Use --link tcp, or"),
+        ("inprocess", "inproc", "none", "link 'inproc' .* backward. Use --cluster local --link tcp, or"),
+        ("local", "tcp", "int8", "compress=int8 leaves little to hide. Leave it out"),
     ],
 )
-def test_where_it_cannot_be_it_is_refused(tmp_path: Path, settings: dict[str, Any], words: str) -> None:
+def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress: str, words: str) -> None:
+    config = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2, cluster=cluster)
     with pytest.raises(Incompatible, match=words):
-        weft.run(Regression(), workers=2, steps=1, run_dir=tmp_path / "run", **(OVERLAPPED | settings))
+        AllReduce(overlap="on", compress=compress).choices(facts_of(), config, transport)
     with pytest.raises(Incompatible, match="within.overlap=on"):
         LocalSGD(within=AllReduce(overlap="on"))
 

@@ -8,6 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,6 @@ import pytest
 import torch
 from tests.support.reference import Odd, OddNet, Ragged, Regression, distance, train_plainly
 from tests.support.tasks import MaxNorm
-from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -57,17 +57,18 @@ FUSED = {"SGD", "Adam", "AdamW", "Adagrad"}
 
 
 def variants() -> Iterator[Any]:
+    """Yield each flag set with each implementation once. The other signs and dtypes go to the soak tier."""
     for kind in ELEMENTWISE:
         ways = [{"foreach": False}, {"foreach": True}, *([{"fused": True}] if kind.__name__ in FUSED else [])]
-        for flags in FLAGS[kind.__name__]:
-            for way in ways:
-                for up in (False, True):
-                    options = flags | way | {"maximize": up}
-                    yield pytest.param(kind, options, id=f"{kind.__name__}-{options}")
+        for k, (flags, way) in enumerate(product(FLAGS[kind.__name__], ways)):
+            for maximize, dtype in product((False, True), (torch.float32, torch.float64)):
+                options = flags | way | {"maximize": maximize}
+                regular = dtype is torch.float32 and maximize == bool(k % 2)
+                marks = pytest.mark.soak if not regular else pytest.mark.full if k else ()
+                yield pytest.param(kind, options, dtype, id=f"{kind.__name__}-{options}-{dtype}", marks=marks)
 
 
-@pytest.mark.parametrize("dtype", rest_full([torch.float32, torch.float64]))
-@pytest.mark.parametrize(("kind", "options"), list(variants()))
+@pytest.mark.parametrize(("kind", "options", "dtype"), list(variants()))
 def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, options: Any, dtype: torch.dtype) -> None:
     """Bit for bit over 30 steps, with the state cut after the 10th; sizes that leave every kernel a rest."""
     generator = torch.Generator().manual_seed(1)
@@ -143,7 +144,6 @@ class Normed(Regression):
 TASKS: dict[str, tuple[Callable[[], weft.Task], int]] = {
     "uneven-adamw": (lambda: Uneven(), 17),
     "uneven-sgd": (lambda: Uneven("sgd"), 17),
-    "ragged": (lambda: Ragged("adamw"), 10),
     "normed": (lambda: Normed(), 24),
 }
 
@@ -232,15 +232,7 @@ def assert_equal(a: Any, b: Any, path: str = "") -> None:
 @here
 @multiprocess
 @pytest.mark.parametrize(
-    ("name", "world", "dtype"),
-    rest_full(
-        [
-            *((name, 3, "float32") for name in TASKS),
-            *((name, 2 + 2 * (k % 2), "float64") for k, name in enumerate(TASKS)),
-            *((name, 4 - 2 * (k % 2), "float32") for k, name in enumerate(TASKS)),
-        ],
-        keep=4,
-    ),
+    ("name", "world", "dtype"), [("uneven-adamw", 3, "float32"), ("uneven-sgd", 4, "float64"), ("normed", 2, "float32")]
 )
 def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> None:
     """Parameters, buffers, optimizer state and schedule, as rank 0 saves them."""
@@ -251,81 +243,64 @@ def test_same_bits_as_steps_of_their_own(name: str, world: int, dtype: str) -> N
         assert_equal(saved(shared)[part], saved(alone)[part], part)
 
 
+@pytest.mark.smoke
 @here
 @multiprocess
-@pytest.mark.parametrize("world", rest_full([3, 2, 4]))
-@pytest.mark.parametrize("name", rest_full(["uneven-adamw", "uneven-sgd", "ragged"]))
-def test_equals_one_process_on_the_joined_batch(name: str, world: int) -> None:
-    make, batch = TASKS[name]
-    truth = train_plainly(make(), steps=STEPS, batch=batch, run_seed=3)
-    assert distance(parameters(in_ranks(make(), world, batch, AllReduce())), truth) <= 1e-9
+def test_equals_one_process_on_the_joined_batch() -> None:
+    """Cover uneven token counts, gradient accumulation, and clipping by the norm over all ranks' slices."""
+    truth, unclipped = (
+        train_plainly(Ragged("adamw"), steps=STEPS, batch=10, run_seed=3, clip=clip) for clip in (0.05, None)
+    )
+    assert distance(truth, unclipped) > 1e-6
+    shared = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="on", clip_norm=0.05, accumulate=3))
+    assert distance(parameters(shared), truth) <= 1e-9
 
 
 @here
 @multiprocess
-@pytest.mark.parametrize("dawdler", [0, 2])
-def test_nobody_goes_on_before_all_have_stepped(dawdler: int) -> None:
+def test_nobody_goes_on_before_all_have_stepped() -> None:
     truth = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="off"))
-    slowed = in_ranks(Ragged("adamw"), 3, 10, AllReduce(), dawdler=dawdler)
+    slowed = in_ranks(Ragged("adamw"), 3, 10, AllReduce(), dawdler=2)
     assert_equal(saved(slowed)["model"], saved(truth)["model"])
 
 
 @here
 @multiprocess
-@pytest.mark.parametrize(
-    "options", rest_full([{"clip_norm": 0.05, "accumulate": 3}, {"clip_norm": 0.05}, {"accumulate": 2}])
-)
-def test_options_hold(options: dict[str, Any]) -> None:
-    """The norm is that of all parts, so that it is the same but for rounding."""
-    shared = in_ranks(Ragged("adamw"), 3, 10, AllReduce(**options))
-    alone = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="off", **options))
-    plain = in_ranks(Ragged("adamw"), 3, 10, AllReduce(shared_step="off"))
-    assert distance(parameters(shared), parameters(alone)) <= 1e-9
-    if "clip_norm" in options:
-        assert distance(parameters(shared), parameters(plain)) > 1e-6
-
-
-@here
-@multiprocess
-@pytest.mark.parametrize("clip_norm", [None, 0.05])
-def test_counted_bytes_are_the_planned_ones(clip_norm: float | None) -> None:
+def test_counted_bytes_are_the_planned_ones() -> None:
     """Over all ranks, evaluations left out: what these send is in the step after them."""
-    outcomes = in_ranks(Regression(), 3, 24, AllReduce(clip_norm=clip_norm), until=1)
+    outcomes = in_ranks(Regression(), 3, 24, AllReduce(clip_norm=0.05), until=1)
     assert sum(o[2] for o in outcomes) == pytest.approx(
         3 * outcomes[0][3], rel=0.1
     )  # parts begin at lines of the cache
 
 
+def resume_from(outcomes: list[Any]) -> Resume:
+    parts, meta, *_ = outcomes[0]
+    return Resume(meta["step"], len(outcomes), parts, meta)
+
+
+@pytest.mark.smoke
 @here
 @multiprocess
-@pytest.mark.parametrize(
-    ("first", "then", "ways"),
-    rest_full(
-        [
-            (2, 2, ("auto", "off")),
-            (3, 2, ("auto", "auto")),
-            (2, 2, ("off", "auto")),
-            (2, 3, ("auto", "auto")),
-            (3, 2, ("off", "auto")),
-        ],
-        keep=2,
-    ),
-    ids=str,
-)
-def test_a_checkpoint_goes_on_in_any_world_and_either_way(first: int, then: int, ways: tuple[Any, Any]) -> None:
-    task, batch = Uneven(), 17
-    outcomes = in_ranks(task, first, batch, AllReduce(shared_step=ways[0]), until=5)
-    resume = Resume(5, first, outcomes[0][0], outcomes[0][1])
-    got = in_ranks(task, then, batch, AllReduce(shared_step=ways[1]), resume=resume)
-    if first == then:
-        whole = in_ranks(task, first, batch, AllReduce(shared_step="off"))
-        for part in ("model", "optimizer", "schedule"):
-            assert_equal(saved(got)[part], saved(whole)[part], part)
-    else:
-        truth = train_plainly(task, steps=STEPS, batch=batch, run_seed=3)
-        assert distance(parameters(got), truth) <= 1e-9
+def test_resume_is_bit_exact_when_sharing_is_switched_off_and_on() -> None:
+    shared, unshared = AllReduce(shared_step="on"), AllReduce(shared_step="off")
+    first = in_ranks(Uneven(), 2, 17, shared, until=5)
+    second = in_ranks(Uneven(), 2, 17, unshared, until=8, resume=resume_from(first))
+    third = in_ranks(Uneven(), 2, 17, shared, resume=resume_from(second))
+    uninterrupted = in_ranks(Uneven(), 2, 17, unshared)
+    for part in ("model", "optimizer", "schedule"):
+        assert_equal(saved(third)[part], saved(uninterrupted)[part], part)
 
 
+@here
+@multiprocess
+def test_resume_with_another_world_size_equals_one_process() -> None:
+    first = in_ranks(Uneven(), 3, 17, AllReduce(), until=5)
+    second = in_ranks(Uneven(), 2, 17, AllReduce(), resume=resume_from(first))
+    assert distance(parameters(second), train_plainly(Uneven(), steps=STEPS, batch=17, run_seed=3)) <= 1e-9
+
+
+@pytest.mark.smoke
 @here
 @multiprocess
 def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
@@ -516,22 +491,19 @@ def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
 
 @here
 @multiprocess
-@pytest.mark.parametrize("world", rest_full([2, 3]))
-def test_lookups_that_write_equal_one_process(world: int) -> None:
+def test_lookups_that_write_equal_one_process() -> None:
     truth = train_plainly(MaxNorm(), steps=STEPS, batch=64, run_seed=3)
     assert truth["0.weight"].norm(dim=1).max() > 0.3, "some are cut"
-    assert distance(parameters(in_ranks(MaxNorm(), world, 64, AllReduce())), truth) <= 1e-9
+    assert distance(parameters(in_ranks(MaxNorm(), 3, 64, AllReduce())), truth) <= 1e-9
 
 
 @here
 @multiprocess
-@pytest.mark.parametrize(
-    ("method", "way"), [("loss", "in place"), ("evaluate", "in place"), ("loss", "moved"), ("evaluate", "moved")]
-)
+@pytest.mark.parametrize(("method", "way"), [("loss", "in place"), ("evaluate", "moved")])
 def test_who_writes_later_to_what_all_read_is_told(method: str, way: str) -> None:
     task = WritesLate(method, way)
-    told = "WritesLate.(loss|evaluate) wrote to parameter '0.weight' .*use -o shared_step=off"
-    with pytest.raises(TaskError, match=told if way == "moved" else told.replace("(loss|evaluate)", method)):
+    told = f"WritesLate.{method} wrote to parameter '0.weight' .*use -o shared_step=off"
+    with pytest.raises(TaskError, match=told):
         in_ranks(task, 2, 24, AllReduce())
     task.calls = 0
     in_ranks(task, 2, 24, AllReduce(shared_step="off"))

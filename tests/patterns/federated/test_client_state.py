@@ -13,6 +13,12 @@ from weft.patterns.federated.client.personalization import own_parts
 from weft.patterns.federated.client_state import ClientState
 
 
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use chunks of 32 clients, so that the file grows more than once and stays small."""
+    monkeypatch.setattr("weft.patterns.federated.client_state.CHUNK_BYTES", 4096)
+
+
 @pytest.mark.parametrize("in_memory", [0, 100, 1 << 20])
 def test_keeps_what_it_was_given(in_memory: int) -> None:
     """All in a file, some, none."""

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.federated.device_simulation import DAY_S, HOUR_S, Devices, Fleet
@@ -24,6 +25,8 @@ def test_alike_devices_take_what_they_compute_and_send() -> None:
     assert rounds[2].begun == pytest.approx(6.0)
 
 
+@pytest.mark.full
+@few_examples
 @given(st.integers(0, 99), st.integers(1, 8), st.floats(1, 3), st.floats(0, 0.5), st.floats(0.1, 1))
 def test_a_round_is_closed_by_the_last_that_is_needed(
     seed: int, needed: int, over: float, leaves: float, available: float
@@ -57,6 +60,7 @@ def test_a_deadline_ends_a_round_with_those_that_are_there() -> None:
         next(Fleet(devices, [10, 20], 0, 2, 0).rounds())
 
 
+@pytest.mark.full
 @given(st.integers(0, 99), st.integers(1, 20), st.integers(1, 30), st.floats(0, 0.5), st.floats(0.1, 1), st.booleans())
 def test_nobody_waits(seed: int, needed: int, under_way: int, leaves: float, available: float, limit: bool) -> None:
     """By the moments at which clients begin and end: so many are under way, with the parameters of then."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 import torch
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
@@ -48,7 +49,7 @@ def gradients(loss: Callable[..., Tensor]) -> Callable[..., Sequence[Tensor]]:
     return flat
 
 
-@pytest.mark.parametrize("loss", [classified, in_place, linear, alike])
+@pytest.mark.parametrize("loss", rest_full([classified, in_place, linear, alike], keep=2))
 def test_gives_the_same_also_by_other_numbers(loss: Callable[..., Tensor]) -> None:
     with torch.no_grad():
         step = compiled(simplified(make_fx(gradients(loss))(*GIVEN), GIVEN), GIVEN)
@@ -58,7 +59,7 @@ def test_gives_the_same_also_by_other_numbers(loss: Callable[..., Tensor]) -> No
                 torch.testing.assert_close(found, expected, rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.parametrize("loss", [classified, in_place, linear, alike])
+@pytest.mark.parametrize("loss", rest_full([alike, linear, classified, in_place], keep=2))
 def test_changing_a_result_changes_nothing_else(loss: Callable[..., Tensor]) -> None:
     """Two that are added have the same gradient, which is worked out once."""
     with torch.no_grad():

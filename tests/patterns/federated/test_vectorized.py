@@ -56,8 +56,8 @@ class Looking(Regression):
 @pytest.mark.parametrize(
     ("task", "says"),
     [
-        (Digits(width=4), ""),
-        (DigitsMLP(), ""),
+        pytest.param(Digits(width=4), "", marks=pytest.mark.full),
+        pytest.param(DigitsMLP(), "", marks=pytest.mark.full),
         (Regression(), ""),
         (Dropping(), "example by example (RuntimeError: vmap: called random operation"),
         (Summed(), "not the mean of its examples' losses"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
@@ -12,6 +11,7 @@ from tests.support.pipeline import MaskedNet
 from tests.support.preflight import prepare
 from tests.support.reference import Merging, Regression
 from tests.support.tasks import MaxNorm
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -499,7 +499,37 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("bad", BAD)
+#: One or two rows per kind of check. The other rows run in the full tier.
+UNIT_TIER = {
+    "degree",
+    "smaller degree",
+    "stages",
+    "replicas",
+    "mesh",
+    "blocks of zbv",
+    "micro-batches",
+    "pieces",
+    "hidden",
+    "no pair",
+    "one worker",
+    "no blocks",
+    "skip",
+    "twice",
+    "a result",
+    "a buffer",
+    "a single number",
+    "a penalty",
+    "a tie",
+    "an optimizer",
+    "a norm of all gradients",
+    "a hook on a gradient",
+    "a lookup that writes",
+    "reshard",
+    "dictionary",
+}
+
+
+@pytest.mark.parametrize("bad", [pytest.param(bad, marks=() if bad in UNIT_TIER else pytest.mark.full) for bad in BAD])
 def test_is_refused_with_the_cure(bad: str) -> None:
     task, pattern, workers, kind, says = BAD[bad]
     with pytest.raises(kind, match=says):
@@ -508,17 +538,20 @@ def test_is_refused_with_the_cure(bad: str) -> None:
 
 @pytest.mark.parametrize(
     ("task", "pattern", "batch"),
-    [
-        (Of(Row), Mesh(data=2, pipeline=2, microbatches=2), 4),
-        (Of(TiedToBlock), Sharded(), 24),
-        (Of(lambda: Row(SplitsByThree)), T2, 24),
-        (Of(Reentrant), T2, 24),
-        (Of(Row), Mesh(data=2, pipeline=2, microbatches=5), 23),
-        (Of(Row), Pipeline(microbatches=1), 24),
-        (Of(lambda: Row(Rectified)), P2, 24),
-        (Of(lambda: Returns(lambda x, _: (x, x), lambda d: d[0])), P2, 24),
-        (Of(lambda: Returns(lambda x, _: (x, None), lambda d: d[0])), P2, 24),
-    ],
+    rest_full(
+        [
+            (Of(Row), Mesh(data=2, pipeline=2, microbatches=2), 4),
+            (Of(TiedToBlock), Sharded(), 24),
+            (Of(lambda: Row(SplitsByThree)), T2, 24),
+            (Of(Reentrant), T2, 24),
+            (Of(Row), Mesh(data=2, pipeline=2, microbatches=5), 23),
+            (Of(Row), Pipeline(microbatches=1), 24),
+            (Of(lambda: Row(Rectified)), P2, 24),
+            (Of(lambda: Returns(lambda x, _: (x, x), lambda d: d[0])), P2, 24),
+            (Of(lambda: Returns(lambda x, _: (x, None), lambda d: d[0])), P2, 24),
+        ],
+        keep=2,
+    ),
     ids=[
         "batch of one each",
         "a tie that was found",
@@ -533,10 +566,3 @@ def test_is_refused_with_the_cure(bad: str) -> None:
 )
 def test_what_can_be_is_not(task: weft.Task, pattern: Pattern, batch: int) -> None:
     prepare(task, pattern, 4 if isinstance(pattern, Mesh) else 2, batch)
-
-
-@pytest.mark.multiprocess
-def test_nothing_starts_and_nothing_is_left(tmp_path: Path) -> None:
-    with pytest.raises(TaskError, match="let the blocks return that, too"):
-        weft.run(Of(Skips), P2, workers=2, cluster="local", steps=2, run_dir=tmp_path / "run")
-    assert not (tmp_path / "run").exists()

@@ -66,8 +66,8 @@ def made(make: Callable[[], nn.Module]) -> tuple[nn.Module, torch.Tensor]:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: CodeLM(size="small").model(),
-        lambda: CodeLM(size="small").model().to(torch.float64),
+        pytest.param(lambda: CodeLM(size="small").model(), marks=pytest.mark.full),
+        pytest.param(lambda: CodeLM(size="small").model().to(torch.float64), marks=pytest.mark.full),
         lambda: nn.TransformerEncoder(nn.TransformerEncoderLayer(256, 4, 512, batch_first=True), 2),
         lambda: nn.utils.parametrizations.weight_norm(nn.Linear(300, 300)),
         then_changed,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.device_mesh import AXES, Layout
@@ -13,12 +14,14 @@ degrees = st.integers(1, 3)
 layouts = st.builds(Layout, degrees, degrees, degrees, degrees)
 
 
+@few_examples
 @given(layouts)
 def test_place_and_rank_are_inverse(layout: Layout) -> None:
     places = [layout.place(rank) for rank in range(layout.world)]
     assert [layout.rank(**place) for place in places] == list(range(layout.world))
 
 
+@few_examples
 @given(layouts)
 def test_each_axis_parts_the_workers(layout: Layout) -> None:
     for axis in AXES:
@@ -29,6 +32,7 @@ def test_each_axis_parts_the_workers(layout: Layout) -> None:
             assert len({tuple(v for a, v in layout.place(r).items() if a != axis) for r in ranks}) == 1
 
 
+@few_examples
 @given(layouts)
 def test_as_many_workers_draw_each_share(layout: Layout) -> None:
     drawn = [layout.share_of(rank) for rank in range(layout.world)]
@@ -41,6 +45,7 @@ def test_who_talk_most_stand_side_by_side() -> None:
     assert layout.groups("data") == [(0, 2), (1, 3)]
 
 
+@few_examples
 @given(layouts, st.integers(1, 8))
 def test_the_innermost_axis_stays_inside_hosts_that_it_divides(layout: Layout, times: int) -> None:
     size = times * layout.tensor

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support.facts import MB, NUM_BLOCKS, facts_of
+from tests.support.tiers import rest_full
 
 from weft import AllReduce
 from weft.clusters.base import LinkSpec
@@ -159,11 +160,10 @@ LAYOUTS: list[tuple[SplitPattern, int, dict[str, Any]]] = [
     (Mesh(tensor=2, pipeline=2), 4, {"tensor": 2, "microbatches": 8}),
     (Sharded(replicas=2), 4, {}),
 ]
-each_layout = pytest.mark.parametrize(("pattern", "workers", "known"), LAYOUTS, ids=lambda value: str(value))
 
 
-@each_layout
-def test_a_slow_link_makes_fewer_workers_quicker_and_the_plan_says_so(
+@pytest.mark.parametrize(("pattern", "workers", "known"), rest_full(LAYOUTS, keep=3), ids=str)
+def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
     pattern: SplitPattern, workers: int, known: dict[str, Any]
 ) -> None:
     facts = on_link(SNAIL, **known)
@@ -172,6 +172,12 @@ def test_a_slow_link_makes_fewer_workers_quicker_and_the_plan_says_so(
     advice = advised(pattern, workers, facts)
     assert f"than {workers}: {joined_s:.3g} s a step instead of {step.whole_s:.3g} s" in advice
     assert "For speed use --pattern allreduce --workers 1" in advice
+    assert advised(pattern, workers, facts_of(**known)) == "", "the default link is fast"
+
+    # A single worker needs 320 MB for parameters, gradients and optimizer state, however the batch is split.
+    tight = on_link(SNAIL, memory_left=310 * MB, per_host=1, between_hosts=True, **known)
+    assert "One worker is" not in advised(pattern, workers, tight)
+    assert "One worker is" in advised(pattern, workers, msgspec.structs.replace(tight, memory_left=4 * GB))
 
 
 def test_a_step_that_was_tried_counts_as_it_took() -> None:
@@ -181,22 +187,6 @@ def test_a_step_that_was_tried_counts_as_it_took() -> None:
 def test_one_worker_does_once_what_does_not_shrink_with_the_batch() -> None:
     facts = facts_of(step_cost=StepCost(1.0, 0.05, 0.1))
     assert predicted(Sharded(), 2, facts).alternatives[0].step_s == pytest.approx(1.0 + 2 * 0.6 + 0.1)
-
-
-@each_layout
-def test_it_says_nothing_where_memory_forces_the_split(
-    pattern: SplitPattern, workers: int, known: dict[str, Any]
-) -> None:
-    """Parameters, gradients and the optimizer of one worker alone take 320 MB, whatever the batch is cut into."""
-    facts = on_link(SNAIL, memory_left=310 * MB, per_host=1, between_hosts=True, **known)
-    assert "One worker is" not in advised(pattern, workers, facts)
-    roomy = msgspec.structs.replace(facts, memory_left=4 * GB)
-    assert "One worker is" in advised(pattern, workers, roomy)
-
-
-@each_layout
-def test_on_a_quick_link_there_is_nothing_to_say(pattern: SplitPattern, workers: int, known: dict[str, Any]) -> None:
-    assert advised(pattern, workers, facts_of(**known)) == ""
 
 
 @pytest.mark.parametrize("pattern", [Sharded(), Sharded(accumulate=4)])

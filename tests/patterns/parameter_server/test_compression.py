@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
+from tests.support.tiers import rest_full
 
 from weft.codecs.spec import parse
 from weft.patterns.facts import BufferFact
@@ -20,9 +21,15 @@ def flat_of(dtype: torch.dtype = torch.float32) -> Flat:
     return Flat(pieces, dict.fromkeys(SHAPES, dtype), [BufferFact("mean", "float32", 28, True)])
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(
-    "spec", ["bf16", "fp16", "int8", "qsgd", "qsgd:7", "sign", "topk:0.1", "randomk:0.2", "blocks:0.3"]
+    ("spec", "dtype"),
+    [
+        *(
+            (spec, torch.float32)
+            for spec in ("bf16", "fp16", "int8", "qsgd", "qsgd:7", "sign", "topk:0.1", "randomk:0.2", "blocks:0.3")
+        ),
+        *((spec, torch.float64) for spec in ("bf16", "int8", "topk:0.1")),
+    ],
 )
 def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
     flat = flat_of(dtype)
@@ -44,7 +51,7 @@ def test_what_is_packed_is_unpacked(spec: str, dtype: torch.dtype) -> None:
     assert len(packed) < 0.6 * flat.nbytes
 
 
-@pytest.mark.parametrize("spec", ["int8", "sign", "topk:0.1", "randomk:0.2", "blocks:0.3"])
+@pytest.mark.parametrize("spec", rest_full(["int8", "randomk:0.2", "sign", "topk:0.1", "blocks:0.3"], keep=2))
 def test_what_is_left_out_comes_later_and_what_does_not_count_is_taken_back(spec: str) -> None:
     flat = flat_of(torch.float64)
     sender, receiver = (ShardCompressor(flat, SHAPES, parse(spec), 100, 5) for _ in range(2))

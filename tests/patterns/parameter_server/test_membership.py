@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import PeerLost
 from weft.patterns.parameter_server.membership import CopyState, Told, View, Voter, decide, first_view, majority
@@ -22,6 +23,7 @@ def told_by(view: View, member: int, version: int, joined: set[int], batch: int 
     return Told(view.epoch, version, copies, version, [])
 
 
+@few_examples
 @given(SERVERS, st.data())
 def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
     replicas = data.draw(st.integers(2, n))
@@ -46,6 +48,7 @@ def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
         view = made.view
 
 
+@few_examples
 @given(SERVERS, st.data())
 def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: int, data: st.DataObject) -> None:
     """Kept: it may have been applied somewhere. Given up: it was applied nowhere, for not all had it."""

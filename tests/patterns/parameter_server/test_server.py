@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support.reference import Odd
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_soak
 
 import weft
 from weft.comm.framing import Head, Kind
@@ -109,8 +109,9 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
     return seen
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("frames", rest_full([4000, 50_000]))
+@pytest.mark.parametrize("frames", rest_soak([4000, 50_000]))
 def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frames: int, replicas: int) -> None:
     """Of another server everything, of workers and strangers; servers of a run with replicas believe each other about who leads."""
     seen: list[dict[str, int]] = []
@@ -134,6 +135,7 @@ def test_a_server_takes_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert model == [True], "an update was made"
 
 
+@pytest.mark.full
 def test_another_server_may_say_anything(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Then it is wrong about who leads, or what is held; no other error than that comes of it."""
     seen: list[dict[str, int]] = []

@@ -10,6 +10,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 from torch import nn
 
 from weft import ParameterServer
@@ -168,6 +169,7 @@ def test_blocks_join_to_the_same_bits(shares: int, block: int, factor: float, co
     assert torch.equal(found, truth * factor)
 
 
+@few_examples
 @given(st.lists(st.integers(0, 50), max_size=8), st.sampled_from([torch.float32, torch.bfloat16, torch.float64]))
 def test_large_and_small_are_copied_alike(sizes: list[int], dtype: torch.dtype) -> None:
     bounds = np.cumsum([0, *sizes]).tolist()

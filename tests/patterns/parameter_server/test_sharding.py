@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.parameter_server.sharding import LINE, Piece, Size, cut, nbytes, whole
@@ -16,6 +17,7 @@ def named(sizes: list[Size]) -> dict[str, Size]:
     return {f"p{k}": size for k, size in enumerate(sizes)}
 
 
+@few_examples
 @given(sizes=SIZES, servers=st.integers(1, 6))
 def test_cut_covers_each_number_once(sizes: list[Size], servers: int) -> None:
     by_name = named(sizes)
@@ -29,6 +31,7 @@ def test_cut_covers_each_number_once(sizes: list[Size], servers: int) -> None:
         assert all(len([p for p in each if p.name == name]) <= 1 for each in pieces)
 
 
+@few_examples
 @given(sizes=SIZES, servers=st.integers(1, 6))
 def test_cut_is_even(sizes: list[Size], servers: int) -> None:
     by_name = named(sizes)
@@ -41,6 +44,7 @@ def test_cut_is_even(sizes: list[Size], servers: int) -> None:
     assert all(abs(nbytes(each, by_name) - total / servers) <= 2 * LINE for each in pieces)
 
 
+@few_examples
 @given(sizes=SIZES, servers=st.integers(1, 6))
 def test_whole_tensors_lie_on_one_server_within_grahams_bound(sizes: list[Size], servers: int) -> None:
     by_name = named(sizes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -16,11 +17,12 @@ from weft.patterns.parameter_server.work_queue import Patience, Share, WorkQueue
     backups=st.integers(0, 2),
     begin=st.integers(0, 5),
     start=st.integers(0, 8),
-    data=st.data(),
+    seed=st.integers(0, 2**32),
 )
 def test_any_course_of_events(
-    shares: int, staleness: int | None, backups: int, begin: int, start: int, data: st.DataObject
+    shares: int, staleness: int | None, backups: int, begin: int, start: int, seed: int
 ) -> None:
+    rng = random.Random(seed)  # drawing each event from Hypothesis is much slower
     backups = min(backups, shares - 1)
     queue = WorkQueue(shares, begin, staleness, backups, start)
     end = begin + 6
@@ -30,8 +32,8 @@ def test_any_course_of_events(
     closed: dict[int, list[int]] = {}
     begun: set[int] = set()
     for _ in range(400):
-        worker = data.draw(st.integers(0, shares), "worker")
-        what = data.draw(st.sampled_from(["work", "work", "work", "lost"]), "what")
+        worker = rng.randint(0, shares)
+        what = rng.choice(["work", "work", "work", "lost"])
         if what == "lost" and worker in at_work and len(lost) < 3:
             queue.lost(worker)
             lost.add(worker)
@@ -45,7 +47,7 @@ def test_any_course_of_events(
                 assert was_open
                 assert share.batch not in closed
                 closed[share.batch] = joined
-        ahead = data.draw(st.booleans(), "ahead")
+        ahead = rng.choice([False, True])
         taken = queue.take(worker, ahead)
         if taken is None:
             continue

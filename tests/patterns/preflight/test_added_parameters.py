@@ -100,14 +100,20 @@ def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regressi
     assert distance(got, train_plainly(task(), steps=6, batch=24, run_seed=3)) < 1e-9
 
 
-@pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("pattern", "says"),
+    ("pattern", "cluster", "says"),
     [
-        ("sharded", "step 4 gives ByCallback's optimizer another group of parameters"),
-        ("ps", "ByCallback.loss needs self.kept, which nothing has set on a worker"),
+        ("ps", "inprocess", "ByCallback.loss needs self.kept, which nothing has set on a worker"),
+        pytest.param(
+            "sharded",
+            "local",
+            "step 4 gives ByCallback's optimizer another group of parameters",
+            marks=pytest.mark.multiprocess,
+        ),
     ],
 )
-def test_what_no_code_has_shown_ends_the_run_with_its_cause(pattern: str, says: str, tmp_path: Path) -> None:
+def test_what_no_code_has_shown_ends_the_run_with_its_cause(
+    pattern: str, cluster: str, says: str, tmp_path: Path
+) -> None:
     with pytest.raises(MemberFailed, match=says):
-        weft.run(ByCallback(), pattern=pattern, run_dir=tmp_path / "run", **SETTINGS)
+        weft.run(ByCallback(), pattern=pattern, cluster=cluster, run_dir=tmp_path / "run", **SETTINGS)

@@ -94,25 +94,26 @@ def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
     assert about_joint_norm(model, "Task", 1, True) == about_joint_norm(model[:1], "Task", 2, False) == ""
 
 
-@pytest.mark.multiprocess
 @pytest.mark.parametrize(
-    ("pattern", "workers"),
+    ("pattern", "workers", "cluster"),
     [
-        (weft.AllReduce(accumulate=2), 1),
-        (weft.Pipeline(microbatches=2), 2),
-        (weft.Mesh(data=2, pipeline=2, microbatches=2), 4),
+        (weft.AllReduce(accumulate=2), 1, "inprocess"),
+        pytest.param(weft.Pipeline(microbatches=2), 2, "local", marks=pytest.mark.multiprocess),
     ],
     ids=str,
 )
-def test_a_buffer_that_each_micro_batch_moves_is_told(tmp_path: Path, pattern: weft.Pattern, workers: int) -> None:
+def test_a_buffer_that_each_micro_batch_moves_is_told(
+    tmp_path: Path, pattern: weft.Pattern, workers: int, cluster: str
+) -> None:
     class InStages(Regression):
         def model(self) -> nn.Module:
             return nn.Sequential(nn.Linear(6, 6), Net("mean"), nn.Linear(1, 1))
 
     with pytest.warns(UserWarning, match="buffer '1.kept' in each forward, and here that is for each micro-batch"):
-        weft.run(InStages(), pattern, workers=workers, steps=1, batch=16, run_dir=tmp_path)
+        weft.run(InStages(), pattern, cluster, workers=workers, steps=1, batch=16, run_dir=tmp_path)
 
 
+@pytest.mark.full
 def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
     """Python gives one of the many the address that the buffer had."""
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.preflight import prepare
 from tests.support.reference import Merging, Odd, Ragged, Regression
 from tests.support.tasks import Masked
 from torch import Tensor, nn
@@ -343,6 +344,7 @@ class Counting(Regression):
         return super().loss(model, batch)
 
 
+@pytest.mark.full
 def test_what_micro_batches_change_several_times_in_a_step_is_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="Counting.loss changes self.calls each time .* for each micro-batch"):
@@ -364,6 +366,7 @@ class KeptScores(Regression):
         return super().summarise(totals) | {"positive": float((scores > 0).double().mean()), "mean": scores.mean()}
 
 
+@pytest.mark.full
 def test_metrics_of_what_each_worker_keeps_are_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="of KeptScores goes by what evaluate keeps in self.scores"):
@@ -385,6 +388,7 @@ class Scored(Regression):
         return {"error": (errors.max() * len(errors) if self.of_batch else errors.sum(), len(errors))}
 
 
+@pytest.mark.full
 def test_metrics_that_depend_on_how_the_held_out_set_is_cut_are_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
     with pytest.warns(UserWarning, match="the metric 'error' of Scored depends on how the held-out set is cut"):
@@ -427,25 +431,34 @@ class Freezes(Regression):
         return super().loss(model, batch)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("task", "pattern", "said"),
     [
-        (ChangedInPlace(), "allreduce", r"modified by an in-place operation\nThe operation is in\n.*test_loss_checks"),
+        (ChangedInPlace(), "allreduce", r"modified by an in-place operation\nThe operation is in\n.*test_loss\.py"),
         (NeedsClosure(), "allreduce", "Sharpness, whose step needs a closure"),
         (GoesByRate(), "ps", r"needs self.own, which its optimizer\(\) or schedule\(\) sets"),
-        (Freezes(), "sharded", "freezes parameter .* in training, where each worker has only a part of it"),
-        (
-            Freezes(),
-            "pipeline",
-            "freezes parameter .* in training, and in a pipeline each stage runs loss several times",
-        ),
     ],
+    ids=["in place", "closure", "optimizer attribute"],
 )
 def test_what_cannot_be_trained_so_is_refused_before_training(
     tmp_path: Path, task: weft.Task, pattern: str, said: str
 ) -> None:
     with pytest.raises((TaskError, Incompatible), match=said):
-        weft.run(task, pattern=pattern, workers=2, batch=16, steps=1, run_dir=tmp_path / "run")
+        weft.run(task, pattern, "inprocess", workers=2, batch=16, steps=1, run_dir=tmp_path / "run")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "said"),
+    [
+        (weft.Sharded(), "where each worker has only a part of it"),
+        (weft.Pipeline(), "and in a pipeline each stage runs loss several times"),
+    ],
+    ids=["sharded", "pipeline"],
+)
+def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern, said: str) -> None:
+    with pytest.raises((TaskError, Incompatible), match=f"freezes parameter .* in training, {said}"):
+        prepare(Freezes(), pattern, 2, batch=16)
 
 
 def test_a_python_program_hears_of_it_and_the_run_keeps_it(tmp_path: Path) -> None:

@@ -171,16 +171,16 @@ def call(session, observer, entry, job):
 
 facts.call = call
 if __name__ == "__main__":
-    steps = weft.run("digits-mlp", steps=2, run_dir="run").steps
-    sys.stdout.write(f"steps {steps}\\n")
+    result = weft.run("digits-mlp", steps=4, check_equivalence=True, run_dir="run")
+    sys.stdout.write(f"steps {result.steps}: {result.equivalence}\\n")
 """
 
 
 @pytest.mark.multiprocess
-def test_processes_of_torchrun_compare_their_gpus(tmp_path: Path) -> None:
-    """Neither has any here: so both train on CPUs."""
+def test_processes_of_torchrun_compare_their_gpus_and_check_equivalence(tmp_path: Path) -> None:
+    """Neither process has a GPU, so both train on CPUs. The two checks share a launch because torchrun is slow."""
     (tmp_path / "program.py").write_text(ONE_GPU)
     code, out, err = finished(torchrun("program.py", cwd=tmp_path))
     assert code == 0, err
-    assert out.count("steps 2") == 2
+    assert out.count("steps 4: equal to one process within") == 2
     assert "cpu (auto)" in (tmp_path / "run" / "plan.json").read_text()

@@ -11,7 +11,9 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 from tests.support.reference import Regression
+from tests.support.tiers import rest_full
 
 import weft
 from weft.comm.link import SoloLink
@@ -54,6 +56,7 @@ def batch_of(values: list[int]) -> tuple[torch.Tensor, torch.Tensor]:
     return x, torch.zeros(len(values), 1, dtype=torch.float64)
 
 
+@few_examples
 @given(st.lists(st.lists(st.lists(st.integers(0, 9), min_size=1), max_size=4), min_size=1, max_size=4))
 def test_metrics_are_those_of_all_examples_however_they_are_cut(ranks: list[list[list[int]]]) -> None:
     task = Spread()
@@ -76,6 +79,7 @@ def test_metrics_are_those_of_all_examples_however_they_are_cut(ranks: list[list
     assert got["loss"] == pytest.approx(task.loss(model, batch_of(every)).item())
 
 
+@pytest.mark.smoke
 def test_a_run_s_metrics_do_not_depend_on_the_number_of_workers(tmp_path: Path) -> None:
     results = [
         weft.run(
@@ -102,16 +106,19 @@ class Wrong(Regression):
 
 @pytest.mark.parametrize(
     ("sums", "metrics", "words"),
-    [
-        ({"hits": (torch.ones(3), 3)}, None, ["'hits'", "(3,)", "def summarise(self, totals)"]),
-        ({"hits": torch.tensor([1.0, 2.0])}, None, ["'hits'", "pair"]),  # two losses are not a sum and a count
-        ({"hits": ("many", 3)}, None, ["'hits'", "'many'", "a number or a tensor"]),
-        ({"hits": (1, None)}, None, ["'hits'", "None", "the count a number"]),
-        ({"hits": (1, 2, 3)}, None, ["'hits'", "(1, 2, 3)", "pair"]),
-        ({"hits": (1, 2)}, [0.5], ["summarise", "list", "dict of numbers"]),
-        ({"hits": (1, 2)}, {"hits": "half"}, ["'hits'", "'half'", "number"]),
-        ({"hits": (1, 2)}, {"hits": torch.ones(2)}, ["'hits'", "(2,)", "one number"]),
-    ],
+    rest_full(
+        [
+            ({"hits": (torch.ones(3), 3)}, None, ["'hits'", "(3,)", "def summarise(self, totals)"]),
+            ({"hits": torch.tensor([1.0, 2.0])}, None, ["'hits'", "pair"]),  # two losses are not a sum and a count
+            ({"hits": ("many", 3)}, None, ["'hits'", "'many'", "a number or a tensor"]),
+            ({"hits": (1, None)}, None, ["'hits'", "None", "the count a number"]),
+            ({"hits": (1, 2, 3)}, None, ["'hits'", "(1, 2, 3)", "pair"]),
+            ({"hits": (1, 2)}, [0.5], ["summarise", "list", "dict of numbers"]),
+            ({"hits": (1, 2)}, {"hits": "half"}, ["'hits'", "'half'", "number"]),
+            ({"hits": (1, 2)}, {"hits": torch.ones(2)}, ["'hits'", "(2,)", "one number"]),
+        ],
+        keep=3,
+    ),
 )
 def test_what_cannot_be_a_metric_is_refused_before_a_step_is_made(
     sums: Any, metrics: Any, words: list[str], tmp_path: Path

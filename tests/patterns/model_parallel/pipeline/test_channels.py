@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 from tests.support.schedules import programs
 
 from weft.errors import ConfigError
@@ -50,6 +51,8 @@ def test_lists_that_wait_for_one_another_are_refused() -> None:
         validate(with_rows(TWO, "0F0 0B0 0F1 0B1", "1F0 1F1 1B0 1B1"))
 
 
+@pytest.mark.full
+@few_examples
 @given(programs(), st.randoms(use_true_random=False))
 def test_two_neighbours_swapped_run_if_and_only_if_any_order_says_so(lists: Program, rnd: random.Random) -> None:
     rows = [list(row) for row in lists.actions]
@@ -65,6 +68,7 @@ def test_two_neighbours_swapped_run_if_and_only_if_any_order_says_so(lists: Prog
         assert runs(swapped, rnd)[0]
 
 
+@few_examples
 @given(programs())
 def test_both_sides_know_the_order_of_messages(lists: Program) -> None:
     order = channel_order(lists)
@@ -83,6 +87,7 @@ def test_both_sides_know_the_order_of_messages(lists: Program) -> None:
         assert at == sorted(at)
 
 
+@pytest.mark.full
 @settings(max_examples=40)
 @given(programs(), st.randoms(use_true_random=False))
 def test_no_order_of_running_holds_more_than_is_told(lists: Program, rnd: random.Random) -> None:

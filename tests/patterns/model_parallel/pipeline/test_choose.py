@@ -46,6 +46,7 @@ def test_all_that_are_possible_are_there_sorted() -> None:
     }
 
 
+@pytest.mark.full
 def test_free_links_take_away_the_bubble_and_slow_ones_the_messages() -> None:
     quick, slow = best(rank_schedules(BLOCKS, 4, 12)), best(rank_schedules(BLOCKS, 4, 16, SLOW))
     assert quick.schedule.splits_backward
@@ -80,6 +81,7 @@ def test_memory_may_ask_for_another_cut() -> None:
     assert tight.step_s > free.step_s
 
 
+@pytest.mark.full
 def test_of_equals_the_simpler_is_taken() -> None:
     """On one rank all schedules take the same time."""
     ranked = rank_schedules(BLOCKS, 1, 16)
@@ -103,6 +105,7 @@ def test_the_sentence() -> None:
     assert why(rank_schedules(BLOCKS, 4, 16, SLOW, schedules=["1f1b", "gpipe"])).startswith("gpipe: step ")
 
 
+@pytest.mark.full
 def test_few_cores_even_out_what_schedules_gain() -> None:
     """Four ranks on one core: nobody waits for long, whatever the order."""
     ranked = rank_schedules(BLOCKS, 4, 16, FREE, cores=1)
@@ -110,6 +113,7 @@ def test_few_cores_even_out_what_schedules_gain() -> None:
     assert best(ranked).words == "1f1b"
 
 
+@pytest.mark.full
 def test_starting_an_action_costs_those_most_that_cut_most() -> None:
     taken = best(rank_schedules(BLOCKS, 4, 16, action_s=0.02))
     assert taken.stages_per_rank == 1

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, total
@@ -68,6 +69,7 @@ def agree(blocks: Sequence[Cost], found: Partition, ranks: Sequence[int], held: 
     assert found.memory_bytes == pytest.approx(seen["memory"])
 
 
+@few_examples
 @given(st.lists(blocks_of, min_size=1, max_size=9), st.data())
 def test_one_stage_on_a_rank_is_as_quick_as_any_cut_then_sends_least_then_holds_least(
     blocks: list[Cost], data: st.DataObject
@@ -82,6 +84,7 @@ def test_one_stage_on_a_rank_is_as_quick_as_any_cut_then_sends_least_then_holds_
     assert not found.moved
 
 
+@few_examples
 @given(st.lists(blocks_of, min_size=2, max_size=8), st.data(), st.floats(5, 60))
 def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     blocks: list[Cost], data: st.DataObject, allowed: float
@@ -102,6 +105,7 @@ def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     assert max(found.memory_bytes) <= allowed
 
 
+@pytest.mark.full
 @settings(max_examples=60)
 @given(
     st.lists(blocks_of, min_size=6, max_size=10),
@@ -124,6 +128,7 @@ def test_several_stages_on_a_rank_have_the_quickest_pace_if_microbatches_are_man
         assert min(step) * (1 - 1e-9) <= ours <= (m * evenest[1] + (shape[1] - 1) * evenest[0]) * (1 + 1e-6)
 
 
+@pytest.mark.full
 @settings(max_examples=60)
 @given(st.lists(blocks_of, min_size=4, max_size=8), st.sampled_from([("looped", 2, 2), ("v", 2, 2)]), st.floats(10, 60))
 def test_several_stages_on_a_rank_within_memory(

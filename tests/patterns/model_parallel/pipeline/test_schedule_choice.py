@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.support.facts import MB, NUM_BLOCKS, facts_of
+from tests.support.tiers import rest_full
 
 from weft.clusters.base import LinkSpec
 from weft.codec_choice import LinkRow
@@ -74,6 +75,7 @@ def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
 # -- by the link
 
 
+@pytest.mark.full
 def test_it_is_measured_only_where_the_choice_depends_on_it() -> None:
     facts = facts_of(microbatches=8)
     near, far = msgspec.structs.replace(config_of(2), faults=[]), config_of(2)
@@ -154,11 +156,13 @@ def test_a_resume_keeps_the_pipeline_whatever_the_link_and_the_blocks_take_now(
 
 @pytest.mark.parametrize(
     ("before", "after"),
-    [
-        ({"data": 2, "pipeline": 2}, {"pipeline": 4}),
-        ({"pipeline": 4}, {"data": 2, "pipeline": 2}),
-        ({"pipeline": 4}, {"pipeline": 4, "stages_per_worker": 2}),
-    ],
+    rest_full(
+        [
+            ({"data": 2, "pipeline": 2}, {"pipeline": 4}),
+            ({"pipeline": 4}, {"data": 2, "pipeline": 2}),
+            ({"pipeline": 4}, {"pipeline": 4, "stages_per_worker": 2}),
+        ]
+    ),
 )
 def test_another_layout_of_as_many_workers_is_measured_and_chosen_anew(
     monkeypatch: pytest.MonkeyPatch, before: dict[str, int], after: dict[str, int]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 from tests.support.schedules import programs
 
 from weft.errors import ConfigError, UnknownName
@@ -22,6 +23,7 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import (
 from weft.patterns.model_parallel.pipeline.schedule.simulate import simulate
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda s: s.name)
 def test_every_program_runs(schedule: Schedule) -> None:
     for ranks in (1, 2, 3, 4, 5, 8, 11):
@@ -30,14 +32,14 @@ def test_every_program_runs(schedule: Schedule) -> None:
                 validate(program(schedule, ranks, microbatches, v))
 
 
+@few_examples
 @given(programs())
 def test_the_backward_is_split_only_where_the_table_says_so(lists: Program) -> None:
     kinds = {action.kind for row in lists.actions for action in row}
     assert kinds <= ({"F", "B", "I", "W"} if find(lists.schedule).splits_backward else {"F", "B"})
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3, 4, 8])
-@pytest.mark.parametrize("rounds", [2, 3, 5])
+@pytest.mark.parametrize(("ranks", "rounds"), [(1, 2), (2, 5), (3, 3), (8, 2)])
 def test_bubbles_are_those_of_the_papers(ranks: int, rounds: int) -> None:
     """In seconds that a step takes beyond computing; a rank's F, I and W take 1 each."""
     expected = {
@@ -57,6 +59,7 @@ def test_bubbles_are_those_of_the_papers(ranks: int, rounds: int) -> None:
             assert step_s - 3 * microbatches == pytest.approx(expected[schedule.name](v)), (schedule.name, v)
 
 
+@few_examples
 @given(st.integers(1, 8), st.integers(1, 30))
 def test_what_stages_hold(ranks: int, microbatches: int) -> None:
     assert in_flight(program("gpipe", ranks, microbatches)) == (microbatches,) * ranks

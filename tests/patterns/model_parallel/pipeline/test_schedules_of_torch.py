@@ -88,6 +88,7 @@ def plain(actions: Iterable[Any]) -> Iterable[Action]:
             yield Action(action.stage_index, action.computation_type.value, action.microbatch_index)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", SINGLE, ids=lambda s: s.name)
 def test_one_stage_on_a_rank(schedule: Schedule, monkeypatch: pytest.MonkeyPatch) -> None:
     for ranks in RANKS:
@@ -99,6 +100,7 @@ def test_one_stage_on_a_rank(schedule: Schedule, monkeypatch: pytest.MonkeyPatch
                 assert list(ours.actions[rank]) == run_by_torch(schedule, rank, ranks, microbatches, monkeypatch)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", MULTI, ids=lambda s: s.name)
 def test_several_stages_on_a_rank(schedule: Schedule) -> None:
     compared, refused = 0, set()

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 from tests.support.schedules import programs
 
 from weft.cost import LinkSpeed
@@ -52,6 +53,8 @@ def seconds_of(action: Action, costs: list[Cost]) -> float:
     }[action.kind]
 
 
+@pytest.mark.full
+@few_examples
 @given(st.integers(1, 9), st.integers(1, 40), st.floats(0.01, 9), st.floats(0.01, 9), st.floats(0, 9))
 def test_gpipe_and_1f1b_bubble_as_in_closed_form(ranks: int, microbatches: int, f: float, i: float, w: float) -> None:
     costs = [Cost(forward_s=f, input_gradient_s=i, weight_gradient_s=w)] * ranks
@@ -76,6 +79,7 @@ def test_bubbles_of_earlier_trials() -> None:
                 assert 100 * bubble == pytest.approx(hops[name], abs=0.05)
 
 
+@pytest.mark.full
 @given(programs(), randoms, links)
 def test_a_step_takes_no_less_than_it_must_and_no_more_than_one_after_the_other(
     lists: Program, rnd: random.Random, link: LinkSpeed
@@ -104,6 +108,7 @@ def sent_bytes(lists: Program, costs: list[Cost]) -> list[float]:
     ]
 
 
+@pytest.mark.full
 @given(programs(), randoms, links, st.sampled_from([1.0, 1.5, 2.0, math.inf]), st.sampled_from(["aside", "blocks"]))
 def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
     lists: Program, rnd: random.Random, link: LinkSpeed, cores: float, sending: Any
@@ -122,6 +127,7 @@ def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
                 assert span.start_s >= given_at[needed] - 1e-9
 
 
+@few_examples
 @given(programs(), randoms, links)
 def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
     """Each end is that of what it waits for: repeated until nothing changes."""
@@ -157,6 +163,7 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
             assert span.end_s == pytest.approx(ends[span.action])
 
 
+@pytest.mark.full
 @given(programs(), randoms, links)
 def test_slower_is_never_quicker(lists: Program, rnd: random.Random, link: LinkSpeed) -> None:
     costs = any_costs(lists, rnd)
@@ -173,6 +180,8 @@ def test_slower_is_never_quicker(lists: Program, rnd: random.Random, link: LinkS
     assert simulate(lists, costs, dict.fromkeys(channel_order(lists), link)).step_s == pytest.approx(step_s)
 
 
+@pytest.mark.full
+@few_examples
 @given(programs(), randoms, st.sampled_from([1.0, 1.5, 2.0, 3.0]))
 def test_shared_cores_do_all_the_work_and_never_idle_while_there_is_some(
     lists: Program, rnd: random.Random, cores: float
@@ -206,6 +215,7 @@ def test_a_channel_carries_one_message_at_a_time_and_a_copying_sender_computes_l
     assert [s.start_s for s in blocks[1][:2]] == [14, 18]
 
 
+@few_examples
 @given(programs(), randoms)
 def test_memory_and_bytes_are_counted(lists: Program, rnd: random.Random) -> None:
     costs = any_costs(lists, rnd)

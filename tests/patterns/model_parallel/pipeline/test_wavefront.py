@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.hypothesis_settings import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import arrivals, in_flight, validate
@@ -20,6 +21,7 @@ WHOLE = [schedule for schedule in SCHEDULES if not schedule.splits_backward]
 ONE = Cost(forward_s=1.0, input_gradient_s=1.0, weight_gradient_s=1.0, output_bytes=8, activation_bytes=8)
 
 
+@few_examples
 @given(st.sampled_from(WHOLE), st.integers(1, 5), st.integers(1, 6), st.integers(1, 5), st.integers(1, 3))
 def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches: int, chunks: int, v: int) -> None:
     if not schedule.takes(v):
@@ -50,6 +52,8 @@ def test_a_chunk_before_its_state_is_no_program() -> None:
     assert row[0] == Action(0, "F", 0)
 
 
+@pytest.mark.full
+@few_examples
 @given(st.integers(1, 6), st.integers(1, 6), st.integers(1, 6))
 def test_steps_as_in_closed_form(ranks: int, microbatches: int, chunks: int) -> None:
     """As with so many more microbatches: ranks - 1 pieces are waited for at each end."""
@@ -62,12 +66,14 @@ def test_steps_as_in_closed_form(ranks: int, microbatches: int, chunks: int) -> 
             assert found.step_s == pytest.approx(at_least)
 
 
+@few_examples
 @given(st.integers(1, 6), st.integers(1, 6), st.integers(1, 4))
 def test_the_bound_of_alike_chunks_and_blocks(blocks: int, chunks: int, microbatches: int) -> None:
     costs = by_chunk([ONE] * blocks, [[1 / chunks] * chunks] * blocks)
     assert sequential_s(costs, microbatches) == pytest.approx(3 * (microbatches * chunks + blocks - 1) / chunks)
 
 
+@pytest.mark.full
 @given(
     st.lists(st.tuples(st.floats(0, 3), st.floats(0, 3)), min_size=1, max_size=5),
     st.integers(1, 4),

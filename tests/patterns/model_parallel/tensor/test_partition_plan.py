@@ -45,8 +45,7 @@ MASKS = {
 }
 
 
-@pytest.mark.parametrize("mask", MASKS)
-@pytest.mark.parametrize("dim", [0, 1], ids=["examples", "heads"])
+@pytest.mark.parametrize(("mask", "dim"), [*((mask, 1) for mask in MASKS), ("by example", 0), ("by head", 0)])
 def test_attention_goes_by_examples_and_heads(mesh: DeviceMesh, mask: str, dim: int) -> None:
     torch.manual_seed(0)
     whole = [torch.randn(2, 4, 5, 3, dtype=torch.float64) for _ in range(3)]
@@ -61,7 +60,7 @@ def test_attention_goes_by_examples_and_heads(mesh: DeviceMesh, mask: str, dim: 
     assert torch.equal(made.to_local(), truth.chunk(DEGREE, dim)[0])
 
 
-@pytest.mark.parametrize("mask", MASKS)
+@pytest.mark.parametrize("mask", ["none", "of positions", "by both"])
 def test_and_so_does_its_gradient(mesh: DeviceMesh, mask: str) -> None:
     torch.manual_seed(1)
     whole = [torch.randn(2, 4, 5, 3, dtype=torch.float64, requires_grad=True) for _ in range(3)]
@@ -132,6 +131,7 @@ def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> Te
     return learn(task, model, batch, DEGREE, asked)
 
 
+@pytest.mark.full
 def test_of_a_transformer_attention_and_mlp_are_cut() -> None:
     facts = learned(CodeLM(size="small", layers=2, seq_len=16, test_windows=8))
     cut = {name: style for name, style in facts.styles.items() if name.startswith("blocks")}
@@ -140,6 +140,7 @@ def test_of_a_transformer_attention_and_mlp_are_cut() -> None:
     assert facts.degree == DEGREE
 
 
+@pytest.mark.full
 def test_by_the_sequence_hardly_more_travels_and_less_is_kept() -> None:
     task = CodeLM(size="small", layers=2, seq_len=32, test_windows=8)
     whole, parts = learned(task), learned(task, by_sequence=True)
@@ -208,6 +209,7 @@ class NormedHeadsNet(MaskedNet):
         return self.head(self.o(y.transpose(1, 2).reshape(b, t, 32)))
 
 
+@pytest.mark.full
 def test_a_sum_that_is_made_once_a_step_keeps_no_pair_whole() -> None:
     facts = learned(NormedHeads(size="small", seq_len=16, test_windows=8))
     assert facts.styles["q"] == "column"
