@@ -1,4 +1,4 @@
-"""Every code block of the README and of docs/ runs as it stands, but for its length: commands train two steps of the smallest size."""
+"""The documentation: every command parses, and every code block runs, shortened to two steps of the smallest model."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,26 +21,29 @@ import numpy as np
 import pyarrow.parquet
 import pytest
 import torch
+import typer
+from tests.support.command_line import weft_command
 from tests.support.reference import Regression, distance
+from tests.support.tracker_stores import local_only
 from torch import Tensor, nn
-from typer.testing import CliRunner
 
 import weft
 from weft.cli import app
 from weft.comm.tls import make_key
 from weft.finished_run.difference import final_parameters
+from weft.options import describe, parse_assignments
 from weft.patterns import registry
 from weft.tasks.digits import DigitsMLP
-from weft.testing import kill, raise_error
-
-pytestmark = pytest.mark.multiprocess
+from weft.testing import raise_error
 
 ROOT = Path(__file__).parents[1]
-QUICK = ("README.md", "getting_started.md")  # what a newcomer meets
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^([ ]*)```(python|console|bash)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 #: Commands that this file leaves out: the set-up and this very suite (.ci/run), benchmarks, and joining from a second host (tests/laws/test_gossip_peers.py).
 ELSEWHERE = ("make ", "git ", ". ", "python bench/", "weft join ")
+CLUSTER_COMMANDS = ("run", "explain", "resume", "probe")
+#: Arguments that threads cannot run, or whose point is the link between processes.
+NEEDS_PROCESSES = {"sharded", "tensor", "pipeline", "mesh", "--link", "--max-workers"}
 #: Stands in for a job on one node.
 SLURM = """
 SLURM_JOB_NODELIST=127.0.0.1 SLURM_CPUS_PER_TASK=2 SLURM_NNODES=1 SLURM_JOB_ID=17
@@ -62,20 +66,60 @@ def blocks() -> Iterator[Block]:
             yield Block(page.name, kind, textwrap.dedent(text) if indent else text)
 
 
+def commands_in(text: str) -> Iterator[str]:
+    """Yield the commands after a ``$`` prompt, without comments."""
+    for line in map(str.strip, text.replace("\\\n", " ").splitlines()):
+        if line.startswith("$ "):
+            yield shlex.join(shlex.split(line[2:].removeprefix(".venv/bin/"), comments=True))
+
+
+def test_every_documented_command_parses() -> None:
+    cli, parsed = typer.main.get_command(app), 0
+    for page in PAGES:
+        for words in map(shlex.split, commands_in(page.read_text())):
+            if words[0] != "weft" and ("-m", "weft") not in pairwise(words):
+                continue
+            command, args = cli, words[words.index("weft") + 1 :]
+            try:
+                while hasattr(command, "commands"):
+                    command = command.commands[args.pop(0)]
+                params = command.make_context(command.name, args).params
+                parse_assignments(params.get("t") or (), "task")
+                options = parse_assignments(params.get("o") or (), "pattern")
+                if command.name in ("run", "explain"):
+                    known = {option.name for option in describe(registry.PATTERNS[params["pattern"]])}
+                    assert options.keys() <= known
+            except Exception as error:
+                error.add_note(f"{page.name}: {shlex.join(words)}")
+                raise
+            parsed += 1
+    assert parsed > 80
+
+
+def runs_in_threads(page: str, command: str) -> bool:
+    """Return whether a command needs no process. The README's commands run on the default cluster, as written."""
+    program, verb, *args = shlex.split(command)
+    if program != "weft" or verb in ("launch", "compare", "tune"):
+        return False
+    return verb not in CLUSTER_COMMANDS or (page != "README.md" and NEEDS_PROCESSES.isdisjoint(args))
+
+
 def commands() -> list[Any]:
-    """(page, command), each once."""
+    """Return a (page, command) parameter set for each distinct command."""
     found: dict[str, str] = {}
     for block in blocks():
-        lines = block.text.replace("\\\n", " ").splitlines()
-        for line in lines if block.kind == "console" else ():
-            if line.startswith("$ ") and not line[2:].startswith(ELSEWHERE):
-                found.setdefault(
-                    shlex.join(shlex.split(line[2:].removeprefix(".venv/bin/"), comments=True)), block.page
-                )
+        for command in commands_in(block.text) if block.kind == "console" else ():
+            if not command.startswith(ELSEWHERE):
+                found.setdefault(command, block.page)
     return [
-        pytest.param(page, command, marks=[] if page in QUICK else pytest.mark.full, id=command[:70])
+        pytest.param(page, command, marks=marks_of(page, not runs_in_threads(page, command)), id=command[:70])
         for command, page in found.items()
     ]
+
+
+def marks_of(page: str, starts_processes: bool) -> list[pytest.MarkDecorator]:
+    tier = pytest.mark.ci if page == "README.md" else pytest.mark.full
+    return [tier, pytest.mark.multiprocess] if starts_processes else [tier]
 
 
 def shortened(args: list[str]) -> list[str]:
@@ -114,9 +158,11 @@ def workplace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(place)
         patch.syspath_prepend(place)
-        job = {"workers": 2, "steps": 4, "save_every": 2, "restarts": 0}
+        for name, value in local_only(place).items():
+            patch.setenv(name, value)
+        job = {"cluster": "inprocess", "workers": 2, "steps": 4, "save_every": 2, "restarts": 0}
         with pytest.raises(weft.MemberFailed):
-            weft.run("digits-mlp", **job, run_dir=place / "unfinished", faults=[kill(rank=1, step=3)])
+            weft.run("digits-mlp", **job, run_dir=place / "unfinished", faults=[raise_error(rank=1, step=3)])
         weft.run("digits-mlp", **job, run_dir=place / "RUN")
         yield place
 
@@ -128,7 +174,7 @@ def test_command(workplace: Path, page: str, command: str) -> None:
         run_in_shell(command.replace("examples/", f"{shlex.quote(str(ROOT))}/examples/"))
         return
     if verb == "suggest":
-        args[0] = weft.run("keyboard", steps=1).run_dir
+        args[0] = weft.run("keyboard", steps=1, cluster="inprocess").run_dir
     args = [re.sub(r"^size=\w+$", "size=tiny" if verb in ("compare", "tune") else "size=small", arg) for arg in args]
     args = [arg.replace("192.0.2.1:7000", "127.0.0.1") for arg in args]  # where pages say that this machine is
     if verb == "key":
@@ -152,8 +198,10 @@ def test_command(workplace: Path, page: str, command: str) -> None:
     if verb == "resume":
         shutil.rmtree(workplace / "RUN")
         shutil.copytree(workplace / "unfinished", workplace / "RUN")
-    result = CliRunner().invoke(app, [verb, *args])
-    assert result.exit_code == 0, f"{page}: {result.output[-2000:]}"
+    if verb in CLUSTER_COMMANDS and "--cluster" not in args:
+        args += ["--cluster", "inprocess" if runs_in_threads(page, command) else "local"]
+    done = weft_command(verb, *map(str, args))
+    assert done.returncode == 0, f"{page}: {done.stderr[-2000:]}"
 
 
 def run_in_shell(script: str) -> None:
@@ -175,7 +223,7 @@ def run_in_shell(script: str) -> None:
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_the_batch_script_for_slurm(workplace: Path) -> None:
     (script,) = (block.text for block in blocks() if block.kind == "bash")
     run_in_shell(SLURM + script)
@@ -208,7 +256,10 @@ class Fragments(weft.Task):
 def python_blocks() -> list[Any]:
     """Two pages have files, which other tests here run."""
     found = [b for b in blocks() if b.kind == "python" and b.page not in ("add_a_pattern.md", "scripts.md")]
-    return [pytest.param(block, marks=[] if block.page in QUICK else pytest.mark.full) for block in found]
+    return [
+        pytest.param(block, marks=marks_of(block.page, bool(re.search(r"weft\.(run|tune)\(", block.text))))
+        for block in found
+    ]
 
 
 @pytest.mark.parametrize("block", python_blocks(), ids=lambda block: f"{block.page}: {block.text.strip()[:40]}")
@@ -230,6 +281,7 @@ def test_python(workplace: Path, block: Block, tmp_path: Path) -> None:
         assert weft.run(task, workers=1, batch=8, cluster="inprocess", run_dir=tmp_path / "run", **pattern).loss >= 0
 
 
+@pytest.mark.full
 def test_a_pattern_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In its limit it is allreduce, and it does not mind being stopped."""
     monkeypatch.syspath_prepend(tmp_path)
@@ -271,14 +323,14 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "ARCHITECTURE.md"], ids=lambda page: page.name)
-def test_links_lead_somewhere(page: Path) -> None:
-    for link in re.findall(r"\]\(([^)]+)\)", page.read_text()):
-        name, _, anchor = link.partition("#")
-        if not name.startswith("http"):
-            target = page.parent / name if name else page
-            assert target.exists(), link
-            assert not anchor or anchor in anchors(target), link
+def test_links_lead_somewhere() -> None:
+    for page in [*PAGES, ROOT / "ARCHITECTURE.md"]:
+        for link in re.findall(r"\]\(([^)]+)\)", page.read_text()):
+            name, _, anchor = link.partition("#")
+            if not name.startswith("http"):
+                target = page.parent / name if name else page
+                assert target.exists(), f"{page.name}: {link}"
+                assert not anchor or anchor in anchors(target), f"{page.name}: {link}"
 
 
 def test_files_that_architecture_names_exist() -> None:

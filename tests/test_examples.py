@@ -6,26 +6,30 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.support.tiers import rest_full
 
 import weft
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
 
 EXAMPLES = Path(__file__).parent.parent / "examples"
-pytestmark = pytest.mark.multiprocess
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("name", "loss"), rest_full([("own_task.py:Sine", 0.2), ("unusual.py:Denoise", 1.5), ("two_optimizers.py", 0.2)])
+    ("name", "loss", "cluster"),
+    [
+        pytest.param("own_task.py:Sine", 0.2, "local", marks=[pytest.mark.ci, pytest.mark.multiprocess]),
+        ("unusual.py:Denoise", 1.5, "inprocess"),
+        ("two_optimizers.py", 0.2, "inprocess"),
+    ],
 )
-def test_example_learns_on_two_workers(tmp_path: Path, name: str, loss: float) -> None:
-    result = weft.run(str(EXAMPLES / name), workers=2, run_dir=tmp_path / "run")
+def test_example_learns_on_two_workers(tmp_path: Path, name: str, loss: float, cluster: str) -> None:
+    result = weft.run(str(EXAMPLES / name), workers=2, cluster=cluster, run_dir=tmp_path / "run")
     assert result.loss < loss
     assert result.world == 2
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_the_unusual_task_resumes_bit_equal(tmp_path: Path) -> None:
     """Dropout, BatchNorm and all: a kill in the middle changes no bit."""
     job = {"task": str(EXAMPLES / "unusual.py:Denoise"), "workers": 2, "steps": 40, "save_every": 15}

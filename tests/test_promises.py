@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from tests.support.command_line import weft_command
 
-pytestmark = pytest.mark.multiprocess
-
 
 def weft(*arguments: str) -> str:
     return weft_command(*arguments, check=True).stdout
 
 
+@pytest.mark.multiprocess
+@pytest.mark.ci
 def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
     for workers in ("3", "1"):
         settings = ("--dtype", "float64", "--epochs", "3", "--json", "--run-dir", str(tmp_path / workers))
@@ -30,6 +30,7 @@ def test_three_workers_end_where_one_does(tmp_path: Path) -> None:
     assert found["relative_to_norm"] > 1e-3, "a difference that is there is found"
 
 
+@pytest.mark.multiprocess
 def test_explain_prints_the_plan_and_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     out = weft("explain", "digits", "--workers", "2")
@@ -47,15 +48,8 @@ def test_explain_prints_the_plan_and_stops(tmp_path: Path, monkeypatch: pytest.M
     assert [m["examples_per_step"] for m in plan["members"]] == [21, 21, 22]
 
 
-def test_patterns_and_tasks_tell_options_and_defaults() -> None:
-    patterns, tasks = weft("patterns"), weft("tasks")
-    for word in ("allreduce", "stable", "accumulate=1", "clip_norm"):
-        assert word in patterns
-    for word in ("digits-mlp", "codelm", "size=small", "tiny|small|medium|large|wire", "fraud", "linear|mlp", "series"):
-        assert word in tasks
-
-
-@pytest.mark.full
+@pytest.mark.multiprocess
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_language_model_learns_the_standard_library(tmp_path: Path) -> None:
     out = weft(

@@ -22,6 +22,7 @@ import pytest
 from tests.support.disks import small
 from tests.support.recorded_runs import make_folder, whole_run
 from tests.support.reference import Regression
+from tests.support.tiers import rest_full
 
 from weft import Local, cli, run
 from weft.errors import MemberFailed
@@ -54,24 +55,27 @@ def weft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
 
 @pytest.mark.parametrize(
     ("line", "words"),
-    [
-        ("rnu digits", ["'rnu'", "'run'", "weft --help"]),
-        ("run", ["'task'", "weft run --help"]),
-        ("run digits --worker 2", ["--worker", "--workers", "weft run --help"]),
-        ("run digits --steps 1e3", ["--steps '1e3'", "valid integer", "weft run --help"]),
-        ("run digits --steps=1e3", ["--steps '1e3'"]),
-        ("run digits -w two", ["--workers 'two'", "valid integer"]),
-        ("run digits --deadline 5s", ["--deadline '5s'", "valid number"]),
-        ("run digits --threads 1000000", ["threads=1000000", "at most"]),
-        ("ckpt lst", ["'lst'", "'list'", "weft ckpt --help"]),
-        ("ckpt list", ["'run_dir'", "weft ckpt list --help"]),
-        ("run digits -o accumulate", ["'accumulate'", "-o accumulate=VALUE"]),
-        ("run digits -t =3", ["'=3'", "-t key=VALUE"]),
-        ("run digits -o accumulate=two", ["accumulate='two'", "valid integer"]),
-        ("tasks digitz", ["'digitz'", "'digits'"]),
-        ("patterns alreduce", ["'alreduce'", "'allreduce'"]),
-        ("resume nowhere", ["'nowhere'", "does not exist", "runs/"]),
-    ],
+    rest_full(
+        [
+            ("rnu digits", ["'rnu'", "'run'", "weft --help"]),
+            ("run", ["'task'", "weft run --help"]),
+            ("run digits --worker 2", ["--worker", "--workers", "weft run --help"]),
+            ("run digits --steps 1e3", ["--steps '1e3'", "valid integer", "weft run --help"]),
+            ("run digits --steps=1e3", ["--steps '1e3'"]),
+            ("run digits -w two", ["--workers 'two'", "valid integer"]),
+            ("run digits --deadline 5s", ["--deadline '5s'", "valid number"]),
+            ("run digits --cluster inprocess --threads 1000000", ["threads=1000000", "at most"]),
+            ("ckpt lst", ["'lst'", "'list'", "weft ckpt --help"]),
+            ("ckpt list", ["'run_dir'", "weft ckpt list --help"]),
+            ("run digits -o accumulate", ["'accumulate'", "-o accumulate=VALUE"]),
+            ("run digits -t =3", ["'=3'", "-t key=VALUE"]),
+            ("run digits --cluster inprocess -o accumulate=two", ["accumulate='two'", "valid integer"]),
+            ("tasks digitz", ["'digitz'", "'digits'"]),
+            ("patterns alreduce", ["'alreduce'", "'allreduce'"]),
+            ("resume nowhere", ["'nowhere'", "does not exist", "runs/"]),
+        ],
+        keep=4,
+    ),
 )
 def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) -> None:
     status, out, err = weft(line)
@@ -84,15 +88,18 @@ def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) ->
 
 @pytest.mark.parametrize(
     ("line", "words"),
-    [
-        ("run text --data noen.txt", "noen.txt cannot be read: No such file"),
-        ("run text -t data=noen.txt", "noen.txt cannot be read: No such file"),
-        ("run text -t data=no*.csv", "no file matches 'no*.csv'"),
-        ("explain series --data noen.txt", "noen.txt cannot be read: No such file"),
-        ("run wordvec -t text=noen.txt", "noen.txt cannot be read: No such file"),
-        ("run mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
-        ("compare mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
-    ],
+    rest_full(
+        [
+            ("run text --data noen.txt", "noen.txt cannot be read: No such file"),
+            ("run text -t data=noen.txt", "noen.txt cannot be read: No such file"),
+            ("run text -t data=no*.csv", "no file matches 'no*.csv'"),
+            ("explain series --data noen.txt", "noen.txt cannot be read: No such file"),
+            ("run wordvec -t text=noen.txt", "noen.txt cannot be read: No such file"),
+            ("run mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
+            ("compare mine.py --data noen.txt", "noen.txt cannot be read: No such file"),
+        ],
+        keep=2,
+    ),
 )
 def test_a_file_that_is_not_there_is_told_before_anything_starts(
     weft: Weft, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, words: str
@@ -113,6 +120,7 @@ def test_it_is_json_where_that_is_asked_for(weft: Weft) -> None:
     assert "--steps 'many'" in out
 
 
+@pytest.mark.full
 def test_help_fits_a_terminal_and_leaves_nothing_out(weft: Weft) -> None:
     for line in ("--help", "ckpt --help", ""):
         _, out, err = weft(line)
@@ -122,6 +130,7 @@ def test_help_fits_a_terminal_and_leaves_nothing_out(weft: Weft) -> None:
         assert max(map(len, text.splitlines())) <= 80
 
 
+@pytest.mark.full
 def test_one_task_or_pattern_can_be_looked_up(weft: Weft) -> None:
     for what, names in (("tasks", TASKS), ("patterns", PATTERNS)):
         _, out, _ = weft(f"{what} {next(iter(names))}")
@@ -129,6 +138,7 @@ def test_one_task_or_pattern_can_be_looked_up(weft: Weft) -> None:
         assert heads == [next(iter(names))]
 
 
+@pytest.mark.full
 def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
     make_folder(tmp_path / "runs" / "digits-1", whole_run())
     for given in ("runs", "runs/digits-2", "runs/digits-1/checkpoints"):
@@ -137,6 +147,7 @@ def test_the_folder_that_was_probably_meant(weft: Weft, tmp_path: Path) -> None:
         assert "Did you mean 'runs/digits-1'?" in err
 
 
+@pytest.mark.multiprocess
 def test_who_does_not_answer_as_a_run_does(weft: Weft) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         hangs_up = threading.Thread(target=lambda: server.accept()[0].close())
@@ -148,6 +159,7 @@ def test_who_does_not_answer_as_a_run_does(weft: Weft) -> None:
     assert "Traceback" not in err
 
 
+@pytest.mark.multiprocess
 def test_a_reader_that_goes_away_is_no_error(tmp_path: Path) -> None:
     command = f"{shlex.quote(sys.executable)} -m weft patterns | true; echo ${{PIPESTATUS[0]}}"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=60, check=True)
@@ -155,6 +167,7 @@ def test_a_reader_that_goes_away_is_no_error(tmp_path: Path) -> None:
     assert done.stdout.strip() in ("0", "141")  # it may have written all before
 
 
+@pytest.mark.multiprocess
 def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Path) -> None:
     make_folder(tmp_path / "ü", whole_run())
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
@@ -164,6 +177,7 @@ def test_a_terminal_without_unicode_is_written_to_as_far_as_it_can(tmp_path: Pat
     assert "Did you mean" in done.stderr
 
 
+@pytest.mark.multiprocess
 def test_a_full_disk_keeps_the_log_whole(tmp_path: Path) -> None:
     with small(tmp_path / "disk", "64k") as disk:
         log = EventLog(disk / "events.jsonl")
@@ -194,6 +208,7 @@ class FillsTheDisk:
                     pass
 
 
+@pytest.mark.multiprocess
 def test_a_disk_that_fills_up_is_told_in_words(tmp_path: Path) -> None:
     """The run goes on without its log; a checkpoint that finds no room ends it."""
     with small(tmp_path / "disk", "512k") as disk:

@@ -11,6 +11,8 @@ from collections.abc import Callable
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
+from tests.support.tiers import rest_soak
 
 from weft.data.load_balancing import (
     GAIN,
@@ -33,6 +35,7 @@ def workers(fixed: list[float], per_example: list[float]) -> Workers:
     return Workers(fixed, per_example)
 
 
+@few_examples
 @given(st.data(), st.integers(1, 4), st.integers(0, 8), st.integers(0, 2))
 def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, least: int) -> None:
     cost = workers(
@@ -96,6 +99,7 @@ def test_nothing_changes_before_both_halves_are_seen_and_the_first_step_does_not
     assert run(balancer, lambda r, n: n, 50) == []
 
 
+@few_examples
 @given(
     st.lists(st.tuples(st.floats(0, 0.9), st.floats(1e-4, 1e-2)), min_size=2, max_size=6),
     st.integers(1, 40),
@@ -120,7 +124,8 @@ def test_shares_come_to_rest_near_the_best_whatever_part_is_fixed(cost: list[tup
     assert slowest[-1] <= best * 1.2 + one_example
 
 
-@pytest.mark.parametrize("world", [2, 3, 5, 8])
+@pytest.mark.full
+@pytest.mark.parametrize("world", rest_soak([2, 8, 3, 5], keep=2))
 def test_noise_moves_nothing_to_speak_of(world: int) -> None:
     """Equal workers whose times vary by a tenth: of 58 chances to change in a run, one in 200 is taken."""
     changes = 0
@@ -195,6 +200,7 @@ def test_the_record_of_another_world_is_not_taken() -> None:
     assert mine.shares == (30, 30)
 
 
+@few_examples
 @given(st.integers(1, 500), st.integers(1, 50))
 def test_equal_shares_are_equal(batch: int, world: int) -> None:
     shares = equal_shares(batch, world)

@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 from tests.support.table_files import german, spreadsheet
+from tests.support.tiers import rest_full
 
 from weft.data import Shards
 from weft.data.formats import Csv
@@ -115,9 +116,20 @@ FORMS: dict[str, tuple[str, str | bytes]] = {
     "web page in an old encoding": ("t.xls", page('<meta charset="windows-1252">').encode("cp1252")),
     "XML of Excel 2003": ("t.xls", excel_2003()),
 }
+RARE_FORMS = {
+    "UTF-16 without mark",
+    "old Mac line ends",
+    "bzip2",
+    "xz",
+    "zstd",
+    "web page with open cells",
+    "web page in an old encoding",
+}
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    "form", [pytest.param(form, marks=[pytest.mark.full] if form in RARE_FORMS else []) for form in FORMS]
+)
 def test_a_table_reads_the_same_in_every_form(tmp_path: Path, form: str) -> None:
     name, content = FORMS[form]
     path = tmp_path / name
@@ -147,8 +159,10 @@ WITH_SEPARATORS_IN_CELLS = {
 }
 
 
-@pytest.mark.parametrize("form", WITH_SEPARATORS_IN_CELLS)
-@pytest.mark.parametrize("end", ["", "40 rows\n"])
+@pytest.mark.parametrize(
+    ("form", "end"),
+    [*((form, "") for form in WITH_SEPARATORS_IN_CELLS), ("colours", "40 rows\n"), ("names of people", "40 rows\n")],
+)
 def test_the_names_tell_which_separator_parts_columns(tmp_path: Path, form: str, end: str) -> None:
     """That within the cells cuts these more evenly, or into cleaner numbers."""
     head, row, name, value = WITH_SEPARATORS_IN_CELLS[form]
@@ -174,7 +188,7 @@ COMMENTED = {
 }
 
 
-@pytest.mark.parametrize("form", COMMENTED)
+@pytest.mark.parametrize("form", rest_full(COMMENTED, keep=2))
 def test_names_may_stand_in_a_comment(tmp_path: Path, form: str) -> None:
     separator, head = COMMENTED[form]
     rows = [separator.join([f"{k}.5", f"{20 + k % 7}.25", f"{1000 + k}.75"]) for k in range(40)]
@@ -294,6 +308,7 @@ def test_formulas_without_values_are_told(tmp_path: Path) -> None:
         records["twice"]
 
 
+@pytest.mark.full
 def test_quotes_escaped_by_backslashes(tmp_path: Path) -> None:
     """As MySQL, Spark and Python's csv write them where they are told to."""
     some = ['say "hi", you', "C:\\", 'two\nlines "x"', '5" pipe', "a\\b", '\\"', "plain", ""]
@@ -353,7 +368,7 @@ IDS_OR_NUMBERS: dict[str, tuple[list[str], Any]] = {
 }
 
 
-@pytest.mark.parametrize("form", IDS_OR_NUMBERS)
+@pytest.mark.parametrize("form", rest_full(IDS_OR_NUMBERS, keep=2))
 def test_ids_with_an_e_are_no_numbers(tmp_path: Path, form: str) -> None:
     cells, first = IDS_OR_NUMBERS[form]
     (tmp_path / "t.csv").write_text("\n".join(["id,x", *(f"{cell},1" for cell in cells)]))
@@ -393,6 +408,7 @@ def test_columns_of_parquet_that_nobody_uses(tmp_path: Path) -> None:
     assert records["time"][0] == np.datetime64(1704067200123456789, "ns")
 
 
+@pytest.mark.full
 def test_row_groups_larger_than_the_buffer(tmp_path: Path) -> None:
     from pyarrow import parquet
 
@@ -408,6 +424,7 @@ def test_row_groups_larger_than_the_buffer(tmp_path: Path) -> None:
     assert records["text"].tolist() == [f"t{k}" for k in order]
 
 
+@pytest.mark.multiprocess
 def test_memory_does_not_follow_the_row_group(tmp_path: Path) -> None:
     """Of 100 MB in one group, by the most that the process ever had in memory."""
     from pyarrow import parquet

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 from weft.data.seeding import key_int, keyed
 
@@ -17,6 +18,8 @@ PARTS = st.one_of(st.integers(), st.text(max_size=5))
 KEYS = st.tuples(st.integers(), st.lists(PARTS, max_size=4).map(tuple))
 
 
+@pytest.mark.full
+@few_examples
 @given(KEYS, KEYS)
 def test_different_keys_are_different_streams(a: tuple[int, tuple], b: tuple[int, tuple]) -> None:
     same = a == b
@@ -32,6 +35,7 @@ def test_keys_that_look_alike_differ(a: tuple, b: tuple) -> None:
     assert key_int(*a) != key_int(*b)
 
 
+@few_examples
 @given(KEYS)
 def test_key_int_has_63_bits(key: tuple[int, tuple]) -> None:
     assert 0 <= key_int(key[0], *key[1]) < 2**63
@@ -58,14 +62,11 @@ def said_by_another_process(script: str) -> list[str]:
     return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=True).stdout.split()
 
 
-def test_the_same_in_another_process_with_another_hash_seed() -> None:
-    said = said_by_another_process("from weft.data.seeding import key_int; print(key_int(0, 'step', 5, 1))")
-    assert said == [str(key_int(0, "step", 5, 1))]
-
-
-def test_data_needs_neither_torch_nor_pydantic() -> None:
+@pytest.mark.multiprocess
+def test_another_process_has_the_same_keys_and_imports_neither_torch_nor_pydantic() -> None:
     said = said_by_another_process(
         "import sys, weft.data.sampler; from weft.data.partition import parse; parse('shuffle'); "
-        "print('torch' in sys.modules, 'pydantic' in sys.modules)"
+        "from weft.data.seeding import key_int; "
+        "print(key_int(0, 'step', 5, 1), 'torch' in sys.modules, 'pydantic' in sys.modules)"
     )
-    assert said == ["False", "False"]
+    assert said == [str(key_int(0, "step", 5, 1)), "False", "False"]

@@ -8,6 +8,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 from tests.support.reference import Regression
 from torch.utils.data import TensorDataset
 
@@ -18,6 +19,7 @@ from weft.data.train_test_overlap import leaked
 from weft.patterns.preflight.trial import preflight
 
 
+@few_examples
 @given(copied=st.lists(st.integers(0, 49), max_size=20), new=st.integers(1, 20), shape=st.sampled_from([(8,), (3, 4)]))
 def test_copies_are_counted(copied: list[int], new: int, shape: tuple[int, ...]) -> None:
     train = torch.randn(50, *shape)

@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
+from tests.support.tiers import rest_soak
 
 from weft.data.partition import (
     ALL,
@@ -56,6 +58,7 @@ FIXED: list[Callable[[int, int], Partitioner]] = [  # (number of labels, shards)
 ]
 
 
+@few_examples
 @given(problems(), st.sampled_from(FIXED))
 def test_shards_are_disjoint_and_cover_everything(problem: tuple[np.ndarray, int, int], make: Callable) -> None:
     labels, shards, seed = problem
@@ -66,6 +69,7 @@ def test_shards_are_disjoint_and_cover_everything(problem: tuple[np.ndarray, int
     assert sorted(i for part in parts for i in part.tolist()) == list(range(len(labels)))
 
 
+@few_examples
 @given(problems())
 def test_by_key_covers_and_keeps_keys_whole(problem: tuple[np.ndarray, int, int]) -> None:
     keys, shards, seed = problem
@@ -77,6 +81,8 @@ def test_by_key_covers_and_keeps_keys_whole(problem: tuple[np.ndarray, int, int]
     assert max(map(len, parts)) - min(map(len, parts)) <= max(Counter(keys.tolist()).values())
 
 
+@pytest.mark.full
+@few_examples
 @given(st.lists(st.integers(1, 9), min_size=3, max_size=6), SEEDS)
 def test_by_key_is_within_four_thirds_of_the_best_balance(sizes: list[int], seed: int) -> None:
     keys = np.repeat(np.arange(len(sizes)), sizes)
@@ -86,6 +92,7 @@ def test_by_key_is_within_four_thirds_of_the_best_balance(sizes: list[int], seed
     assert largest <= best * (4 / 3 - 1 / 9) + 1e-9  # Graham 1969: 4/3 - 1/(3 shards)
 
 
+@few_examples
 @given(problems())
 def test_stratified_is_within_one_per_label_and_in_size(problem: tuple[np.ndarray, int, int]) -> None:
     labels, shards, seed = problem
@@ -95,6 +102,8 @@ def test_stratified_is_within_one_per_label_and_in_size(problem: tuple[np.ndarra
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
+@pytest.mark.full
+@few_examples
 @given(problems(), st.sampled_from([Random(), Contiguous(), PowerLaw(0)]))
 def test_equal_shards_differ_by_one_at_most(problem: tuple[np.ndarray, int, int], partitioner: Partitioner) -> None:
     labels, shards, seed = problem
@@ -102,12 +111,14 @@ def test_equal_shards_differ_by_one_at_most(problem: tuple[np.ndarray, int, int]
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
 
+@few_examples
 @given(problems())
 def test_contiguous_keeps_the_order_of_the_data(problem: tuple[np.ndarray, int, int]) -> None:
     labels, shards, seed = problem
     assert np.concatenate(Contiguous().split(len(labels), shards, seed)).tolist() == list(range(len(labels)))
 
 
+@few_examples
 @given(problems(), st.integers(1, 4))
 def test_pathological_shards_hold_at_most_k_labels(problem: tuple[np.ndarray, int, int], k: int) -> None:
     labels, shards, seed = problem
@@ -140,7 +151,7 @@ def skew(parts: list[np.ndarray], labels: np.ndarray) -> float:
     return float(np.mean([np.abs([(labels[p] == k).mean() for k in kinds] - overall).sum() / 2 for p in parts]))
 
 
-@given(SEEDS)
+@pytest.mark.parametrize("seed", rest_soak(range(20)))
 def test_dirichlet_skew_grows_as_alpha_shrinks(seed: int) -> None:
     labels = np.arange(4000) % 10
     skews = [skew(Dirichlet(alpha).split(4000, 8, seed, labels), labels) for alpha in (1e6, 10, 0.5, 0.01)]
@@ -160,6 +171,7 @@ def test_dirichlet_shares_have_the_moments_of_the_distribution() -> None:
     assert abs(shares.var() / variance - 1) < 0.3
 
 
+@pytest.mark.full
 def test_quantity_sizes_have_the_moments_of_the_distribution() -> None:
     shards, alpha, n = 5, 2.0, 1000
     sizes = np.array([len(Quantity(alpha).split(n, shards, seed)[2]) for seed in range(400)]) / n
@@ -168,6 +180,7 @@ def test_quantity_sizes_have_the_moments_of_the_distribution() -> None:
     assert abs(sizes.var() / variance - 1) < 0.3
 
 
+@few_examples
 @given(st.integers(1, 20), st.floats(0, 2), SEEDS)
 def test_power_law_sizes_follow_the_formula(shards: int, exponent: float, seed: int) -> None:
     weights = np.array([k**-exponent for k in range(1, shards + 1)])
@@ -176,6 +189,7 @@ def test_power_law_sizes_follow_the_formula(shards: int, exponent: float, seed: 
     assert np.abs(np.array(sizes) - want).max() <= 1
 
 
+@few_examples
 @given(
     st.integers(1, 8), st.integers(1, 6), st.integers(0, 30), SEEDS, st.sampled_from([Dirichlet, Quantity, PowerLaw])
 )
@@ -219,6 +233,7 @@ def test_labels_may_be_words_and_lists() -> None:
     assert Stratified().owners(4, 2, 0, words).tolist() == Stratified().owners(4, 2, 0, codes).tolist()
 
 
+@few_examples
 @given(st.lists(st.integers(0, 5), min_size=1, max_size=40))
 def test_position_in_group_counts_earlier_equals(group: list[int]) -> None:
     want = [group[:i].count(g) for i, g in enumerate(group)]
@@ -352,6 +367,7 @@ def test_every_partitioner_is_listed_with_its_doc_and_options() -> None:
     assert all(option.doc for entry in listed for option in entry.options)
 
 
+@few_examples
 @given(problems(), st.lists(st.integers(-3, 8), max_size=60))
 def test_other_examples_are_dealt_alike(problem: tuple[np.ndarray, int, int], others: list[int]) -> None:
     """Of each label every shard has its part, rounded up or down."""

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 from weft.data.partition import (
     ByKey,
@@ -91,6 +92,7 @@ LEGS = st.lists(st.builds(Leg, WORLDS, st.integers(1, 30), st.integers(0, 6)), m
 # ------------------------------------------------------------------------------------------------- every example, once
 
 
+@few_examples
 @given(st.integers(8, 60), SEEDS, PARTITIONERS, LEGS)
 def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     n: int, seed: int, partitioner: Partitioner, legs: list[Leg]
@@ -112,6 +114,7 @@ def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     assert all(sorted(examples) == list(range(n)) for examples in seen.values())
 
 
+@few_examples
 @given(st.integers(8, 60), SEEDS, PARTITIONERS, st.lists(WORLDS, min_size=1, max_size=6), st.integers(1, 30))
 def test_after_a_resize_ranks_draw_what_the_new_partition_gives_them(
     n: int, seed: int, partitioner: Partitioner, worlds: list[int], batch: int
@@ -125,6 +128,8 @@ def test_after_a_resize_ranks_draw_what_the_new_partition_gives_them(
             assert all(set(d.indices.tolist()) <= set(s.tolist()) for d, s in zip(draws, shards))
 
 
+@pytest.mark.smoke
+@few_examples
 @given(st.integers(8, 60), st.integers(1, 70), SEEDS, PARTITIONERS, WORLDS, st.integers(0, 40))
 def test_a_resumed_run_draws_what_the_undisturbed_one_does(
     n: int, batch: int, seed: int, partitioner: Partitioner, world: int, stop: int
@@ -140,6 +145,8 @@ def test_a_resumed_run_draws_what_the_undisturbed_one_does(
             assert a[1:] == b[1:]
 
 
+@pytest.mark.full
+@few_examples
 @given(st.integers(8, 60), st.integers(1, 20), SEEDS, PARTITIONERS, WORLDS, WORLDS)
 def test_a_world_that_drew_nothing_leaves_no_trace(
     n: int, batch: int, seed: int, partitioner: Partitioner, world: int, other: int
@@ -162,6 +169,7 @@ def test_the_cursor_stays_small() -> None:
 # ------------------------------------------------------------------------------------------------------------- shuffle
 
 
+@few_examples
 @given(st.integers(5, 60), st.integers(1, 70), SEEDS, WORLDS)
 def test_joined_batches_do_not_depend_on_the_world(n: int, batch: int, seed: int, world: int) -> None:
     alone, together = ranks(n, batch, 1, seed), ranks(n, batch, world, seed)
@@ -172,6 +180,7 @@ def test_joined_batches_do_not_depend_on_the_world(n: int, batch: int, seed: int
         assert max(sizes) - min(sizes) <= 1
 
 
+@pytest.mark.full
 @given(st.integers(5, 60), st.integers(1, 10), SEEDS, st.lists(WORLDS, min_size=1, max_size=6))
 def test_joined_batches_do_not_depend_on_resizes(n: int, batch: int, seed: int, worlds: list[int]) -> None:
     alone, samplers = ranks(n, batch, 1, seed), ranks(n, batch, worlds[0], seed)
@@ -180,6 +189,7 @@ def test_joined_batches_do_not_depend_on_resizes(n: int, batch: int, seed: int, 
         assert joined(step(samplers)) == joined(step(alone))
 
 
+@pytest.mark.full
 def test_shuffle_is_uniform_over_places() -> None:
     """Each example is equally often in each tenth of the epoch (chi-square, 99.99 % of 81 degrees of freedom: 137)."""
     counts = np.zeros((10, 10))
@@ -193,6 +203,7 @@ def test_shuffle_is_uniform_over_places() -> None:
 # ---------------------------------------------------------------------------------------------------- fixed partitions
 
 
+@pytest.mark.full
 @given(st.integers(8, 200), st.integers(1, 40), SEEDS, st.sampled_from(FIXED), WORLDS)
 def test_every_stretch_holds_shares_in_proportion(
     n: int, batch: int, seed: int, partitioner: Partitioner, world: int
@@ -214,6 +225,8 @@ def test_a_small_batch_leaves_a_small_shard_out() -> None:
     assert any(len(draw.indices) == 0 for draws in steps for draw in draws)
 
 
+@pytest.mark.full
+@few_examples
 @given(SEEDS, st.sampled_from(FIXED))
 def test_the_merge_is_the_sort_by_fraction(seed: int, partitioner: Partitioner) -> None:
     """Against the definition: sort all (j + 1/2) / n_shard, ties to the lower shard, in exact fractions."""
@@ -228,7 +241,7 @@ def test_the_merge_is_the_sort_by_fraction(seed: int, partitioner: Partitioner) 
 # ----------------------------------------------------------------------------------------------------- seeds and errors
 
 
-@pytest.mark.parametrize("partitioner", [Shuffle(), *FIXED], ids=str)
+@pytest.mark.parametrize("partitioner", [Shuffle(), Random(), Contiguous()], ids=str)
 def test_epochs_and_seeds_differ_and_repeat(partitioner: Partitioner) -> None:
     def orders(seed: int) -> list[list[int]]:
         (sampler,) = ranks(100, 100, 1, seed, partitioner)
@@ -289,6 +302,7 @@ def test_impossible_samplers() -> None:
 # -- shares
 
 
+@few_examples
 @given(st.data(), st.integers(1, 4), st.integers(4, 30), st.integers(4, 80))
 def test_chosen_shares_leave_the_joined_batches_as_they_are(
     data: st.DataObject, world: int, batch: int, n: int
@@ -314,7 +328,6 @@ def test_shares_that_are_none_are_refused(shares: list[int]) -> None:
         ranks(20, 8, 2)[0].cut(shares)
 
 
-@pytest.mark.parametrize("partitioner", FIXED, ids=lambda p: p.name)
-def test_shares_of_a_fixed_partition_are_not_chosen(partitioner: Partitioner) -> None:
+def test_shares_of_a_fixed_partition_are_not_chosen() -> None:
     with pytest.raises(ConfigError, match="use 'shuffle'"):
-        ranks(40, 8, 2, 0, partitioner)[0].cut([3, 5])
+        ranks(40, 8, 2, 0, Random())[0].cut([3, 5])

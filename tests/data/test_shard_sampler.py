@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 from weft.data.formats import FileIndex
 from weft.data.sampler import Draw
@@ -60,6 +61,8 @@ class Leg(NamedTuple):
 LEGS = st.lists(st.builds(Leg, WORLDS, st.integers(1, 300), st.integers(0, 6)), min_size=1, max_size=8)
 
 
+@pytest.mark.smoke
+@few_examples
 @given(FILES, SEEDS, LEGS, st.integers(1, 3))
 def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     files: list[list[int]], seed: int, legs: list[Leg], split: int
@@ -85,6 +88,8 @@ def test_exactly_once_an_epoch_over_any_stops_and_resizes(
     assert all(sorted(records) == list(range(n)) for records in drawn.values())
 
 
+@pytest.mark.smoke
+@few_examples
 @given(FILES, st.integers(1, 90), SEEDS, WORLDS, st.integers(0, 40))
 def test_a_resumed_run_draws_what_the_undisturbed_one_does(
     files: list[list[int]], batch: int, seed: int, world: int, stop: int
@@ -100,6 +105,7 @@ def test_a_resumed_run_draws_what_the_undisturbed_one_does(
             assert a[1:] == b[1:]
 
 
+@few_examples
 @given(FILES, st.integers(1, 50), SEEDS, WORLDS)
 def test_a_rank_draws_from_its_own_files_only_in_every_epoch(
     files: list[list[int]], batch: int, seed: int, world: int
@@ -119,6 +125,7 @@ def test_a_rank_draws_from_its_own_files_only_in_every_epoch(
     assert samplers[0].owned() == loads
 
 
+@pytest.mark.full
 @given(FILES, st.integers(1, 50), SEEDS, WORLDS)
 def test_a_rank_needs_no_more_than_a_group_of_parts_at_once(
     files: list[list[int]], batch: int, seed: int, world: int
@@ -137,6 +144,7 @@ def test_a_rank_needs_no_more_than_a_group_of_parts_at_once(
             alive = {p for p in alive if last[p] > k}
 
 
+@few_examples
 @given(st.lists(st.integers(0, 40), min_size=1, max_size=9))
 def test_seats_are_those_of_the_sort_by_fraction(sizes: list[int]) -> None:
     """Against the definition: sort all (j + 1/2) / size, ties to the lower rank, in exact fractions."""
@@ -148,6 +156,7 @@ def test_seats_are_those_of_the_sort_by_fraction(sizes: list[int]) -> None:
         assert seats(sizes, drawn) == counts
 
 
+@pytest.mark.full
 def test_records_of_a_group_come_in_any_order() -> None:
     """Each of 20 records is equally often in each of 20 places (chi-square, 99.99 % of 361 degrees of freedom: 468)."""
     sampler = ShardSampler(index_of([[5, 5, 5, 5]]), 1, 0, 1, seed=0)

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 from tests.support.streaming import FORMATS, ids_of, write, write_shards
 
 from weft.data import Shards
@@ -36,8 +37,7 @@ def reader_of(*args: Any, **kwargs: Any) -> Reader:
 # ------------------------------------------------------------------------------------------------------ what is there
 
 
-@pytest.mark.parametrize("kind", FORMATS)
-@pytest.mark.parametrize("split", [1, 3])
+@pytest.mark.parametrize(("kind", "split"), [("npy", 1), *((kind, 3) for kind in FORMATS)])
 def test_every_record_by_its_number(tmp_path: Path, kind: str, split: int) -> None:
     reader = reader_of(write_shards(tmp_path, SIZES, kind), split=split, buffer_mb=TINY)
     n = sum(SIZES)
@@ -64,8 +64,7 @@ def test_records_are_rows_dicts_and_lines(tmp_path: Path) -> None:
         tripled[5]
 
 
-@pytest.mark.parametrize("dtype", [">f4", "<i8", "u1", "?", "<f2", "<c8"])
-@pytest.mark.parametrize("shape", [(7,), (7, 2, 3)])
+@pytest.mark.parametrize(("dtype", "shape"), [(">f4", (7, 2, 3)), ("<i8", (7,)), ("?", (7,)), ("<c8", (7, 2, 3))])
 def test_npy_of_any_dtype_and_shape(tmp_path: Path, dtype: str, shape: tuple[int, ...]) -> None:
     array = np.random.default_rng(0).integers(0, 2, shape).astype(dtype)
     np.save(tmp_path / "a.npy", array)
@@ -77,6 +76,7 @@ def test_npy_of_any_dtype_and_shape(tmp_path: Path, dtype: str, shape: tuple[int
 CELLS = st.text(st.sampled_from('ab,"\n\ré '), max_size=6)
 
 
+@pytest.mark.full
 @settings(max_examples=60)
 @given(st.lists(st.tuples(CELLS, CELLS), min_size=1, max_size=30), st.sampled_from(["\n", "\r\n"]), st.integers(1, 60))
 def test_csv_records_are_those_of_pythons_csv_module(
@@ -95,6 +95,7 @@ def test_csv_records_are_those_of_pythons_csv_module(
     assert list(zip(got["x"], got["y"])) == [(x.strip(" "), y.strip(" ")) for x, y in rows]
 
 
+@few_examples
 @given(st.binary(max_size=300), st.integers(1, 50))
 def test_lines_are_cut_where_a_line_ends(data: bytes, part_bytes: int) -> None:
     cuts, counts = cut(record_ends(io.BytesIO(data), quoted=False), 0, part_bytes, MB, "")
@@ -106,6 +107,7 @@ def test_lines_are_cut_where_a_line_ends(data: bytes, part_bytes: int) -> None:
     assert all(b - a >= part_bytes for a, b in pairwise(cuts[:-1]))
 
 
+@pytest.mark.full
 def test_records_that_cross_the_chunks_of_a_scan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write(tmp_path / "a.csv", np.arange(50), "csv")
     text = path.read_text() + "\r\n\r\n\n"  # empty lines are no records
@@ -137,6 +139,7 @@ def test_types_of_csv_columns_hold_for_all_files(tmp_path: Path) -> None:
     assert records["day"].tolist() == ["2020-01-03", "2020-01-01"]
 
 
+@pytest.mark.multiprocess
 def test_only_the_files_that_are_needed_are_opened(tmp_path: Path) -> None:
     """By the interpreter's own audit of every open()."""
     for kind in FORMATS:
@@ -165,6 +168,7 @@ def index_json(index: Any) -> bytes:
     return msgspec.json.encode(index)
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("kind", FORMATS)
 def test_memory_stays_flat_on_a_set_ten_times_its_cap(tmp_path: Path, kind: str) -> None:
     """Under a limit of the kernel's: 3 times the buffer (csv and parquet are decoded) beside what Python needs."""
@@ -295,6 +299,7 @@ def test_shards_that_differ(tmp_path: Path) -> None:
     refused(Shards(tmp_path / "*.parquet"), "column 'x' is int64", "double", "b.parquet", "one type")
 
 
+@pytest.mark.full
 def test_a_bad_cell_is_named_with_file_record_and_column(tmp_path: Path) -> None:
     rows = [f"{i},{i}" for i in range(3000)]
     rows[2345] = "2345,oops"

@@ -26,6 +26,7 @@ def test_values_of_several_lines_are_read(separator: str, tmp_path: Path) -> Non
     assert count(tmp_path / "a.csv", separator, {5: '"Hello\nwell, yes\nbye, Ann"', 9: '"Ann\n12, High St"'}) == 40
 
 
+@pytest.mark.full
 def test_also_in_a_late_part_of_a_file(tmp_path: Path) -> None:
     odd = {90_000: '"it begins', 90_003: 'it ends"'}
     (path := tmp_path / "a.tsv").write_text(

@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from tests.support.tiers import rest_full
 
 from weft.data.tables import TableOptions
 from weft.errors import DataError
@@ -42,7 +43,7 @@ FORMS: dict[str, Callable[[datetime.datetime], object]] = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", rest_full(FORMS))
 def test_a_long_gap_parts_the_series(tmp_path: Path, form: str) -> None:
     times = [FORMS[form](day + GAP * (k >= 120)) for k, day in enumerate(days(300))]
     assert lengths(write(tmp_path / "t.csv", times)) == [120, 180]
@@ -74,17 +75,20 @@ WHOLE: dict[str, list[datetime.datetime]] = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("form", WHOLE)
 def test_what_belongs_to_a_series_does_not_part_it(tmp_path: Path, form: str) -> None:
     times = WHOLE[form]
     assert lengths(write(tmp_path / "t.csv", times)) == [len(times)]
 
 
+@pytest.mark.full
 def test_a_gap_among_nights_is_found(tmp_path: Path) -> None:
     times = [time + GAP * (k >= 5000) for k, time in enumerate(trading(9000, 1))]
     assert lengths(write(tmp_path / "t.csv", times)) == [5000, 4000]
 
 
+@pytest.mark.smoke
 def test_no_example_goes_over_a_gap(tmp_path: Path) -> None:
     """Values count the days, so that neighbours in an example differ by as much everywhere."""
     rows = [f"{day + GAP * (k >= 120):%Y-%m-%d},{k + 60 * (k >= 120)}" for k, day in enumerate(days(300))]
@@ -107,6 +111,7 @@ def test_values_are_not_filled_in_over_a_gap(tmp_path: Path) -> None:
     assert read_column(tmp_path / "t.csv", "load", missing="interpolate").tolist() == [*range(19), *range(21, 40)]
 
 
+@pytest.mark.full
 def test_stretches_too_short_for_an_example(tmp_path: Path) -> None:
     times = [day + GAP * min(k // 50, 4) for k, day in enumerate(days(300))]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *(f"{t},{math.sin(k)}" for k, t in enumerate(times))]))

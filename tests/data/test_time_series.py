@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.table_files import german, spreadsheet
+from tests.support.tiers import rest_full
 
 from weft.data.series.missing_values import Missing
 from weft.errors import ConfigError, DataError, UnknownName
@@ -46,8 +47,9 @@ FORMS: dict[str, tuple[str, bytes]] = {
 }
 
 
-@pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("missing", FILLED)
+@pytest.mark.parametrize(
+    ("form", "missing"), [*((form, "interpolate") for form in FORMS), ("empty cells", "ffill"), ("empty cells", "drop")]
+)
 def test_missing_values_are_filled_in_alike_in_every_form(tmp_path: Path, form: str, missing: Missing) -> None:
     name, content = FORMS[form]
     (tmp_path / name).write_bytes(content)
@@ -56,7 +58,7 @@ def test_missing_values_are_filled_in_alike_in_every_form(tmp_path: Path, form: 
     assert read_column(tmp_path / name, "load", missing=missing).tolist() == FILLED[missing]
 
 
-@pytest.mark.parametrize("end", ["\n", "\r\n", "  \n"])
+@pytest.mark.parametrize("end", rest_full(["\n", "\r\n", "  \n"]))
 def test_empty_lines_of_a_single_column_are_missing_values(tmp_path: Path, end: str) -> None:
     """But for those above and below the values."""
     (tmp_path / "t.csv").write_bytes("".join(line + end for line in ["load", *cells(""), ""]).encode())
@@ -134,7 +136,7 @@ AMOUNTS: dict[str, Callable[[float], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", AMOUNTS)
+@pytest.mark.parametrize("form", rest_full(AMOUNTS, keep=3))
 def test_amounts_as_accounts_have_them(tmp_path: Path, form: str) -> None:
     values = [round((-1) ** k * (1000 + 37.25 * k), 2) for k in range(40)]
     rows = [f"2024-01-01T{k // 2:02}:{k % 2 * 30:02};{AMOUNTS[form](x)}" for k, x in enumerate(values)]
@@ -168,7 +170,7 @@ MADE_UP: dict[str, tuple[list[float], list[float], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", MADE_UP)
+@pytest.mark.parametrize("form", rest_full(MADE_UP))
 def test_numbers_that_stand_for_missing_values_are_asked_about(tmp_path: Path, form: str) -> None:
     measured, others, names = MADE_UP[form]
     values = [*measured[:9], *others, *measured[9:]]
@@ -195,7 +197,7 @@ MEASURED_NINES: dict[str, list[float]] = {
 }
 
 
-@pytest.mark.parametrize("form", MEASURED_NINES)
+@pytest.mark.parametrize("form", rest_full(MEASURED_NINES, keep=3))
 def test_nines_that_may_be_measured_are_kept(tmp_path: Path, form: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["load", *map(str, MEASURED_NINES[form])]))
     assert read_column(tmp_path / "t.csv", "").tolist() == MEASURED_NINES[form]
@@ -232,7 +234,7 @@ DATES = {
 }
 
 
-@pytest.mark.parametrize("form", DATES)
+@pytest.mark.parametrize("form", rest_full(DATES))
 def test_a_table_with_the_newest_first_is_read_from_its_end(tmp_path: Path, form: str) -> None:
     """Otherwise the past would be forecast by the future."""
     start = datetime.datetime(2023, 11, 20, 6)
@@ -242,7 +244,7 @@ def test_a_table_with_the_newest_first_is_read_from_its_end(tmp_path: Path, form
         assert read_column(tmp_path / name, "load", missing="ffill").tolist() == [*range(1, 100)]
 
 
-@pytest.mark.parametrize("form", ["%Y,%m,%d", "%d,%m,%Y", "%m,%d,%Y"])
+@pytest.mark.parametrize("form", rest_full(["%Y,%m,%d", "%d,%m,%Y", "%m,%d,%Y"]))
 def test_a_date_in_three_columns_tells_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
     start = datetime.date(2022, 1, 1)
     rows = [f"{start + datetime.timedelta(k):{form}},{k * 7 % 11}" for k in range(400)]
@@ -275,7 +277,7 @@ GERMAN = [
 FRENCH = ["janv.", "févr.", "mars", "avr.", "mai", "juin", "juil.", "août", "sept.", "oct.", "nov.", "déc."]
 
 
-@pytest.mark.parametrize("form", SPELLED)
+@pytest.mark.parametrize("form", rest_full(SPELLED))
 def test_dates_with_a_month_in_words_tell_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
     days = [datetime.date(2023, 1, 1) + datetime.timedelta(9 * k) for k in range(80)]
     rows = [f"{SPELLED[form](day)};{k}" for k, day in enumerate(days)]
@@ -337,7 +339,7 @@ FALLING: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", FALLING)
+@pytest.mark.parametrize("form", rest_full(FALLING))
 def test_years_and_the_like_tell_that_the_newest_is_first(tmp_path: Path, form: str) -> None:
     rows = [f"{FALLING[form](k)},{k * 7 % 11}" for k in range(250)]
     names = ["time", "month", "load"] if rows[0].count(",") == 2 else ["time", "load"]
@@ -371,7 +373,7 @@ MEASURED: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", MEASURED)
+@pytest.mark.parametrize("form", rest_full(MEASURED, keep=2))
 def test_a_measurement_that_falls_is_no_order_of_rows(tmp_path: Path, form: str) -> None:
     rows = [f"{MEASURED[form](k)},{k % 5}" for k in range(300)]
     names = ["measured", "t", "load"] if rows[0].count(",") == 2 else ["measured", "load"]
@@ -420,7 +422,7 @@ SEVERAL: dict[str, tuple[list[str], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", SEVERAL)
+@pytest.mark.parametrize("form", rest_full(SEVERAL))
 def test_several_series_in_a_table_are_not_taken_for_one(tmp_path: Path, form: str) -> None:
     rows, cause = SEVERAL[form]
     (tmp_path / "t.csv").write_text("\n".join(["time,place,load", *(f"{row},{k % 7}" for k, row in enumerate(rows))]))
@@ -441,7 +443,7 @@ ONE: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", ONE)
+@pytest.mark.parametrize("form", rest_full(ONE))
 def test_times_that_come_again_in_a_single_series_do_no_harm(tmp_path: Path, form: str) -> None:
     rows = [f"{ONE[form](k)},{k % 7}" for k in range(500)]
     (tmp_path / "t.csv").write_text("\n".join(["time,more,load", *rows]))
@@ -456,7 +458,7 @@ TURNS: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", TURNS)
+@pytest.mark.parametrize("form", rest_full(TURNS))
 def test_series_that_take_turns_are_not_taken_for_one(tmp_path: Path, form: str) -> None:
     rows = [f"{k % 7},{TURNS[form](k)}" for k in range(300)]
     names = ["load", "place", "t"][: rows[0].count(",") + 1]
@@ -481,7 +483,7 @@ IN_TURN_OF_ONE: dict[str, Callable[[int], str]] = {
 }
 
 
-@pytest.mark.parametrize("form", IN_TURN_OF_ONE)
+@pytest.mark.parametrize("form", rest_full(IN_TURN_OF_ONE))
 def test_words_that_come_again_in_a_single_series_do_no_harm(tmp_path: Path, form: str) -> None:
     (tmp_path / "t.csv").write_text(
         "\n".join(["load,more", *(f"{k % 7},{IN_TURN_OF_ONE[form](k)}" for k in range(336))]), encoding="utf-8"

@@ -12,6 +12,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, load_model
 from tests.support.command_line import weft_command
 from tests.support.reference import Regression
+from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
 import weft
@@ -49,7 +50,8 @@ def test_of_a_step(tmp_path: Path, finished: Path) -> None:
         weft.export(finished, output=tmp_path / "3", step=3)
 
 
-@pytest.mark.parametrize("positions", ["learned", "rotary"])
+@pytest.mark.smoke
+@pytest.mark.parametrize("positions", rest_full(["learned", "rotary"]))
 def test_a_tied_head_is_stored_once_and_stays_tied(tmp_path: Path, positions: str) -> None:
     task = CodeLM(size="tiny", seq_len=16, test_windows=8, positions=positions)
     weft.run(task, cluster="inprocess", workers=2, steps=2, batch=4, run_dir=tmp_path / "run")
@@ -111,6 +113,7 @@ def test_what_is_alike_is_not_taken_for_tied(tmp_path: Path) -> None:
     assert state["4.count"] == 7
 
 
+@pytest.mark.full
 def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
     weft.run(Unusual(extra=True), cluster="inprocess", workers=1, steps=2, run_dir=tmp_path / "run")
     with pytest.raises(ConfigError, match="4._extra_state of this model is none: use --to torch"):
@@ -132,14 +135,31 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
     [
         ({"to": "safetensor"}, UnknownName, "unknown format 'safetensor'. Did you mean 'safetensors'"),
         ({"output": "."}, ConfigError, "is a folder"),
-        ({"output": "/proc/weft/m.safetensors"}, CheckpointError, "cannot write /proc/weft"),
+        ({"output": "dangling/m.safetensors"}, CheckpointError, "cannot write dangling/m.safetensors"),
+        pytest.param(
+            {"output": "file/m.safetensors"},
+            CheckpointError,
+            "cannot write file/m.safetensors",
+            marks=pytest.mark.xfail(raises=NotADirectoryError, reason="removing the partial file hides the error"),
+        ),
     ],
 )
-def test_what_cannot_be_is_refused(finished: Path, settings: dict[str, Any], kind: type[Exception], says: str) -> None:
+def test_what_cannot_be_is_refused(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    finished: Path,
+    settings: dict[str, Any],
+    kind: type[Exception],
+    says: str,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "file").touch()
+    (tmp_path / "dangling").symlink_to("missing")
     with pytest.raises(kind, match=says):
         weft.export(finished, **settings)
 
 
+@pytest.mark.full
 def test_a_run_that_has_saved_nothing(tmp_path: Path) -> None:
     with pytest.raises(RunFolderError):
         weft.export(tmp_path)

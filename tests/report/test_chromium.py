@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
 from tests.support.browser import CHROMIUM, browser
 from tests.support.recorded_runs import event, make_folder, whole_run
 from tests.support.report_page import SECTIONS
+from tests.support.tiers import rest_full
 
 from weft.report.html import write_report
 
@@ -17,8 +19,8 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("width", [1400, 390])
-@pytest.mark.parametrize("dark", [False, True])
+@pytest.mark.ci
+@pytest.mark.parametrize(("width", "dark"), rest_full([(390, True), (1400, False)]))
 def test_the_page_in_chromium(tmp_path: Path, width: int, dark: bool) -> None:
     long = "a long warning of one_word_that_does_not_break_" * 5
     events = [*whole_run(workers=3, steps=200), event("warning", 1.0, text=long)]
@@ -47,8 +49,10 @@ def test_the_page_in_chromium(tmp_path: Path, width: int, dark: bool) -> None:
 def test_the_checks_can_fail(tmp_path: Path) -> None:
     """A page that asks the network and raises: the browser must tell."""
     page = tmp_path / "bad.html"
-    page.write_text('<img src="http://127.0.0.1:9/x.png"><script>console.error("oh"); nowhere()</script>')
-    with browser(tmp_path / "profile") as chromium:
+    with socket.socket() as closed, browser(tmp_path / "profile") as chromium:
+        closed.bind(("127.0.0.1", 0))  # it does not listen, so the request fails
+        image = f"http://127.0.0.1:{closed.getsockname()[1]}/x.png"
+        page.write_text(f'<img src="{image}"><script>console.error("oh"); nowhere()</script>')
         chromium.open(page, 800)
         assert len(chromium.requests) == 2
         assert len(chromium.complaints) >= 2

@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tests.support.recorded_runs import event, make_plan, tick
 
 import weft
@@ -22,16 +20,18 @@ from weft.errors import AddressInUse, ConfigError
 from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observers, Silent
-from weft.report.trackers.tensorboard import TensorBoardWriter
 from weft.testing import raise_error
 
 
 def scalars(folder: Path, tag: str) -> dict[int, float]:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
     accumulator = EventAccumulator(str(folder), size_guidance={"scalars": 0})
     accumulator.Reload()
     return {s.step: s.value for s in accumulator.Scalars(tag)}
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_tensorboard_reads_what_the_run_told(tmp_path: Path) -> None:
     result = weft.run("digits-mlp", workers=2, steps=40, eval_every=20, tensorboard=True, run_dir=tmp_path / "run")
@@ -53,7 +53,10 @@ def test_tensorboard_reads_what_the_run_told(tmp_path: Path) -> None:
     assert min(scalars(folder, "usage/rss_bytes/worker-0").values()) > 10e6
 
 
+@pytest.mark.ci
 def test_tensorboard_forgets_what_a_restart_took_back(tmp_path: Path) -> None:
+    from weft.report.trackers.tensorboard import TensorBoardWriter
+
     writer = TensorBoardWriter(tmp_path, Config(task=TaskRef(name="made"), pattern="allreduce"))
     writer.on_plan(make_plan(1, 40))
     told = [
@@ -68,6 +71,8 @@ def test_tensorboard_forgets_what_a_restart_took_back(tmp_path: Path) -> None:
 
 
 def scrape(address: str) -> dict[tuple[str, ...], float]:
+    from prometheus_client.parser import text_string_to_metric_families
+
     text = urllib.request.urlopen(address, timeout=10).read().decode()
     return {
         (s.name, *(f"{k}={v}" for k, v in sorted(s.labels.items()))): s.value
@@ -94,6 +99,7 @@ class Scraper(Silent):
             self.step = event.values["last"]
 
 
+@pytest.mark.ci
 @pytest.mark.multiprocess
 def test_prometheus_scrapes_a_run_that_goes(tmp_path: Path) -> None:
     scraper = Scraper()
@@ -121,6 +127,7 @@ def taken() -> Any:
         yield server.getsockname()[1]
 
 
+@pytest.mark.full
 def test_a_port_in_use_is_refused_before_any_work(tmp_path: Path, taken: int) -> None:
     with pytest.raises(AddressInUse, match=rf"metrics_port={taken}.*Choose another --metrics-port, or 0"):
         weft.run("digits-mlp", cluster="inprocess", steps=2, metrics_port=taken, run_dir=tmp_path / "run")
@@ -135,30 +142,29 @@ def test_no_such_port(tmp_path: Path, port: int) -> None:
 
 @pytest.mark.parametrize(
     ("missing", "settings", "extra"),
-    [
-        ("tensorboard", "tensorboard=True", "weft[tensorboard]"),
-        ("prometheus_client", "metrics_port=0", "weft[prometheus]"),
-    ],
+    [("tensorboard", {"tensorboard": True}, "tensorboard"), ("prometheus_client", {"metrics_port": 0}, "prometheus")],
 )
-def test_a_missing_extra_says_what_to_install(tmp_path: Path, missing: str, settings: str, extra: str) -> None:
-    code = (
-        f"import sys; sys.modules[{missing!r}] = None\nimport weft\n"
-        f"try: weft.run('digits-mlp', cluster='inprocess', steps=2, {settings}, run_dir={str(tmp_path / 'run')!r})\n"
-        "except weft.ConfigError as error: print(error)"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100, check=True)
-    assert f"pip install '{extra}'" in done.stdout
+def test_a_missing_extra_says_what_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: str, settings: dict[str, Any], extra: str
+) -> None:
+    monkeypatch.setitem(sys.modules, missing, None)
+    monkeypatch.delitem(sys.modules, "weft.report.prometheus", raising=False)
+    with pytest.raises(ConfigError, match=rf"pip install 'weft\[{extra}\]'"):
+        weft.run("digits-mlp", cluster="inprocess", steps=2, run_dir=tmp_path / "run", **settings)
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.multiprocess
 def test_exporters_keep_torch_out_of_the_launcher() -> None:
     code = (
+        "import weft.report.terminal\n"
         "import sys, weft.report.html, weft.report.trace, weft.report.trackers.tensorboard, weft.report.prometheus\n"
         "assert not {'torch', 'tensorflow'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], timeout=60, check=True)
 
 
+@pytest.mark.full
 def test_a_resume_may_change_who_listens(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     with pytest.raises(weft.WeftError):

@@ -7,6 +7,7 @@ import math
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 from tests.support.recorded_runs import event, tick, usage, whole_run
 
 from weft.report.history import History, downsample, means, spread
@@ -14,6 +15,7 @@ from weft.report.history import History, downsample, means, spread
 VALUES = st.lists(st.one_of(st.floats(-1e6, 1e6), st.just(math.nan), st.just(math.inf)), min_size=1, max_size=2000)
 
 
+@few_examples
 @given(VALUES, st.integers(1, 50))
 def test_downsampling_loses_no_spike_and_no_gap(ys: list[float], buckets: int) -> None:
     xs = [float(k) for k in range(len(ys))]
@@ -31,6 +33,7 @@ def test_downsampling_loses_no_spike_and_no_gap(ys: list[float], buckets: int) -
         assert len(kept) < len(out_y), "what is not finite stays to be seen"
 
 
+@pytest.mark.full
 def test_downsampling_keeps_a_single_spike_among_many() -> None:
     ys = [1.0] * 100_000
     ys[77_777] = 1e9
@@ -45,6 +48,7 @@ AMOUNTS = st.lists(
 )
 
 
+@few_examples
 @given(AMOUNTS, st.integers(1, 40))
 def test_spreading_keeps_the_sum(amounts: list[tuple[float, float, float]], buckets: int) -> None:
     out = spread(amounts, 10.0, buckets)

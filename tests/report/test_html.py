@@ -14,8 +14,10 @@ import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 from tests.support.recorded_runs import event, make_folder, tick, usage, whole_run
 from tests.support.report_page import SECTIONS
+from tests.support.tiers import rest_full
 
 import weft
 from weft.config import LOCK, TaskRef
@@ -114,7 +116,7 @@ STATES = {
 }
 
 
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("state", rest_full(STATES, keep=6))
 def test_every_state_has_a_page(tmp_path: Path, state: str) -> None:
     workers = 40 if state == "many workers" else 2
     page, text = page_of(tmp_path / "run", STATES[state], workers=workers)
@@ -136,6 +138,7 @@ def test_every_state_has_a_page(tmp_path: Path, state: str) -> None:
         assert "2 GB" in text
 
 
+@pytest.mark.full
 @settings(max_examples=30)
 @given(
     losses=st.lists(st.one_of(st.none(), st.floats(allow_nan=False, allow_infinity=False)), min_size=1, max_size=300),
@@ -241,12 +244,14 @@ def test_what_is_not_finite_leaves_a_gap(tmp_path: Path) -> None:
 # -- axes
 
 
+@few_examples
 @given(st.floats(1e-99, 1e99))
 def test_round_steps_are_the_next_round_number(rough: float) -> None:
     step = round_step(rough)
     assert rough * (1 - 1e-6) <= step <= rough * 5.000001 * 1.0001 or math.isinf(step)
 
 
+@few_examples
 @given(st.lists(st.floats(-1e99, 1e99), min_size=1, max_size=20), st.booleans(), st.booleans(), st.booleans())
 def test_axes_hold_every_value(values: list[float], from_zero: bool, may_log: bool, rounded: bool) -> None:
     axis = make_axis(values, str, from_zero=from_zero, may_log=may_log, rounded=rounded)
@@ -257,6 +262,7 @@ def test_axes_hold_every_value(values: list[float], from_zero: bool, may_log: bo
     assert len(axis.ticks) <= 20
 
 
+@few_examples
 @given(st.floats(1e-3, 1e7))
 def test_time_axes_have_a_few_ticks(seconds: float) -> None:
     axis = time_axis(seconds)
@@ -271,6 +277,7 @@ def test_time_axes_speak_of_minutes_and_hours() -> None:
     assert time_axis(20_000.0).ticks[1][1] == "1 h"
 
 
+@pytest.mark.smoke
 def test_members_tell_what_they_use_from_start_to_end(tmp_path: Path) -> None:
     """Also in a run that is over in less than a second."""
     weft.run("digits-mlp", cluster="inprocess", workers=2, steps=3, run_dir=tmp_path / "run")

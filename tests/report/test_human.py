@@ -1,6 +1,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 from weft.report.formatting import (
     format_bytes,
@@ -12,9 +13,8 @@ from weft.report.formatting import (
 )
 
 
-@pytest.mark.parametrize(
-    ("num_bytes", "text"),
-    [
+def test_bytes() -> None:
+    expected = [
         (0, "0 B"),
         (999, "999 B"),
         (999.6, "1 kB"),
@@ -23,15 +23,12 @@ from weft.report.formatting import (
         (25_400_000, "25.4 MB"),
         (999_700, "1 MB"),
         (1.5e9, "1.5 GB"),
-    ],
-)
-def test_bytes(num_bytes: float, text: str) -> None:
-    assert format_bytes(num_bytes) == text
+    ]
+    assert [format_bytes(value) for value, _ in expected] == [text for _, text in expected]
 
 
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [
+def test_seconds() -> None:
+    expected = [
         (0, "0 s"),
         (21e-6, "21 us"),
         (0.104, "104 ms"),
@@ -44,15 +41,12 @@ def test_bytes(num_bytes: float, text: str) -> None:
         (183_600, "2 d 03 h"),
         (float("nan"), "?"),
         (float("inf"), "?"),
-    ],
-)
-def test_seconds(seconds: float, text: str) -> None:
-    assert format_seconds(seconds) == text
+    ]
+    assert [format_seconds(value) for value, _ in expected] == [text for _, text in expected]
 
 
-@pytest.mark.parametrize(
-    ("count", "text"),
-    [
+def test_counts() -> None:
+    expected = [
         (0, "0"),
         (0.4321, "0.432"),
         (12, "12"),
@@ -61,18 +55,13 @@ def test_seconds(seconds: float, text: str) -> None:
         (150_000, "150k"),
         (3_260_000, "3.26M"),
         (1.2e9, "1.2B"),
-    ],
-)
-def test_counts(count: float, text: str) -> None:
-    assert format_count(count) == text
+    ]
+    assert [format_count(value) for value, _ in expected] == [text for _, text in expected]
 
 
-@pytest.mark.parametrize(
-    ("value", "text"),
-    [(2.5, "2.500"), (0.97216, "0.9722"), (1234.4, "1234"), (float("nan"), "nan"), (float("inf"), "inf")],
-)
-def test_metrics(value: float, text: str) -> None:
-    assert format_metric(value) == text
+def test_metrics() -> None:
+    expected = [(2.5, "2.500"), (0.97216, "0.9722"), (1234.4, "1234"), (float("nan"), "nan"), (float("inf"), "inf")]
+    assert [format_metric(value) for value, _ in expected] == [text for _, text in expected]
 
 
 def test_share() -> None:
@@ -93,6 +82,7 @@ def test_members(members: list[int], text: str) -> None:
     assert format_members("worker", members) == text
 
 
+@few_examples
 @given(st.floats(1, 1e15))
 def test_bytes_round_trip(num_bytes: float) -> None:
     number, unit = format_bytes(num_bytes).split()

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
+from tests.support.few_examples import few_examples
 from tests.support.live_view import Clock, make_plan
 
 from weft.clusters.worker_output import Printed, output_pipe
@@ -32,6 +33,7 @@ def lines_of(text: str) -> list[str]:
 words = st.text(st.characters(codec="utf-8", exclude_characters="\r\n"), min_size=1).filter(lambda w: w.strip())
 
 
+@few_examples
 @given(st.lists(words, min_size=1), st.data())
 def test_lines_are_whole_however_they_are_cut(lines: list[str], data: st.DataObject) -> None:
     """Also within a character, and without a last newline."""

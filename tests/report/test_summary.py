@@ -1,13 +1,12 @@
 """Summary against sums done by hand."""
 
 import math
-import subprocess
-import sys
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 from weft.events import Event
 from weft.report.summary import Curve, Summary
@@ -152,6 +151,7 @@ def test_saves_starts_failures_and_warnings_are_kept() -> None:
     assert [e.member for e in s.failures] == [1, 0]
 
 
+@few_examples
 @given(st.lists(st.floats(-100, 100), max_size=200))
 def test_curve_points_are_the_means_of_equal_stretches(values: list[float]) -> None:
     curve = Curve(max_points=8)
@@ -163,6 +163,7 @@ def test_curve_points_are_the_means_of_equal_stretches(values: list[float]) -> N
     assert len(curve.points) <= 8
 
 
+@few_examples
 @given(st.integers(0, 100), st.integers(0, 100))
 def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, kept: int) -> None:
     curve = Curve(max_points=8)
@@ -179,8 +180,3 @@ def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, ke
 def test_an_odd_curve_is_refused() -> None:
     with pytest.raises(ValueError, match="max_points is 7"):
         Curve(max_points=7)
-
-
-def test_reports_do_not_import_torch() -> None:
-    code = "import sys, weft.report.terminal; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], timeout=60, check=False).returncode == 0

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console, RenderableType
+from tests.support.few_examples import few_examples
 from tests.support.live_view import Clock, make_plan
 
 from weft.errors import ConfigError, Interrupted, MemberFailed, UnknownName
@@ -476,6 +477,7 @@ def test_patterns_and_tasks_show_every_option_with_type_default_and_doc() -> Non
 # pieces
 
 
+@few_examples
 @given(st.lists(st.floats(0, 1e6), min_size=4, max_size=4), st.integers(1, 100))
 def test_a_bar_fills_its_width_and_no_part_is_off_by_a_cell(seconds: list[float], width: int) -> None:
     bar = share_bar(dict(zip(SHARES, seconds, strict=True)), width)

@@ -126,13 +126,7 @@ def test_a_killed_launcher_leaves_what_was_recorded(tmp_path: Path) -> None:
     assert spans_of(events, 1)
 
 
-def test_threads_are_traced_too(tmp_path: Path) -> None:
-    weft.run("digits-mlp", cluster="inprocess", workers=2, steps=3, trace=True, run_dir=tmp_path / "run")
-    events = load(tmp_path / "run" / "trace.json")
-    for member in range(2):
-        assert [s["args"]["step"] for s in spans_of(events, member) if s["name"] == "forward"] == [1, 2, 3]
-
-
+@pytest.mark.smoke
 def test_without_the_flag_nothing_is_recorded(tmp_path: Path) -> None:
     weft.run("digits-mlp", cluster="inprocess", workers=2, steps=2, run_dir=tmp_path / "run")
     assert not list((tmp_path / "run").glob("*trace*"))

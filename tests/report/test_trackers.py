@@ -206,8 +206,14 @@ def test_an_outage_loses_and_repeats_nothing(tmp_path: Path, monkeypatch: pytest
     assert told == ["tracker", "warning"]
 
 
-@pytest.mark.parametrize("verb", ["run", "explain"])
-@pytest.mark.parametrize(("track", "said"), [("wandb,mlfow", "Did you mean 'mlflow'?"), ("wandb", "'weft[wandb]'")])
+@pytest.mark.parametrize(
+    ("verb", "track", "said"),
+    [
+        ("run", "wandb,mlfow", "Did you mean 'mlflow'?"),
+        ("run", "wandb", "'weft[wandb]'"),
+        ("explain", "wandb", "'weft[wandb]'"),
+    ],
+)
 def test_refused_before_any_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str, track: str, said: str
 ) -> None:

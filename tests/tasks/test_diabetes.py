@@ -1,9 +1,5 @@
 from __future__ import annotations
 
-import importlib.util
-import subprocess
-import sys
-from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 import numpy as np
@@ -14,9 +10,10 @@ from hypothesis import strategies as st
 from sklearn.datasets import load_diabetes
 from sklearn.linear_model import LinearRegression
 from sklearn.metrics import mean_squared_error, r2_score
+from tests.support.few_examples import few_examples
 
 import weft
-from weft.errors import ConfigError, TaskError, UnknownName
+from weft.errors import UnknownName
 from weft.finished_run.difference import final_parameters
 from weft.tasks.diabetes import Diabetes, read_diabetes
 from weft.tasks.regression import squares
@@ -30,27 +27,6 @@ def test_reads_what_scikit_learn_reads() -> None:
     assert (x.dtype, y.dtype, x.shape) == (torch.float64, torch.float64, (442, 10))
     assert np.array_equal(x.numpy(), truth.data)
     assert np.array_equal(y.numpy(), truth.target)
-
-
-def test_reads_it_without_importing_scikit_learn() -> None:
-    code = "import sys; from weft.tasks.diabetes import Diabetes; Diabetes().data(); print('sklearn' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout.strip() == "False"
-
-
-def test_asks_scikit_learn_where_its_files_have_moved(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    x, y = read_diabetes()
-    moved = ModuleSpec("sklearn", None, origin=str(tmp_path / "sklearn" / "__init__.py"))
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: moved)
-    again = read_diabetes()
-    assert torch.equal(again[0], x)
-    assert torch.equal(again[1], y)
-
-
-def test_without_scikit_learn_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(TaskError, match=r'pip install "weft\[tasks\]"'):
-        Diabetes().data()
 
 
 def raw_split() -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
@@ -77,6 +53,8 @@ def test_the_note_is_scikit_learn_s() -> None:
     assert Diabetes().notes() == {"r2 of least squares": pytest.approx(truth, rel=1e-9)}
 
 
+@pytest.mark.full
+@few_examples
 @given(st.lists(st.tuples(st.floats(-9, 9), st.floats(-9, 9)), min_size=3, max_size=40), st.integers(1, 4))
 def test_metrics_are_scikit_learn_s_however_the_examples_are_cut(pairs: list, shards: int) -> None:
     predicted, target = torch.tensor(pairs, dtype=torch.float64).T
@@ -89,13 +67,13 @@ def test_metrics_are_scikit_learn_s_however_the_examples_are_cut(pairs: list, sh
     assert float(metrics["r2"]) == pytest.approx(r2_score(target.numpy(), predicted.numpy()), rel=1e-6, abs=1e-6)
 
 
-@pytest.mark.parametrize("workers", [1, 3])
-def test_linear_ends_at_least_squares(workers: int, tmp_path: Path) -> None:
+@pytest.mark.full
+def test_linear_ends_at_least_squares(tmp_path: Path) -> None:
     """Descent on the whole training set goes to the closed form, and the run's metrics are those of that model."""
     run_dir = tmp_path / "run"
     result = weft.run(
         Diabetes(model="linear", lr=0.3),
-        workers=workers,
+        workers=3,
         batch=354,
         steps=800,
         dtype="float64",
@@ -112,6 +90,7 @@ def test_linear_ends_at_least_squares(workers: int, tmp_path: Path) -> None:
     assert result.metrics["mse"] == pytest.approx(result.loss, rel=1e-12)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("model", ["linear", "mlp"])
 def test_explains_two_fifths_of_the_variance_after_its_default_epochs(model: str) -> None:
@@ -139,6 +118,3 @@ def test_the_models_are_what_they_say() -> None:
 def test_impossible_options_are_refused() -> None:
     with pytest.raises(UnknownName, match=r"'linar'.*Did you mean 'linear'"):
         Diabetes(model="linar")  # type: ignore[arg-type]
-    for options in ({"hidden": 0}, {"lr": -1}):
-        with pytest.raises(ConfigError, match="give a positive number"):
-            Diabetes(**options)

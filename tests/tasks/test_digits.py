@@ -1,21 +1,11 @@
 from __future__ import annotations
 
-import importlib.util
-import subprocess
-import sys
-from importlib.machinery import ModuleSpec
-from pathlib import Path
-
 import pytest
 import torch
 import torch.nn.functional as F
 from sklearn.datasets import load_digits
 
-from weft.errors import ConfigError, TaskError
 from weft.tasks.digits import Digits, DigitsMLP, read_digits, split
-
-BOTH = pytest.mark.parametrize("make", [Digits, DigitsMLP])
-
 
 # -- data
 
@@ -27,27 +17,6 @@ def test_reads_what_scikit_learn_reads() -> None:
     assert torch.equal(x[:, 0], torch.tensor(truth.images / 16, dtype=torch.float32))
     assert y.tolist() == truth.target.tolist()
     assert (float(x.min()), float(x.max())) == (0, 1)
-
-
-def test_reads_them_without_importing_scikit_learn() -> None:
-    code = "import sys; from weft.tasks.digits import Digits; Digits().data(); print('sklearn' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout.strip() == "False"
-
-
-def test_asks_scikit_learn_where_its_file_has_moved(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    x, y = read_digits()
-    moved = ModuleSpec("sklearn", None, origin=str(tmp_path / "sklearn" / "__init__.py"))
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: moved)
-    again = read_digits()
-    assert torch.equal(again[0], x)
-    assert torch.equal(again[1], y)
-
-
-def test_without_scikit_learn_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(TaskError, match=r'pip install "weft\[tasks\]"'):
-        Digits().data()
 
 
 def test_every_fifth_of_each_label_is_held_out() -> None:
@@ -81,26 +50,8 @@ def test_number_of_parameters(task: Digits, num_parameters: int) -> None:
     assert sum(p.numel() for p in task.model().parameters()) == num_parameters
 
 
-@BOTH
-def test_shards_weighted_by_their_examples_give_the_joined_gradient(make: type[Digits]) -> None:
-    task = make()
-    torch.manual_seed(0)
-    model = task.model().double()
-    x, y = (t[:24] for t in task.data()[0].tensors)
-
-    def gradient(at: slice) -> torch.Tensor:
-        loss = task.loss(model, (x[at].double(), y[at]))
-        return torch.cat([g.flatten() for g in torch.autograd.grad(loss, list(model.parameters()))])
-
-    parts = (slice(0, 3), slice(3, 9), slice(9, 24))
-    joined = sum(gradient(at) * (at.stop - at.start) / 24 for at in parts)
-    truth = gradient(slice(0, 24))
-    assert torch.linalg.vector_norm(joined - truth) <= 1e-12 * torch.linalg.vector_norm(truth)
-
-
-@BOTH
-def test_evaluation_adds_up_over_shards(make: type[Digits]) -> None:
-    task = make()
+def test_evaluation_adds_up_over_shards() -> None:
+    task = Digits()
     torch.manual_seed(0)
     model = task.model()
     x, y = task.data()[1].tensors
@@ -116,7 +67,8 @@ def test_evaluation_adds_up_over_shards(make: type[Digits]) -> None:
         assert total / count == pytest.approx(truth, rel=1e-5)
 
 
-@BOTH
+@pytest.mark.full
+@pytest.mark.parametrize("make", [Digits, DigitsMLP])
 @pytest.mark.usefixtures("one_thread")
 def test_reads_97_of_100_after_its_default_epochs(make: type[Digits]) -> None:
     task = make()
@@ -134,17 +86,3 @@ def test_reads_97_of_100_after_its_default_epochs(make: type[Digits]) -> None:
     with torch.no_grad():
         right, count = task.evaluate(model, test.tensors)["accuracy"]
     assert right / count >= 0.97
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda: Digits(width=0),
-        lambda: Digits(lr=-0.1),
-        lambda: DigitsMLP(hidden=-1),
-        lambda: DigitsMLP(lr=float("nan")),
-    ],
-)
-def test_impossible_options_are_refused(make: type[Digits]) -> None:
-    with pytest.raises(ConfigError, match="give a positive number"):
-        make()

@@ -33,6 +33,7 @@ def test_examples_lie_patch_by_patch() -> None:
     assert len(places().view(-1, 2).unique(dim=0)) == HEIGHT * WIDTH
 
 
+@pytest.mark.full
 def test_each_peer_shows_its_own_picture_of_the_whole(tmp_path: Path) -> None:
     result = weft.run(
         "field",

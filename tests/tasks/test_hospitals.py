@@ -46,7 +46,7 @@ def test_area_is_scikit_learns() -> None:
     assert area(scores) == pytest.approx(roc_auc_score(ill, places))
 
 
-@pytest.mark.full
+@pytest.mark.soak
 def test_together_they_do_nearly_as_well_as_with_all_records_in_one_place(tmp_path: Path) -> None:
     """Log loss, mean of five deals: within 5 % of that, and under half of a hospital alone."""
     alone, federated, pooled = [], [], []
@@ -64,6 +64,7 @@ def test_together_they_do_nearly_as_well_as_with_all_records_in_one_place(tmp_pa
     assert np.mean(federated) < np.mean(alone) / 2
 
 
+@pytest.mark.full
 def test_each_hospital_is_judged_by_its_own(tmp_path: Path) -> None:
     result = weft.run(
         Hospitals(), Federated(rounds=20, personal=Personal("ditto")), cluster="inprocess", run_dir=tmp_path / "run"

@@ -38,6 +38,7 @@ def test_without_a_standard_library(monkeypatch: pytest.MonkeyPatch) -> None:
         Keyboard().data()
 
 
+@pytest.mark.full
 def test_one_may_type(tmp_path: Path) -> None:
     weft.run(Keyboard(vocabulary=50, dim=4), steps=5, cluster="inprocess", run_dir=tmp_path / "run")
     with pytest.raises(weft.WeftError):  # a task that was given as an object can only be asked by who has it
@@ -48,13 +49,14 @@ def test_one_may_type(tmp_path: Path) -> None:
     assert len(set(suggestions)) == SUGGESTED
 
 
+@pytest.mark.full
 def test_others_suggest_nothing(tmp_path: Path) -> None:
     weft.run("diabetes", steps=1, cluster="inprocess", run_dir=tmp_path / "run")
     with pytest.raises(Incompatible, match="Diabetes suggests nothing"):
         suggester(tmp_path / "run")
 
 
-@pytest.mark.full
+@pytest.mark.soak
 def test_who_trains_on_is_suggested_more(tmp_path: Path) -> None:
     pattern = Federated(sample=30, personal=Personal("tune"))
     result = weft.run(Keyboard(), pattern, cluster="inprocess", run_dir=tmp_path / "run")

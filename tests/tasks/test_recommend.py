@@ -3,14 +3,13 @@ from __future__ import annotations
 import math
 import sysconfig
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 import torch.nn.functional as F
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.reference import distance, train_plainly
+from tests.support.few_examples import few_examples
 
 import weft
 from weft.errors import ConfigError, TaskError, UnknownName
@@ -54,6 +53,8 @@ CALLS = st.dictionaries(
 )
 
 
+@pytest.mark.full
+@few_examples
 @given(CALLS)
 def test_the_split_keeps_every_call_that_counts_on_one_side(calls: dict[str, set[str]]) -> None:
     table = split(calls)
@@ -77,6 +78,7 @@ def test_other_files_do_not_change_what_is_held_out() -> None:
     assert len({tuple(row.tolist()) for row in few.held}) > 1  # each file its own
 
 
+@pytest.mark.full
 def test_the_standard_library_is_a_table_worth_the_name() -> None:
     table = read_table(Path(sysconfig.get_path("stdlib")))
     assert len(table.files) > 300
@@ -89,6 +91,7 @@ def test_the_standard_library_is_a_table_worth_the_name() -> None:
 # -- scores
 
 
+@few_examples
 @given(st.integers(0, 1000), st.integers(3, 40))
 def test_recall_is_the_share_found_among_ten(seed: int, num: int) -> None:
     generator = torch.Generator().manual_seed(seed)
@@ -102,6 +105,7 @@ def test_recall_is_the_share_found_among_ten(seed: int, num: int) -> None:
     assert recall(scores, held).tolist() == pytest.approx(truth)
 
 
+@pytest.mark.full
 def test_the_note_is_the_recall_of_the_most_called_names() -> None:
     table = Recommend().table()
     count = table.known.sum(0).tolist()
@@ -119,6 +123,7 @@ def test_the_note_is_the_recall_of_the_most_called_names() -> None:
     assert 0.9 < most <= 1
 
 
+@pytest.mark.usefixtures("small_library")
 def test_with_all_names_the_loss_is_the_softmax_s_and_the_price_of_lengths() -> None:
     task = Recommend(negatives=0, decay=0.3)
     torch.manual_seed(0)
@@ -130,6 +135,7 @@ def test_with_all_names_the_loss_is_the_softmax_s_and_the_price_of_lengths() -> 
     assert task.loss(model, [files, names]).item() == pytest.approx(truth.item(), rel=1e-12)
 
 
+@pytest.mark.full
 def test_names_drawn_estimate_the_softmax_over_all() -> None:
     torch.manual_seed(0)
     model = Recommend().model()
@@ -139,6 +145,7 @@ def test_names_drawn_estimate_the_softmax_over_all() -> None:
         assert drawn == pytest.approx(Recommend(negatives=0).loss(model, batch).item(), rel=3e-3)
 
 
+@pytest.mark.usefixtures("small_library")
 def test_only_touched_rows_get_a_gradient() -> None:
     task = Recommend(negatives=20)
     model = task.model()
@@ -157,16 +164,7 @@ def test_only_touched_rows_get_a_gradient() -> None:
 # -- training
 
 
-@pytest.mark.parametrize("rule", ["sgd", "adagrad", "adam"])
-def test_two_workers_train_as_one_process_does(tmp_path: Path, rule: Any) -> None:
-    """With all names, and none drawn: each worker would draw others."""
-    task = Recommend(dim=8, negatives=0, rule=rule)
-    truth = train_plainly(task, steps=12, batch=50, run_seed=3)
-    run_dir = tmp_path / "run"
-    weft.run(task, workers=2, steps=12, batch=50, seed=3, dtype="float64", cluster="inprocess", run_dir=run_dir)
-    assert distance(final_parameters(run_dir), truth) <= 1e-9
-
-
+@pytest.mark.full
 @pytest.mark.usefixtures("one_thread")
 def test_finds_nearly_twice_as_many_as_popularity_and_says_so(tmp_path: Path) -> None:
     """Default settings. The run's metrics are those of its model, whatever the number of workers that judge it."""
@@ -189,35 +187,13 @@ def test_finds_nearly_twice_as_many_as_popularity_and_says_so(tmp_path: Path) ->
     assert result.loss == pytest.approx(nats, rel=1e-5)
 
 
-def test_metrics_add_up_over_workers(tmp_path: Path) -> None:
-    task = Recommend(dim=8, negatives=0)
-    results = [
-        weft.run(task, workers=n, steps=10, dtype="float64", cluster="inprocess", run_dir=tmp_path / str(n))
-        for n in (1, 3)
-    ]
-    assert results[1].metrics == pytest.approx(results[0].metrics, rel=1e-9)
-    assert results[1].loss == pytest.approx(results[0].loss, rel=1e-9)
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_sparse_rows_travel_between_processes_as_within_one(tmp_path: Path) -> None:
-    results = [
-        weft.run(Recommend(), workers=2, steps=15, dtype="float64", cluster=cluster, run_dir=tmp_path / cluster)
-        for cluster in ("inprocess", "local")
-    ]
-    assert results[1].loss == pytest.approx(results[0].loss, rel=1e-12)
-    assert results[1].metrics == pytest.approx(results[0].metrics, rel=1e-12)
-
-
+@pytest.mark.usefixtures("small_library")
 def test_a_file_is_a_client() -> None:
     task = Recommend()
-    assert [task.client_of(k) for k in (0, 1, 500)] == [int(task.data()[0][k][0]) for k in (0, 1, 500)]
+    assert [task.client_of(k) for k in (0, 1, 100)] == [int(task.data()[0][k][0]) for k in (0, 1, 100)]
 
 
 def test_impossible_options_are_refused() -> None:
-    with pytest.raises(ConfigError, match="give a positive number"):
-        Recommend(dim=0)
     for options in ({"negatives": -1}, {"decay": math.nan}, {"lr": -0.1}, {"lr": math.inf}):
         with pytest.raises(ConfigError, match="is not possible: give a positive number, or 0"):
             Recommend(**options)

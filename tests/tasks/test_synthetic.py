@@ -15,6 +15,7 @@ def sizes_of(task: Synthetic) -> np.ndarray:
     return np.bincount(task.owners) + np.bincount(task.held_out_owners)
 
 
+@pytest.mark.full
 def test_sizes() -> None:
     """By a power law: the median near 50 + e^4, few with most; or as told, also of two, of which one is held out."""
     sizes = sizes_of(Synthetic(num_clients=500))
@@ -24,6 +25,7 @@ def test_sizes() -> None:
     assert (sizes_of(Synthetic(num_clients=40, examples=2)) == 2).all()
 
 
+@pytest.mark.full
 def test_clients_label_by_models_of_their_own() -> None:
     """Least squares on one client's scores tells its own labels well, and others' no better than chance allows; alike, all."""
     for iid in (False, True):
@@ -38,6 +40,7 @@ def test_clients_label_by_models_of_their_own() -> None:
         assert (right[others].double().mean() > 0.6) == iid
 
 
+@pytest.mark.full
 def test_another_number_draws_others_and_the_same_the_same() -> None:
     first, again, other = (Synthetic(number=n).data()[0].tensors[0] for n in (0, 0, 1))
     assert torch.equal(first, again)

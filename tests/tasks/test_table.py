@@ -13,6 +13,7 @@ from weft.task_loading import check_task, load_class
 from weft.tasks import TASKS
 
 
+@pytest.mark.multiprocess
 def test_importing_the_table_imports_no_torch() -> None:
     code = "import sys, weft.tasks; print([m for m in ('torch', 'numpy', 'weft.tasks.digits') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

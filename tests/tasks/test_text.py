@@ -53,6 +53,7 @@ def test_what_is_held_out_is_bounded() -> None:
     assert held_out(1 << 40, 1 << 20) == 1 << 20
 
 
+@pytest.mark.full
 def test_the_model_is_that_of_codelm_and_data_comes_first() -> None:
     text = construct(Text, {"data": "x.txt", "size": "small", "seq_len": "64"}, "task 'text'")
     code = CodeLM(size="small", seq_len=64)
@@ -87,14 +88,15 @@ def test_learns_a_file_from_the_command_line(tmp_path: Path) -> None:
     assert options["data"] == str(tmp_path / "mine.txt"), "a resume may start elsewhere"
 
 
+@pytest.mark.full
 def test_data_is_refused_where_a_task_has_no_such_option_or_is_given_twice(tmp_path: Path) -> None:
     (tmp_path / "mine.txt").touch()
-    done = weft_command("run", "digits", "--data", "mine.txt", cwd=tmp_path)
+    done = weft_command("run", "digits", "--data", "mine.txt", "--cluster", "inprocess", cwd=tmp_path)
     assert done.returncode == 2
     assert "unknown option of task 'digits': 'data'" in " ".join(done.stderr.split())
     done = weft_command("run", "text", "--data", "mine.txt", "-t", "data=other.txt", cwd=tmp_path)
     assert done.returncode == 2
     assert "'data' is given twice" in " ".join(done.stderr.split())
-    done = weft_command("run", "text", cwd=tmp_path)
+    done = weft_command("run", "text", "--cluster", "inprocess", cwd=tmp_path)
     assert done.returncode == 2
     assert "needs the option 'data'" in " ".join(done.stderr.split())

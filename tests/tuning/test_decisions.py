@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.few_examples import few_examples
 
 import weft
 from weft.comparison.folder import code_of
@@ -97,6 +98,7 @@ def test_a_task_object_is_built_again_or_refused() -> None:
         name_task(Doubles(), {})
 
 
+@few_examples
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), unique=True))
 def test_the_front_is_what_nothing_dominates(points: list[tuple[int, int]]) -> None:
     results = {k: {"a": a, "b": b} for k, (a, b) in enumerate(points)}
@@ -104,6 +106,7 @@ def test_the_front_is_what_nothing_dominates(points: list[tuple[int, int]]) -> N
     assert set(pareto_front(results, [Goal("a", "min"), Goal("b", "max")])) == truth
 
 
+@few_examples
 @given(losses=st.lists(st.floats(0, 1), min_size=1, max_size=20, unique=True), order=st.randoms())
 def test_the_best_quarter_of_each_bracket_finishes_in_whatever_order_trials_run(
     losses: list[float], order: Any
@@ -158,6 +161,7 @@ def searched(definition: Definition, loss: Any) -> list[Trial]:
     return trials
 
 
+@pytest.mark.smoke
 def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
     space = space_of(pattern="allreduce,localsgd", every="1..50", lr="1e-6..1:log", noise="0..1")
     definition = Definition(request=Request(), space=space, goals=LOSS, trials=48)
@@ -168,6 +172,7 @@ def test_proposals_come_nearer_and_importance_tells_what_mattered() -> None:
     assert shares["lr"] > 0.5
 
 
+@pytest.mark.full
 def test_no_point_is_tried_twice() -> None:
     definition = Definition(request=Request(), space=space_of(width="1..16"), goals=LOSS, trials=15)
     assert len({trial.params["width"] for trial in searched(definition, lambda params: params["width"])}) == 15

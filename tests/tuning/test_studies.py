@@ -24,7 +24,6 @@ from tests.support import disks
 from tests.support.browser import CHROMIUM, browser
 from tests.support.joining import events_of
 from tests.support.reference import Regression, distance
-from tests.support.tiers import rest_full
 from typer.testing import CliRunner
 
 import weft
@@ -39,8 +38,6 @@ from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.runner import train
 from weft.tuning.storage import JOURNAL, Storage
 from weft.tuning.watcher import Watcher
-
-pytestmark = pytest.mark.multiprocess
 
 SPACE = {"lr": (1e-3, 0.3, "log"), "momentum": (0, 0.9)}
 SHORT: dict[str, Any] = {"steps": 20, "dtype": "float64", "parallel": 1}
@@ -58,26 +55,24 @@ def assert_as_undisturbed(study: Study, trial: Trial, run_dir: Path) -> None:
     assert distance(final_parameters(study.run_dir(trial)), final_parameters(run_dir)) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("pattern", "options"),
-    rest_full(
-        [
-            ("localsgd", {"every": 7, "start": 3}),
-            ("ps", {}),
-            ("localsgd", {"every": 5}),
-            ("allreduce", {"compress": "topk:0.5"}),
-            ("gossip", {"every": 5}),
-            ("federated", {"clients": 4, "local_steps": 2}),
-            ("sharded", {}),
-            ("tensor", {}),
-            ("pipeline", {"schedule": "1f1b", "microbatches": 2}),
-        ],
-        keep=2,
-    ),
+    ("pattern", "options", "cluster"),
+    [
+        pytest.param("localsgd", {"every": 7, "start": 3}, "inprocess", marks=pytest.mark.smoke),
+        ("localsgd", {"every": 5}, "inprocess"),
+        ("allreduce", {"compress": "topk:0.5"}, "inprocess"),
+        ("gossip", {"every": 5}, "inprocess"),
+        ("federated", {"clients": 4, "local_steps": 2}, "inprocess"),
+        ("ps", {}, "inprocess"),
+        pytest.param("sharded", {}, "local", marks=pytest.mark.multiprocess),
+        pytest.param("tensor", {}, "local", marks=pytest.mark.multiprocess),
+        pytest.param("pipeline", {"schedule": "1f1b", "microbatches": 2}, "local", marks=pytest.mark.multiprocess),
+    ],
 )
-def test_pauses_change_no_bit(tmp_path: Path, pattern: str, options: dict[str, Any]) -> None:
+def test_pauses_change_no_bit(tmp_path: Path, pattern: str, options: dict[str, Any], cluster: str) -> None:
     settings = {"steps": 60, "dtype": "float64", "partition": "shuffle"}
-    config = make_config(Regression("adamw"), pattern, "local", {}, options, 24, 2, **settings)
+    config = make_config(Regression("adamw"), pattern, cluster, {}, options, 24, 2, **settings)
     with open_cluster(config) as session:
         whole = train(config, tmp_path / "whole", Silent(), Interrupts(), session)
         parts = [
@@ -96,6 +91,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Study:
     )
 
 
+@pytest.mark.multiprocess
 def test_the_best_trial_is_what_its_command_trains(study: Study, tmp_path: Path) -> None:
     assert sorted(trial.steps for trial in study.searched) == [4] * 4 + [8] * 2 + [20] * 2
     assert study.best is not None
@@ -110,6 +106,7 @@ def test_the_best_trial_is_what_its_command_trains(study: Study, tmp_path: Path)
     assert weft.resume(shutil.copytree(study.run_dir(study.ranking[-1]), tmp_path / "pruned")).steps == 20
 
 
+@pytest.mark.multiprocess
 def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: Path) -> None:
     journal = (study.folder / JOURNAL).read_bytes()
     for asked, cause in [
@@ -132,7 +129,7 @@ def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: 
         assert (tmp_path / JOURNAL).read_bytes() == content
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_moved_study_with_half_a_last_line_takes_more_trials(study: Study, tmp_path: Path) -> None:
     moved = shutil.copytree(study.folder, tmp_path / "moved")
     with (moved / JOURNAL).open("ab") as file:
@@ -143,7 +140,7 @@ def test_a_moved_study_with_half_a_last_line_takes_more_trials(study: Study, tmp
     assert Storage(moved).trials() == more.trials
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 @pytest.mark.skipif(CHROMIUM is None, reason="no Chromium here")
 def test_the_page_in_chromium(study: Study, tmp_path: Path) -> None:
     with browser(tmp_path / "profile") as chromium:
@@ -172,7 +169,7 @@ class Stalls(DigitsMLP):
 """
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(("victim", "database"), [("launcher", False), ("launcher", True), ("worker", False)])
 def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim: str, database: bool) -> None:
     (tmp_path / "stalls.py").write_text(STALLS)
@@ -210,7 +207,7 @@ def test_two_launchers_and_a_kill_finish_each_trial_once(tmp_path: Path, victim:
         assert [each.value for each in recorded] == [trial.metrics["accuracy"] for trial in found.trials]
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("signals", [1, 2])
 def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
     class Stops(Watcher):
@@ -229,7 +226,7 @@ def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
     assert_as_undisturbed(found, found.trials[1], tmp_path / "again")
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_full_disk_fails_no_trial(tmp_path: Path) -> None:
     with disks.small(tmp_path / "disk", "4m") as disk:
         (disk / "other").write_bytes(bytes(3_700_000))
@@ -240,7 +237,7 @@ def test_a_full_disk_fails_no_trial(tmp_path: Path) -> None:
     assert states == ["finished", "pruned", "pruned", "pruned"]
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
     @dataclass
     class Breaks(DigitsMLP):
@@ -251,7 +248,7 @@ def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path, **SHORT)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path: Path) -> None:
     first, gate = tmp_path / "first", tmp_path / "gate"
 
@@ -278,6 +275,7 @@ def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path / "study", watcher=Opens(), **SHORT | {"parallel": 2})
 
 
+@pytest.mark.multiprocess
 def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_room(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -287,7 +285,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
         assert weft.tune("digits-mlp", SPACE, trials=1, study=tmp_path, **SHORT).best is not None
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("asked", "cause"),
     [
@@ -303,7 +301,7 @@ def test_what_no_trial_could_do_leaves_nothing(tmp_path: Path, asked: dict[str, 
     assert not (tmp_path / "study").exists()
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
     space, settings = {"pattern": ["allreduce", "localsgd"], "every": [5, 20]}, {"steps": 400, "dtype": "float64"}
     found = weft.tune("digits-mlp", space, goal="loss,bytes", study=tmp_path / "study", **settings)
@@ -317,7 +315,7 @@ def test_loss_and_bytes_are_those_of_a_comparison(tmp_path: Path) -> None:
         assert trial.metrics["bytes"] == pytest.approx(there.bytes / 2, abs=1)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_pruned_trial_goes_on_when_the_better_one_fails(tmp_path: Path) -> None:
     @dataclass
     class BreaksLate(DigitsMLP):
