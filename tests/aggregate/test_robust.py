@@ -7,9 +7,10 @@ import itertools
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.optimize import minimize
+from tests.support.tiers import rest_full
 
 from weft.aggregate.attacks import ATTACKS
 from weft.aggregate.combine import Combine
@@ -37,6 +38,7 @@ def test_median_and_trimmed_mean(rows: int) -> None:
         assert torch.allclose(trimmed_mean(x, 2)[1], x[:, 1].sort().values[2:-2].mean())
 
 
+@settings(max_examples=30)
 @given(st.integers(0, 1000), st.integers(0, 2), st.integers(1, 3))
 def test_krum(seed: int, liars: int, chosen: int) -> None:
     x = drawn(seed).numpy()
@@ -48,6 +50,7 @@ def test_krum(seed: int, liars: int, chosen: int) -> None:
     assert np.allclose(krum(torch.from_numpy(x), liars, chosen).numpy(), expected)
 
 
+@settings(max_examples=15)
 @given(st.integers(0, 1000), st.integers(1, 9))
 def test_geometric_median_has_the_least_sum_of_distances(seed: int, rows: int) -> None:
     x = drawn(seed, rows).numpy()
@@ -68,6 +71,7 @@ def test_clipping_counts_no_way_for_longer_than_the_median_one() -> None:
     assert centered_clip(x).item() == pytest.approx(2 + 0.1 + 0.08 + 0.064)  # by hand
 
 
+@settings(max_examples=15)
 @pytest.mark.parametrize("rule", RULES)
 @given(st.integers(0, 1000), st.floats(1e-6, 1e6))
 def test_neither_order_nor_place_nor_scale_counts(rule: str, seed: int, scale: float) -> None:
@@ -79,7 +83,7 @@ def test_neither_order_nor_place_nor_scale_counts(rule: str, seed: int, scale: f
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.parametrize("far", [1e3, 1e9, 1e30])
+@pytest.mark.parametrize("far", rest_full([1e30, 1e3]))
 def test_two_liars_among_nine_do_not_get_far(rule: str, far: float) -> None:
     """However far they are; the mean would go with them."""
     for seed, sign in itertools.product(range(20), (1.0, -1.0)):

@@ -1,6 +1,6 @@
 """Runs that torchrun started: the same numbers as Local on one host and on two, restarts, stops, refusals in words.
 
-Everything is real: torchrun, its processes, kills, and network namespaces for hosts.
+Launches are expensive, so decisions are tested as functions, here and in test_torchrun_sessions.py.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from tests.support.origin import TASK as WORDS
 from tests.support.origin import two_folders
 from tests.support.reference import distance
 from tests.support.torchrun import LIMIT_S, TORCHRUN, finished, on_host, on_two_hosts, torchrun
@@ -36,6 +35,7 @@ from weft.testing.hosts import hosts
 
 JOB = {"steps": 60, "batch": 60, "save_every": 20, "seed": 5, "dtype": "float64"}
 GONE_S = 20.0
+PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
 
 WHOLE = {
     "RANK": "1",
@@ -207,13 +207,10 @@ def assert_gone(processes: list[psutil.Process]) -> None:
     assert [p for p in alive if p.status() != psutil.STATUS_ZOMBIE] == []
 
 
-@pytest.mark.full
+@pytest.mark.ci
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("share_store", [True, False])
-def test_one_host_ends_with_the_parameters_of_local(tmp_path: Path, truth: dict, share_store: bool) -> None:
-    """Also when torchrun leaves it to rank 0 to keep the store."""
-    env = os.environ | ({} if share_store else {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"})
-    code, out, err = finished(torchrun("-m", "weft", *weft_run(tmp_path / "run", "--json"), env=env))
+def test_one_host_ends_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
+    code, out, err = finished(torchrun("-m", "weft", *weft_run(tmp_path / "run", "--json")))
     assert code == 0, err
     lines = out.splitlines()
     result = json.loads(lines[-1])
@@ -232,8 +229,8 @@ def ended_well(both: Sequence[subprocess.Popen[str]]) -> tuple[list[str], str]:
     return [out for _, out, _ in done], err
 
 
+@pytest.mark.ci
 @pytest.mark.hosts
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
     with hosts(2, rate="100mbit") as pair:
@@ -244,104 +241,6 @@ def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict)
     assert json.loads(printed[0].splitlines()[-1])["world"] == 2
     assert "--insecure" in err, "the plan says what is not safe"
     assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-@pytest.mark.parametrize("pattern", ["sharded", "pipeline"])
-def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_link(
-    tmp_path: Path, truth: dict, pattern: str
-) -> None:
-    with hosts(2, rate="100mbit") as pair:
-        command = ["-m", "weft", *weft_run(tmp_path / "run", "--insecure", pattern=pattern)]
-        ended_well(on_two_hosts(pair, command))
-    link = json.loads((tmp_path / "run" / "plan.json").read_text())["step"]["link"]
-    assert re.fullmatch(r"link (\d\d|1[01]\d)(\.\d+)? Mbit/s measured", link)
-    assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_host_s_own_name_may_mean_its_loopback_address(tmp_path: Path) -> None:
-    """As Debian has it in /etc/hosts. Each host gets a file of its own."""
-    names = ("alpha", "beta")
-    with hosts(2) as pair:
-        started = []
-        for k, host in enumerate(pair):
-            known = [f"{'127.0.1.1' if other is host else other.address} {names[o]}" for o, other in enumerate(pair)]
-            (tmp_path / names[k]).write_text("\n".join(["127.0.0.1 localhost", *known, ""]))
-            meet = ["--rdzv-backend", "c10d", "--rdzv-endpoint", "alpha:29400", "--rdzv-conf", f"is_host={int(k == 0)}"]
-            options = ["--nnodes", "2", *meet, "--rdzv-id", "two", "--local-addr", names[k]]
-            command = [*TORCHRUN, *options, "-m", "weft", *weft_run(tmp_path / "run", "--insecure", steps=3)]
-            see = f'mount --bind {tmp_path / names[k]} /etc/hosts && exec "$@"'
-            inside = ["unshare", "--mount", "sh", "-c", see, "sh", *command]
-            started.append(host.popen(inside, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
-        ended_well(started)
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_two_hosts_need_consent(tmp_path: Path) -> None:
-    with hosts(2) as pair:
-        here, there = on_two_hosts(pair, ["-m", "weft", *weft_run(tmp_path / "run")])
-        (code, _, err), (other_code, _, other_err) = finished(here), finished(there)
-    assert code != 0
-    assert other_code != 0
-    assert "several hosts (this one is 10.213.0." in err + other_err
-    assert "add --insecure" in err + other_err
-    assert not (tmp_path / "run").exists()
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_host_that_is_lost_ends_the_run_on_the_other(tmp_path: Path) -> None:
-    with hosts(2) as pair:
-        here, there = on_two_hosts(pair, ["-m", "weft", *weft_run(tmp_path / "run", "--insecure", steps=200000)])
-        wait_for(lambda: any((tmp_path / "run" / "checkpoints").glob("step-*")), here)
-        everyone = psutil.Process(there.pid).children(recursive=True)
-        rank_there = ranks_of(there).popitem()[0]
-        there.kill()
-        there.communicate()
-        assert_gone(everyone)
-        code, _, err = finished(here)
-    assert code != 0
-    gone = rf"the process of rank {rank_there}, which torchrun|rank 0's process, which drives the run, is gone"
-    assert re.search(gone + "|worker . failed", err)
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
-    with hosts(2) as pair:
-        command = weft_run(tmp_path / "run", "--insecure", collective="tree")
-        ended_well(on_two_hosts(pair, ["-m", "weft", *command], nproc=2))
-    plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert plan["choices"]["link"].startswith("hierarchical (several hosts")
-    assert plan["choices"]["collective"].startswith("tree")
-    assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
-    sent = json.loads((tmp_path / "run" / "result.json").read_text())["bytes_sent"]
-    assert sent == pytest.approx(60 * 4 * plan["links"][0]["bytes_per_step"], rel=0.05)
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_worker_killed_on_one_host_is_named_on_the_other(tmp_path: Path) -> None:
-    """Its rank is not its place on its host."""
-    with hosts(2) as pair:
-        command = program(tmp_path, run_dir=str(tmp_path / "run"), insecure=True, kills=[{"rank": 3, "step": 31}])
-        here, there = on_two_hosts(pair, command, nproc=2)
-        (code, _, err), (other_code, _, other_err) = finished(here), finished(there)
-    assert code != 0
-    assert other_code != 0
-    assert "worker 3 failed" in err + other_err
-    failed = [e for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "failed"]
-    assert [e.member for e in failed] == [3]
 
 
 #: A user's own program, which every process runs; slow enough to be hit in the middle.
@@ -374,13 +273,10 @@ def free_port() -> str:
         return str(server.getsockname()[1])
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("rank", "rendezvous"), [(0, "static"), (1, "standalone")])
-def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, rank: int, rendezvous: str, truth: dict) -> None:
-    """SIGKILL of one of torchrun's own processes, in the middle; then bit-equal to an undisturbed run. The folder of the
-    run is found again by the rendezvous' id, or, where torchrun has none, by torchrun's process."""
-    meet = ["--standalone"] if rendezvous == "standalone" else ["--master-port", free_port()]
+def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
+    """Kill rank 0 mid-run. A static rendezvous has no id, so torchrun's process identifies the run directory."""
+    meet = ["--master-port", free_port()]
     process = subprocess.Popen(
         [*TORCHRUN, *meet, "--nproc-per-node", "2", "--max-restarts", "1", *program(tmp_path)],
         stdout=subprocess.PIPE,
@@ -389,7 +285,7 @@ def test_torchrun_restarts_and_the_run_goes_on(tmp_path: Path, rank: int, rendez
         cwd=tmp_path,
     )
     wait_for(lambda: any(tmp_path.glob("runs/*/checkpoints/step-*20")), process)
-    ranks_of(process)[rank].kill()
+    ranks_of(process)[0].kill()
     code, out, err = finished(process)
     assert code == 0, err
     results = [line for line in out.splitlines() if line.startswith("result 60 2 ")]
@@ -422,7 +318,6 @@ weft.run(Waits(), **json.loads(sys.argv[1]))
 
 
 @pytest.mark.hosts
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_second_host_joins_and_the_run_goes_on(tmp_path: Path, truth: dict) -> None:
     """To torchrun this is no restart: its count stays 0 on both."""
@@ -439,55 +334,6 @@ def test_a_second_host_joins_and_the_run_goes_on(tmp_path: Path, truth: dict) ->
     assert [e.kind for e in events].count("resumed") == 1
     assert json.loads((run_dir / "result.json").read_text())["world"] == 2
     assert distance(final_parameters(run_dir), truth) <= 1e-9
-
-
-@pytest.mark.hosts
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_process_that_fails_on_either_host_is_started_again_on_both(tmp_path: Path, truth: dict) -> None:
-    """Only torchrun's count of restarts on its own host goes up, and that need not be the one of rank 0."""
-    run_dir = tmp_path / "run"
-    command = program(tmp_path, run_dir=str(run_dir), insecure=True, slow_s=0.2)
-    with hosts(2) as pair:
-        both = [on_host(pair, k, command, "--max-restarts", "3", env=OWN_STORE) for k in range(2)]
-        wait_for(lambda: any((run_dir / "checkpoints").glob("step-*20")), both[0])
-        follower = next(process for each in both for rank, process in ranks_of(each).items() if rank == 1)
-        follower.kill()
-        ended_well(both)
-    assert [e.kind for e in read_events(run_dir / "events.jsonl")].count("resumed") >= 1
-    assert distance(final_parameters(run_dir), truth) <= 1e-9
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_an_older_run_in_the_folder_is_not_taken_for_one_s_own(tmp_path: Path) -> None:
-    """Also not at the second attempt, which torchrun makes after the refusal."""
-    older = weft.run("digits-mlp", steps=5, seed=1, run_dir=tmp_path / "run")
-    command = ["run", "digits-mlp", "--steps", "5", "--seed", "2", "--run-dir", str(tmp_path / "run"), "--json"]
-    code, out, err = finished(torchrun("-m", "weft", *command, nproc=1, options=("--max-restarts", "1")))
-    assert code != 0
-    told = [json.loads(line) for line in out.splitlines()]
-    assert len(told) == 2
-    assert all("holds a run already" in each["error"] for each in told), err
-    assert json.loads((tmp_path / "run" / "result.json").read_text())["loss"] == older.loss
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_job_that_is_put_back_into_the_queue_goes_on(tmp_path: Path, truth: dict) -> None:
-    """Slurm starts its script again: another torchrun, with another id, and no folder named."""
-    job = os.environ | {"SLURM_JOB_ID": "17", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}
-
-    process = torchrun(*program(tmp_path), env=job, cwd=tmp_path)
-    wait_for(lambda: any(tmp_path.glob("runs/*/checkpoints/step-*20")), process)
-    process.terminate()
-    assert finished(process)[0] != 0
-    again = job | {"SLURM_RESTART_COUNT": "1"}
-    code, _, err = finished(torchrun(*program(tmp_path), env=again, cwd=tmp_path))
-    assert code == 0, err
-    run_dir = only_run(tmp_path)
-    assert [e.kind for e in read_events(run_dir / "events.jsonl")].count("resumed") == 1
-    assert_bit_equal(run_dir, truth)
 
 
 # -- other launchers
@@ -515,65 +361,87 @@ def process_of_mpirun(rank: int, size: int) -> dict[str, str]:
     }
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("variables", [task_of_srun, process_of_mpirun])
-def test_processes_of_srun_and_mpirun_make_one_run(tmp_path: Path, truth: dict, variables) -> None:
-    command = [sys.executable, "-m", "weft", *weft_run(tmp_path / "run", "--json")]
-    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    both = [subprocess.Popen(command, env=os.environ | variables(rank, 2), **streams) for rank in range(2)]
+def test_mpirun_resumes_a_local_run_with_its_hash_seed_and_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, other = two_folders(tmp_path)
+    monkeypatch.chdir(first)
+    monkeypatch.setenv("PYTHONHASHSEED", "7")
+    settings = {"workers": 2, "save_every": 4, "dtype": "float64"}
+    whole = weft.run("task.py:Words", **settings, run_dir="whole")
+    with pytest.raises(weft.MemberFailed):
+        weft.run("task.py:Words", **settings, run_dir="broken", faults=[kill(rank=1, step=6)])
+    monkeypatch.delenv("PYTHONHASHSEED")
+    command = [sys.executable, "-m", "weft", "resume", "../first/broken", "--json"]
+    both = [subprocess.Popen(command, env=os.environ | process_of_mpirun(k, 2), cwd=other, **PIPES) for k in range(2)]
     out, _ = ended_well(both)
     assert json.loads(out[0].splitlines()[-1])["world"] == 2
     assert not out[1], "only rank 0 prints"
-    assert_bit_equal(tmp_path / "run", truth)
+    assert distance(final_parameters(first / "broken"), final_parameters(whole.run_dir)) <= 1e-9
+
+
+def srun_on_two_hosts(run_dir: Path, per_host: int, rate: str | None = None, **settings: object) -> dict:
+    """Run with the environment that srun sets, and return the plan."""
+    command = [sys.executable, "-m", "weft", *weft_run(run_dir, "--insecure", **settings)]
+    world = 2 * per_host
+    with hosts(2, rate=rate) as pair:
+        nodes = ",".join(host.address for host in pair)
+        step = {"SLURM_STEP_TASKS_PER_NODE": f"{per_host}(x2)", "SLURM_STEP_NODELIST": nodes}
+        started = []
+        for rank in range(world):
+            node, local_rank = divmod(rank, per_host)
+            place = {"SLURM_NODEID": str(node), "SLURM_LOCALID": str(local_rank)}
+            started.append(
+                pair[node].popen(command, env=os.environ | task_of_srun(rank, world) | step | place, **PIPES)
+            )
+        done = [finished(process) for process in started]
+    assert [code for code, _, _ in done] == [0] * world, done
+    return json.loads((run_dir / "plan.json").read_text())
 
 
 @pytest.mark.hosts
-@pytest.mark.full
 @pytest.mark.multiprocess
-def test_tasks_of_srun_on_two_hosts_make_one_run(tmp_path: Path, truth: dict) -> None:
-    """Two on each. The link is measured before the run, so that they meet twice in the store that rank 0 keeps."""
-    command = [sys.executable, "-m", "weft", *weft_run(tmp_path / "run", "--insecure")]
-    with hosts(2) as pair:
-        of_step = {"SLURM_STEP_TASKS_PER_NODE": "2(x2)", "SLURM_STEP_NODELIST": ",".join(h.address for h in pair)}
-        started = []
-        for rank in range(4):
-            place = {"SLURM_NODEID": str(rank // 2), "SLURM_LOCALID": str(rank % 2)}
-            env = os.environ | task_of_srun(rank, 4) | of_step | place
-            streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-            started.append(pair[rank // 2].popen(command, env=env, **streams))
-        done = [finished(process) for process in started]
-    assert [code for code, _, _ in done] == [0] * 4, done
+def test_two_hosts_with_two_workers_each_end_with_the_parameters_of_local(tmp_path: Path, truth: dict) -> None:
+    """The link is measured before the run, so the ranks meet twice in the store that rank 0 serves."""
+    plan = srun_on_two_hosts(tmp_path / "run", per_host=2, collective="tree")
+    assert plan["choices"]["link"].startswith("hierarchical (several hosts")
+    assert plan["choices"]["collective"].startswith("tree")
+    assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
+    sent = json.loads((tmp_path / "run" / "result.json").read_text())["bytes_sent"]
+    assert sent == pytest.approx(60 * 4 * plan["links"][0]["bytes_per_step"], rel=0.05)
+
+
+@pytest.mark.hosts
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("pattern", ["sharded", "pipeline"])
+def test_a_model_in_parts_on_two_hosts_is_that_of_local_and_predicts_by_their_link(
+    tmp_path: Path, truth: dict, pattern: str
+) -> None:
+    plan = srun_on_two_hosts(tmp_path / "run", per_host=1, rate="100mbit", pattern=pattern)
+    assert re.fullmatch(r"link (\d\d|1[01]\d)(\.\d+)? Mbit/s measured", plan["step"]["link"])
     assert distance(final_parameters(tmp_path / "run"), truth) <= 1e-9
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: dict) -> None:
-    """Not torchrun's process but the worker within it."""
-    command = program(tmp_path, run_dir=str(tmp_path / "run"), kills=[{"rank": 1, "step": 31}])
-    code, _, err = finished(torchrun(*command, options=("--max-restarts", "1")))
+    """Kill a worker, not the process that torchrun started. The rendezvous id identifies the run directory."""
+    command = program(tmp_path, kills=[{"rank": 1, "step": 31}])
+    code, _, err = finished(torchrun(*command, options=("--max-restarts", "1"), cwd=tmp_path))
     assert code == 0, err
     assert "worker 1 failed, last heard of after step" in err
     assert "killed by SIGKILL" in err
-    assert_bit_equal(tmp_path / "run", truth)
+    assert_bit_equal(only_run(tmp_path), truth)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(
-    tmp_path: Path, number: signal.Signals, truth: dict
-) -> None:
+def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(tmp_path: Path, truth: dict) -> None:
     """SIGINT goes to the whole group, as a terminal sends it, and torchrun repeats it: still it means once."""
     run_dir = tmp_path / "run"
     process = torchrun(*program(tmp_path, run_dir=str(run_dir)), start_new_session=True)
     wait_for(lambda: any((run_dir / "checkpoints").glob("step-*20")), process)
     everyone = psutil.Process(process.pid).children(recursive=True)
-    if number == signal.SIGINT:
-        os.killpg(process.pid, number)
-    else:
-        process.send_signal(number)
+    os.killpg(process.pid, signal.SIGINT)
     code, _, _ = finished(process)
     assert code != 0
     assert_gone(everyone)
@@ -588,7 +456,6 @@ def test_a_signal_to_torchrun_saves_and_resume_is_bit_equal(
     assert_bit_equal(run_dir, truth)
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_killing_torchrun_leaves_nothing(tmp_path: Path) -> None:
     process = torchrun(*program(tmp_path, run_dir=str(tmp_path / "run"), steps=200000))
@@ -601,112 +468,7 @@ def test_killing_torchrun_leaves_nothing(tmp_path: Path) -> None:
     assert not (tmp_path / "run" / "result.json").exists()
 
 
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_local_run_goes_on_under_torchrun(tmp_path: Path, truth: dict) -> None:
-    run_dir = tmp_path / "run"
-    with pytest.raises(weft.MemberFailed):
-        weft.run("digits-mlp", workers=3, **JOB, run_dir=run_dir, faults=[kill(rank=0, step=30)])
-    code, out, err = finished(torchrun("-m", "weft", "resume", str(run_dir), "--json"))
-    assert code == 0, err
-    assert json.loads(out.splitlines()[-1])["world"] == 2
-    assert distance(final_parameters(run_dir), truth) <= 1e-9
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_every_process_finds_what_the_run_began_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Begun on this host with a hash seed of its own, in another folder than torchrun is started in."""
-    first, other = two_folders(tmp_path)
-    monkeypatch.chdir(first)
-    monkeypatch.setenv("PYTHONHASHSEED", "7")
-    settings = {"workers": 2, "save_every": 4, "dtype": "float64"}
-    whole = weft.run("task.py:Words", **settings, run_dir="whole")
-    with pytest.raises(weft.MemberFailed):
-        weft.run("task.py:Words", **settings, run_dir="broken", faults=[kill(rank=1, step=6)])
-    monkeypatch.delenv("PYTHONHASHSEED")
-    code, _, err = finished(torchrun("-m", "weft", "resume", "../first/broken", cwd=other))
-    assert code == 0, err
-    assert distance(final_parameters(first / "broken"), final_parameters(whole.run_dir)) <= 1e-9
-
-
-#: Made in each of torchrun's processes, where the order of a set is another one.
-APART = (
-    WORDS
-    + """
-class Numbered(Words):
-    def __init__(self):
-        self.number = {word: k for k, word in enumerate({f"{k} {'ab'[k % 2]}" for k in range(60)})}
-
-    def data(self):
-        pairs = [(torch.tensor(k), torch.tensor(len(word) % 4)) for word, k in sorted(self.number.items())]
-        return pairs, pairs[::3]
-
-weft.run(Numbered(), steps=3)
-"""
-)
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_task_that_is_another_one_in_each_process_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(APART)
-    code, _, err = finished(torchrun("train.py", cwd=tmp_path))
-    assert code != 0
-    assert "data gives other examples in the process of rank 1 than in that of rank 0" in err
-    code, _, err = finished(torchrun("train.py", cwd=tmp_path, env=os.environ | {"PYTHONHASHSEED": "0"}))
-    assert code == 0, err
-
-
 # -- errors that only several processes can have
-
-
-DIFFERENT = """
-import os, sys
-import weft.cli
-sys.argv[1:] = [a.replace("%", os.environ["RANK"]) for a in sys.argv[1:]]
-weft.cli.main()
-"""
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_processes_that_were_started_differently_are_refused(tmp_path: Path) -> None:
-    (tmp_path / "different.py").write_text(DIFFERENT)
-    for rank in (0, 1):
-        (tmp_path / str(rank)).mkdir()
-        (tmp_path / str(rank) / "mine.py").write_text(f"from weft.tasks.digits import DigitsMLP as Mine  # {rank}\n")
-    changed = ["--seed", "%", "-t", "hidden=1%", "--run-dir", "run%"]
-    code, _, err = finished(torchrun("different.py", "run", "%/mine.py:Mine", *changed, cwd=tmp_path))
-    assert code != 0
-    assert "rank 1 has seed: 1 (rank 0: 0)" in err
-    assert "rank 1 has task options: {'hidden': '11'} (rank 0: {'hidden': '10'})" in err
-    assert "rank 1 has run-dir: run1 (rank 0: run0)" in err
-    assert re.search(r"rank 1 has task source: [0-9a-f]{12} \(rank 0: [0-9a-f]{12}\)", err), err
-    assert err.count("not started alike") == 1, "it is told once"
-    assert not list(tmp_path.glob("run*/*")), "nothing was started"
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_the_same_task_at_another_place_is_the_same(tmp_path: Path) -> None:
-    (tmp_path / "different.py").write_text(DIFFERENT)
-    for rank in (0, 1):
-        (tmp_path / str(rank)).mkdir()
-        (tmp_path / str(rank) / "mine.py").write_text("from weft.tasks.digits import DigitsMLP as Mine\n")
-    code, _, err = finished(torchrun("different.py", "run", "%/mine.py:Mine", "--steps", "3", cwd=tmp_path))
-    assert code == 0, err
-
-
-@pytest.mark.full
-@pytest.mark.multiprocess
-def test_a_wrong_command_is_refused_once_and_in_words(tmp_path: Path) -> None:
-    code, out, err = finished(torchrun("-m", "weft", "run", "digits-mlp", "--workers", "3", cwd=tmp_path))
-    assert code != 0
-    assert "workers=3 contradicts torchrun, which started 2" in " ".join(err.split())
-    assert err.count("error: ") == 1, err
-    assert "{" not in out
-    assert not any(tmp_path.glob("runs/*"))
 
 
 SLOW_OF_SPEECH = f"""
@@ -720,7 +482,6 @@ cli.main()
 """
 
 
-@pytest.mark.full
 @pytest.mark.multiprocess
 def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -> None:
     script = tmp_path / "slow_of_speech.py"

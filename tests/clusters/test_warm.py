@@ -23,7 +23,6 @@ from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Seat, Sess
 from weft.clusters.local import Local
 from weft.finished_run.difference import final_parameters
 
-pytestmark = pytest.mark.multiprocess
 PATIENCE_S = 90.0  # to import torch takes a busy machine half a minute
 
 
@@ -82,6 +81,7 @@ def is_gone(pid: int) -> bool:
     return True
 
 
+@pytest.mark.multiprocess
 def test_runs_share_it_until_the_end() -> None:
     with weft.warm():
         first = pid_of_one()
@@ -102,6 +102,7 @@ def say_who_imported(seat: Seat) -> None:
     seat.send({"pid": heavy.PID, "own": os.getpid()})
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("asked", ["by the user", "for a member"])
 def test_what_takes_long_to_import_is_imported_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
@@ -128,14 +129,14 @@ def test_a_name_is_not_taken_for_modules() -> None:
         pass
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_without_it_a_session_ends_its_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(local, "POOLS", [])
         assert is_gone(pid_of_one())
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     first = pid_of_one()
     monkeypatch.setenv("WEFT_TEST_VARIABLE", "seen")
@@ -154,7 +155,7 @@ def test_an_environment_that_changed_is_seen(monkeypatch: pytest.MonkeyPatch, tm
         assert session.pid == second
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_what_members_leave_running_ends_with_their_run() -> None:
     with Local().open([]) as session:
         sleeper, pid = told(session, "leave_a_sleeper")["sleeper"], session.pid
@@ -163,7 +164,7 @@ def test_what_members_leave_running_ends_with_their_run() -> None:
     assert is_gone(pid)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_members_that_have_not_ended_are_killed() -> None:
     with Local().open([]) as session:
         member, pid = told(session, "linger", whole=False)["here"], session.pid
@@ -171,7 +172,7 @@ def test_members_that_have_not_ended_are_killed() -> None:
     assert is_gone(pid)
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     first = pid_of_one()
     os.kill(first, signal.SIGKILL)
@@ -187,7 +188,7 @@ def test_one_that_was_killed_or_frozen_at_rest_is_replaced(monkeypatch: pytest.M
     assert pid_of_one() != second
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local, "MOST_IDLE", 1)
     with weft.warm():
@@ -197,6 +198,7 @@ def test_two_at_once_have_one_each_and_few_are_kept(monkeypatch: pytest.MonkeyPa
         assert is_gone(one.pid)
 
 
+@pytest.mark.multiprocess
 def test_it_outlives_the_thread_that_needed_it_and_a_run_outlives_it() -> None:
     with weft.warm():
         with ThreadPoolExecutor(1) as thread:
@@ -208,6 +210,7 @@ def test_it_outlives_the_thread_that_needed_it_and_a_run_outlives_it() -> None:
     assert is_gone(first)
 
 
+@pytest.mark.multiprocess
 def test_at_rest_it_holds_nothing_of_a_run() -> None:
     held = []
     for _ in range(3):
@@ -224,7 +227,7 @@ def in_a_fork(answer) -> None:
     answer.put(pid_of_one())
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_a_forked_process_has_its_own() -> None:
     """It has the socket, too: two who speak into it would be heard as one."""
     first = pid_of_one()
@@ -238,7 +241,7 @@ def test_a_forked_process_has_its_own() -> None:
     assert pid_of_one() == first
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
 def test_runs_in_it_are_those_outside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(name: str) -> dict[str, torch.Tensor]:
         weft.run("digits-mlp", workers=2, steps=20, run_dir=tmp_path / name)

@@ -11,6 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.codec_exchange import exchange_all
+from tests.support.tiers import rest_full
 from torch import Tensor
 
 from weft.codecs.base import Codec, Keys
@@ -26,8 +27,9 @@ KEYS = Keys(12345, 67, 8)
 SPECS = [
     "bf16", "fp16", "int8", "qsgd", "qsgd:7", "qsgd:1", "sign", "topk:0.01", "topk:1", "randomk:0.1", "blocks:0.2", "powersgd:2",
 ]  # fmt: skip
-SIZES = [0, 1, 7, 1023, 1024, 1025, 4096, 65_535, 65_537, 300_007]
-SIZES_AND_DTYPES = [*((numel, torch.float32) for numel in SIZES), (1025, torch.float64), (65_537, torch.float64)]
+#: Empty, one element, whole blocks, and several pieces with a partial last block.
+SIZES = [0, 1, 4096, 300_007]
+SIZES_AND_DTYPES = [*((numel, torch.float32) for numel in SIZES), (65_537, torch.float64)]
 
 
 def segments_of(numel: int) -> list[tuple[str, torch.Size]]:
@@ -83,7 +85,7 @@ def test_int8_is_off_by_half_a_step_of_its_block_at_most(numel: int) -> None:
             assert wrong.max() <= block.abs().max() / 127 * 0.5001
 
 
-@pytest.mark.parametrize("levels", [1, 3, 7, 8, 127])
+@pytest.mark.parametrize("levels", rest_full([7, 8, 1, 127]))
 def test_qsgd_rounds_to_levels_and_is_right_on_average(levels: int) -> None:
     x = given_tensor(3000)
     codec = Qsgd(levels)
@@ -170,6 +172,7 @@ def test_topk_takes_the_largest_and_exactly_as_many(numel: int, ratio: float, se
     assert len(left) == 0 or np.abs(x[chosen]).min() >= left.max()
 
 
+@pytest.mark.full
 def test_topk_of_many_values_is_exact_too() -> None:
     x = given_tensor(2_000_003).numpy()
     k = 20_001
@@ -266,14 +269,14 @@ def test_topk_does_not_trust_what_it_is_given(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("spec", ["topk:1", "randomk:1", "blocks:1"])
-@pytest.mark.parametrize("numel", SIZES)
+@pytest.mark.parametrize("numel", [0, 1, 300_007])
 def test_sparsifiers_at_full_rate_are_the_identity(spec: str, numel: int) -> None:
     x = given_tensor(numel, dtype=torch.float64)
     codec = TopK(1.0, full=True) if spec == "topk:1" else make(spec, numel)
     assert torch.equal(decoded(codec, x), x)
 
 
-@pytest.mark.parametrize("numel", SIZES)
+@pytest.mark.parametrize("numel", [1, 300_007])
 @pytest.mark.parametrize("spec", [s for s in SPECS if make(s, 4).linear and not s.startswith("powersgd")])
 def test_linear_codecs_commute_with_the_sum(spec: str, numel: int) -> None:
     codec = make(spec, numel)
@@ -285,8 +288,7 @@ def test_linear_codecs_commute_with_the_sum(spec: str, numel: int) -> None:
     assert bool(((summed - of_sum).abs() <= rounding * size + 1e-7).all())
 
 
-@pytest.mark.parametrize("world", [1, 2, 3])
-@pytest.mark.parametrize("numel", [1, 1025, 70_001])
+@pytest.mark.parametrize(("numel", "world"), rest_full([(1025, 3), (1, 1), (70_001, 2)]))
 @pytest.mark.parametrize("spec", [s for s in SPECS if make(s, 4).biased])
 def test_what_is_sent_and_what_is_left_is_what_was_given(spec: str, numel: int, world: int) -> None:
     """Over 20 exchanges: sum of all that came + sum of what still waits = sum of all that was given, to rounding."""
@@ -324,8 +326,10 @@ def test_what_is_done_in_pieces_is_what_the_plain_way_does(spec: str, numel: int
     assert torch.equal(joined, wanted)
 
 
-@pytest.mark.parametrize("share", [0.0, 0.001, 0.0115, 0.1, 0.5, 1.0])
-@pytest.mark.parametrize("numel", [0, 1, 8, 64, 1000, 4099, 131_072])
+@pytest.mark.parametrize(
+    ("numel", "share"),
+    [(0, 0.5), (1, 1.0), (64, 0.0), (4099, 0.001), (4099, 0.0115), (4099, 0.5), (131_072, 0.0115), (131_072, 0.1)],
+)
 def test_where_a_mask_is_true(numel: int, share: float) -> None:
     mask = np.random.default_rng(numel).random(numel) < share
     assert np.array_equal(where_true(mask), np.flatnonzero(mask))

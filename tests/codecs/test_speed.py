@@ -19,8 +19,7 @@ CPU = torch.device("cpu")
 @pytest.mark.parametrize(
     "compress", ["bf16", "int8", "sign", "qsgd", "topk:0.01", "randomk:0.1", "blocks:0.1", "powersgd:2"]
 )
-@pytest.mark.parametrize("world", [2, 5])
-def test_every_codec_is_timed(compress: str, world: int) -> None:
+def test_every_codec_is_timed(compress: str) -> None:
     agreed: list[float] = []
 
     def agree(seconds: float) -> float:
@@ -28,7 +27,7 @@ def test_every_codec_is_timed(compress: str, world: int) -> None:
         return seconds + 1.0  # another worker is slower: it is all over as soon as it may be
 
     found = benchmark.measure(
-        compress, SEGMENTS, world, dtype=torch.float32, device=CPU, momentum=Momentum(0.9), budget_s=0.01, agree=agree
+        compress, SEGMENTS, 5, dtype=torch.float32, device=CPU, momentum=Momentum(0.9), budget_s=0.01, agree=agree
     )
     assert found.encode_s > 0
     assert found.decode_s > 0

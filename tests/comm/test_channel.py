@@ -11,9 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.links import connect_inproc
+from tests.support.tiers import rest_full
 
 from weft.comm.channel import Channel, close_all, fail_together, packed, unpacked
 from weft.comm.collectives import RingLink
@@ -26,6 +27,7 @@ SHAPES = st.lists(st.integers(0, 5), max_size=3)
 DTYPES = st.sampled_from([torch.float32, torch.float64, torch.int64, torch.uint8, torch.bfloat16, torch.bool])
 
 
+@settings(max_examples=25)
 @given(st.lists(st.tuples(SHAPES, DTYPES), max_size=4))
 def test_what_is_packed_comes_out(kinds: list[tuple[list[int], torch.dtype]]) -> None:
     message = [torch.randint(0, 2, shape).to(dtype) for shape, dtype in kinds]
@@ -60,6 +62,7 @@ def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[Channel
     assert not receiver._arrived
 
 
+@pytest.mark.full
 def test_what_never_comes_is_an_error_that_names_who_is_late(ends: tuple[Channel, Channel]) -> None:
     _, receiver = ends
     receiver.expect(1)
@@ -84,6 +87,7 @@ def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Cha
     assert raised.value.ranks == (7,)
 
 
+@pytest.mark.full
 def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[Channel, Channel]) -> None:
     sender, receiver = ends
     receiver.deadline_s = sender.deadline_s = 1.5
@@ -93,7 +97,7 @@ def test_the_deadline_runs_from_when_a_message_is_needed(ends: tuple[Channel, Ch
     assert receiver.take((0,))[0].item() == 3
 
 
-@pytest.mark.parametrize("waits_s", [0.0, 0.2])
+@pytest.mark.parametrize("waits_s", rest_full([0.0, 0.2]))
 def test_who_closes_amid_a_message_says_why(ends: tuple[Channel, Channel], waits_s: float) -> None:
     sender, receiver = ends
     receiver.expect(1)
@@ -137,6 +141,7 @@ def connect(rank: int, listeners: list[socket.socket]) -> RingLink:
     return RingLink(endpoint, rank, 2, "tcp", 1000.0)
 
 
+@pytest.mark.full
 def test_who_waits_at_one_channel_hears_of_what_is_wrong_with_another() -> None:
     links = [connect_inproc(0, 2, inproc_endpoints(2), 1000.0) for _ in range(2)]
     sender, receiver = (Channel(link, sends, peer=1, deadline_s=20.0) for link, sends in zip(links, (True, False)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from functools import partial
 from typing import Any
 
 import pytest
@@ -31,7 +32,7 @@ calls = st.lists(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(
     calls,
     st.integers(2, 5),
@@ -60,8 +61,7 @@ def assert_same_bits(of_ranks: list[list[torch.Tensor]]) -> None:
     assert all(other == first for other in others)
 
 
-@pytest.mark.parametrize("world", [1, 2, 3, 4, 5])
-@pytest.mark.parametrize("numel", [0, 1, 4099, 150_001])
+@pytest.mark.parametrize(("numel", "world"), [(4099, 1), (0, 3), (1, 2), (4099, 3), (4099, 4), (150_001, 5)])
 def test_algorithms_agree_with_each_other(numel: int, world: int) -> None:
     """In float64 to rounding; each by itself to the bit on all ranks, also where two ranks bring different NaNs."""
 
@@ -95,7 +95,7 @@ def test_auto_follows_size_and_speed() -> None:
 
 
 @pytest.mark.parametrize("usual", COLLECTIVES)
-@pytest.mark.parametrize("other", COLLECTIVES)
+@pytest.mark.parametrize("other", rest_full(COLLECTIVES))
 def test_a_mismatch_is_seen_whoever_waits_for_whom(usual: str, other: str) -> None:
     """A rank whose sizes differ may take another way, and speak to others than those who wait for it."""
 
@@ -153,12 +153,9 @@ class DyingEndpoint(TcpEndpoint):
         return super().isend(*args, **more)
 
 
-PHASES = [(a, k) for a in COLLECTIVES for k in range(4)]
-
-
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("algorithm", "sends"), rest_full(PHASES, keep=16))
-def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str, sends: int) -> None:
+@pytest.mark.parametrize("algorithm", COLLECTIVES)
+def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str) -> None:
     """Before its first message, between two, in the fold, on the way back. Who needed it no more finds out in the next call."""
     dead = 2
 
@@ -167,7 +164,7 @@ def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str, sends: int) -> N
             patch.setattr(links, "TcpEndpoint", DyingEndpoint)
             return connect_tcp(rank, world, listeners, deadline_s, algorithm)
 
-    def fn(link: Link) -> tuple[tuple[int, ...], float]:
+    def fn(link: Link, sends: int) -> tuple[tuple[int, ...], float]:
         link.all_reduce([torch.ones(70_001)])
         if link.rank == dead:
             link._endpoint.last = sends
@@ -180,12 +177,13 @@ def test_a_rank_that_dies_in_any_phase_is_named(algorithm: str, sends: int) -> N
         return (), 0.0
 
     make = in_processes(connect, lambda world: [listen() for _ in range(world)], lambda ls: [s.close() for s in ls])
-    outcomes = make(5)(fn)
-    assert outcomes.pop(dead).died
-    for outcome in outcomes:
-        ranks, seconds = outcome.get()
-        assert ranks == (dead,)
-        assert seconds < 10, "at once, not at the deadline"
+    for sends in range(4):
+        outcomes = make(5)(partial(fn, sends=sends))
+        assert outcomes.pop(dead).died
+        for outcome in outcomes:
+            ranks, seconds = outcome.get()
+            assert ranks == (dead,), sends
+            assert seconds < 10, "at once, not at the deadline"
 
 
 def test_a_call_site_is_quick_and_short() -> None:

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 
 import pytest
 from tests.support.endpoints import DEADLINE_S, Mesh, in_thread, kill
+from tests.support.tiers import rest_full
 
 from weft.comm import endpoint as endpoint_module
 from weft.comm import framing, tcp_connection
@@ -25,7 +26,7 @@ def tcp_endpoints(num_members: int) -> list[Endpoint]:
     return list(Mesh(num_members).members)
 
 
-@pytest.fixture(params=["inproc", "tcp", "shm", "tls"])
+@pytest.fixture(params=rest_full(["inproc", "tcp", "shm", "tls"], keep=2))
 def three(request: pytest.FixtureRequest, key: str) -> Iterator[list[Endpoint]]:
     made: dict[str, Callable[[], Sequence[Endpoint]]] = {
         "inproc": lambda: inproc_endpoints(3),
@@ -39,6 +40,7 @@ def three(request: pytest.FixtureRequest, key: str) -> Iterator[list[Endpoint]]:
         member.close()
 
 
+@pytest.mark.parametrize("three", rest_full(["tcp", "inproc", "shm", "tls"]), indirect=True)
 def test_a_server_hears_all_and_answers(three: list[Endpoint]) -> None:
     server, *clients = three
     assert [m.peers for m in three] == [(1, 2), (0, 2), (0, 1)]
@@ -81,6 +83,7 @@ def test_payloads_land_where_the_receiver_says(three: list[Endpoint]) -> None:
     assert filled == [0, 1, 2]
 
 
+@pytest.mark.parametrize("three", rest_full(["tcp", "inproc", "shm", "tls"]), indirect=True)
 def test_large_messages_cross_in_both_directions(three: list[Endpoint]) -> None:
     """Both send before either receives: more than any kernel buffer."""
     size = 30_000_000
@@ -112,6 +115,7 @@ def test_a_frame_waits_until_it_is_wanted(three: list[Endpoint]) -> None:
     assert bytes(last.payload[0]) == b"from one"
 
 
+@pytest.mark.parametrize("three", rest_full(["inproc", "tcp"]), indirect=True)
 def test_nothing_is_a_deadline(three: list[Endpoint]) -> None:
     with pytest.raises(DeadlineExceeded):
         three[0].recv_any(0.05)
@@ -126,6 +130,8 @@ def test_nothing_is_a_deadline(three: list[Endpoint]) -> None:
     assert bytes(arrival.payload[0]) == b"for another"
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("three", ["inproc", "tcp"], indirect=True)
 def test_the_deadline_names_who_is_silent(three: list[Endpoint]) -> None:
     """0 waits for 1, 1 waits for 2, 2 does nothing: 2 is to blame, for both."""
     waits = []
@@ -140,6 +146,8 @@ def test_the_deadline_names_who_is_silent(three: list[Endpoint]) -> None:
         assert caught.value.ranks == (2,)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("three", ["inproc", "tcp"], indirect=True)
 def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> None:
     """Member 1 answers, as it serves itself; member 2 does nothing. Nobody is waited for by name."""
     server, serving, frozen = three
@@ -170,6 +178,11 @@ def test_a_server_hears_who_is_silent_and_who_is_not(three: list[Endpoint]) -> N
     assert isinstance(wait(), Arrival)
 
 
+@pytest.mark.parametrize(
+    "three",
+    [pytest.param("tcp", marks=pytest.mark.smoke), pytest.param("inproc", marks=pytest.mark.full)],
+    indirect=True,
+)
 def test_one_that_was_busy_does_not_take_answers_it_has_not_read_for_silence(three: list[Endpoint]) -> None:
     server, *others = three
     for member in three:
@@ -212,6 +225,7 @@ def test_one_that_leaves_is_lost(three: list[Endpoint]) -> None:
         three[0].send(2, 0, Meta())
 
 
+@pytest.mark.parametrize("three", rest_full(["inproc", "tcp"]), indirect=True)
 def test_a_full_queue_is_a_deadline(three: list[Endpoint], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint_module, "MAX_QUEUED", 4)
     three[0].deadline_s = 0.2
@@ -287,6 +301,7 @@ def test_why_a_member_left_is_heard_by_one_that_only_sends() -> None:
     first.close()
 
 
+@pytest.mark.full
 def test_a_payload_that_trickles_in_is_a_sign_of_life() -> None:
     """All of it is less than a receiver is woken for."""
     first, second = Mesh(2).members
@@ -344,6 +359,7 @@ def test_what_was_sent_is_taken_though_a_sign_of_life_finds_its_sender_gone() ->
     second.close()
 
 
+@pytest.mark.full
 def test_closing_waits_for_a_peer_that_takes_nothing_for_a_second_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp_connection, "FLUSH_S", 0.1)
     first, second = Mesh(2).members
@@ -414,7 +430,9 @@ def test_a_newer_incarnation_replaces_an_older_and_never_the_reverse() -> None:
     second.close()
 
 
-@pytest.mark.parametrize("noise", [b"GET / HTTP/1.1\r\n" * 10, b"", b"W" * 3])
+@pytest.mark.parametrize(
+    "noise", rest_full([b"W" * 3, b"GET / HTTP/1.1\r\n" * 10, b""]), ids=["partial", "http", "silent"]
+)
 def test_strangers_do_not_disturb(noise: bytes) -> None:
     mesh = Mesh(2)
     first, second = mesh.members
@@ -494,6 +512,7 @@ def test_a_frame_that_the_server_refuses_ends_its_connection_alone() -> None:
         assert isinstance(first.recv_any(place=place), Arrival)
 
 
+@pytest.mark.full
 def test_a_member_that_never_comes_is_named() -> None:
     with closing(listen()) as silent:
         addresses = {0: ("127.0.0.1", 1), 1: silent.getsockname()}

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft.comm import framing
@@ -63,6 +63,7 @@ def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head
         reader.advance(len(piece))
 
 
+@settings(max_examples=30)
 @given(st.lists(frames, max_size=4), st.integers(1, 300), st.integers(1, 4))
 def test_frames_are_read_as_written(sent: list, at_most: int, split: int) -> None:
     got, reader = read_all(b"".join(map(encode, sent)), at_most, split)
@@ -72,6 +73,7 @@ def test_frames_are_read_as_written(sent: list, at_most: int, split: int) -> Non
         assert (head.kind, head.sender, head.incarnation, head.seq, framing.decode_meta(head.meta), payload) == frame
 
 
+@settings(max_examples=30)
 @given(frames, st.data())
 def test_a_cut_frame_is_never_complete(frame: tuple, data: st.DataObject) -> None:
     encoded = encode(frame)
@@ -87,6 +89,7 @@ def test_garbage_is_refused(data: bytes) -> None:
         read_all(data, 64)
 
 
+@settings(max_examples=25)
 @given(frames, st.integers(0, framing.HEADER_BYTES - 1), st.integers(1, 255))
 def test_a_broken_header_costs_no_memory(frame: tuple, position: int, flip: int) -> None:
     """It is refused, or it promises other lengths; memory is taken for metadata up to its limit only."""

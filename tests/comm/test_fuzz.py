@@ -13,7 +13,7 @@ import psutil
 import pytest
 import torch
 from tests.support.fuzz import frame, mutate, streams
-from tests.support.tiers import rest_full
+from tests.support.tiers import rest_soak
 
 from weft.comm import framing
 from weft.comm.collectives import RingLink
@@ -50,7 +50,7 @@ def hello(member: int, incarnation: int = 0) -> bytes:
     return framing.encode_head(Head(Kind.HELLO, member, incarnation, 0, b"", 0))
 
 
-@pytest.mark.parametrize("frames", rest_full([5000, 60_000]))
+@pytest.mark.parametrize("frames", rest_soak([5000, 60_000]))
 def test_the_reader_takes_anything(frames: int, memory_is_bounded: Growth) -> None:
     """It ends with whole frames, within one, or with a CommError; never with another error, never with more than came."""
     seen = {"whole": 0, "within": 0, "refused": 0}
@@ -86,7 +86,7 @@ def test_the_reader_takes_anything(frames: int, memory_is_bounded: Growth) -> No
     assert min(seen.values()) > 0.05 * sum(seen.values()), f"the mutations are one-sided: {seen}"
 
 
-@pytest.mark.parametrize("frames", rest_full([2000, 35_000]))
+@pytest.mark.parametrize("frames", rest_soak([2000, 35_000]))
 def test_an_endpoint_serves_on(frames: int, memory_is_bounded: Growth) -> None:
     """Strangers, and a member that comes back again and again, send garbage to a server; another member is answered."""
     listeners = [listen() for _ in range(3)]
@@ -185,7 +185,7 @@ def _as_of(frame: bytes, incarnation: int) -> bytes:
     return frame
 
 
-@pytest.mark.parametrize("frames", rest_full([500, 5000]))
+@pytest.mark.parametrize("frames", rest_soak([200, 5000]))
 def test_a_link_ends_each_call_with_its_result_or_a_typed_error(frames: int) -> None:
     """Rank 0 is broken: what it sends for the call that rank 1 is in is mutated. A payload of the right form is data."""
     errors = whole = 0

@@ -1,4 +1,4 @@
-"""A Link of two Links obeys every law of a Link, whoever shares a host with whom; errors cross from one part to the other."""
+"""Hierarchical links: host layouts, rendezvous through a store, and errors across hosts. See also test_links.py."""
 
 from __future__ import annotations
 
@@ -12,76 +12,41 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed
+from tests.support.links import HEAP, Hosts, hierarchical
 from tests.support.tiers import rest_full
 
-from weft.comm.collectives import RingLink
 from weft.comm.hierarchical import HierarchicalLink, join_hosts
 from weft.comm.link import Link, SoloLink
-from weft.comm.shm import Region, ShmLink, supported
-from weft.comm.tcp import TcpEndpoint, listen
+from weft.comm.shm import supported
 from weft.errors import CommError, Incompatible, Mismatch, PeerLost
-from weft.testing.conformance import LAWS, Make, in_processes
+from weft.testing import conformance
+from weft.testing.conformance import Make, in_processes
 
 pytestmark = [
-    pytest.mark.multiprocess,
+    pytest.mark.usefixtures("accumulator_per_thread"),
     pytest.mark.skipif(supported() is not None, reason=f"{supported()}"),
 ]
 
-HEAP = 24 << 20
-Hosts = list[tuple[int, ...]]
 
-
-class Shared:
-    """What a launcher makes before it forks: memory for each host, a socket for each leader."""
-
-    def __init__(self, hosts: Hosts) -> None:
-        self.hosts = hosts
-        self.regions = [Region.create(len(ranks), HEAP) for ranks in hosts]
-        self.listeners = {ranks[0]: listen() for ranks in hosts}
-
-    def connect(self, rank: int, deadline_s: float) -> Link:
-        host = next(k for k, ranks in enumerate(self.hosts) if rank in ranks)
-        here = self.hosts[host]
-        inner: Link = SoloLink()
-        if len(here) > 1:
-            inner = ShmLink(self.regions[host], here.index(rank), deadline_s, members=here)
-        outer = None
-        for leader, listener in self.listeners.items():
-            if leader != rank:
-                listener.close()
-        if rank in self.listeners and len(self.hosts) > 1:
-            addresses = self.addresses
-            endpoint = TcpEndpoint(rank, self.listeners[rank], addresses, deadline_s)
-            outer = RingLink(endpoint, host, len(self.hosts), "tcp", deadline_s, members=list(addresses))
-        return HierarchicalLink(inner, outer, self.hosts, rank, deadline_s)
-
-    def prepare(self) -> Shared:
-        self.addresses = {leader: listener.getsockname() for leader, listener in self.listeners.items()}
-        return self
-
-    def close(self) -> None:
-        for region in self.regions:
-            region.close()
-        for listener in self.listeners.values():
-            listener.close()
-
-
-def on(hosts: Hosts) -> Make:
-    return in_processes(
-        connect=lambda rank, world, shared, deadline_s: shared.connect(rank, deadline_s),
-        prepare=lambda world: Shared(hosts).prepare(),
-        clean_up=lambda shared: shared.close(),
-    )
-
-
-#: Alone on a host, hosts whose ranks alternate, one host, three.
-LAYOUTS: list[Hosts] = [[(0, 1), (2,)], [(0, 2), (1, 3)], [(0, 1, 2)], [(0, 1), (2,), (3, 4)]]
-
-
-@pytest.mark.parametrize("hosts", rest_full(LAYOUTS), ids=str)
-@pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
-def test_it_obeys(hosts: Hosts, law: Callable[[Make, int], None]) -> None:
-    law(on(hosts), sum(map(len, hosts)))
+@pytest.mark.parametrize(
+    "hosts", rest_full([[(0, 2), (1, 3)], [(0, 1, 2)], [(0, 1), (2,), (3, 4)]]), ids=["interleaved", "one", "three"]
+)
+@pytest.mark.parametrize(
+    "law",
+    rest_full(
+        [
+            conformance.all_gather_keeps_rank_order,
+            conformance.broadcast_comes_from_the_root,
+            conformance.bytes_sent_are_as_predicted,
+            conformance.all_reduce_equals_one_process,
+            conformance.a_mismatch_names_the_ranks,
+        ],
+        keep=3,
+    ),
+    ids=lambda law: law.__name__,
+)
+def test_host_layout_conforms(hosts: Hosts, law: Callable[[Make, int], None]) -> None:
+    law(hierarchical(hosts), sum(map(len, hosts)))
 
 
 # -- ranks that no common parent has prepared: they meet by a store
@@ -96,7 +61,8 @@ def joined(hosts: Hosts, members: tuple[int, ...] = ()) -> Make:
     return in_processes(connect, lambda world: tempfile.TemporaryDirectory(), lambda folder: folder.cleanup())
 
 
-@pytest.mark.parametrize("hosts", rest_full([[(0, 1), (2, 3)], [(0, 2), (1, 3)], [(0,), (1, 2)]]), ids=str)
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("hosts", [[(0, 2), (1, 3)], [(0,), (1, 2)]], ids=str)
 def test_those_who_meet_by_a_store_share_memory_without_a_name(hosts: Hosts) -> None:
     def fn(link: Link) -> tuple[torch.Tensor, int]:
         held = link.allocate(1000, torch.float32)
@@ -112,6 +78,7 @@ def test_those_who_meet_by_a_store_share_memory_without_a_name(hosts: Hosts) -> 
     assert not [name for name in os.listdir("/dev/shm") if "weft" in name]
 
 
+@pytest.mark.multiprocess
 def test_errors_speak_of_members_also_across_hosts() -> None:
     """Of a group whose ranks are members 10, 11, 12: killed within a host, named on the other."""
 
@@ -138,7 +105,7 @@ def test_roots_that_differ_are_seen_within_a_host_and_between_hosts() -> None:
                 link.broadcast([torch.ones(3)], root=0 if link.rank == odd else 2)
             return str(caught.value)
 
-        for outcome in on([(0, 1), (2, 3)])(4)(fn):
+        for outcome in hierarchical([(0, 1), (2, 3)])(4)(fn):
             assert "broadcast from 0" in outcome.get()
             assert "broadcast from 2" in outcome.get()
 

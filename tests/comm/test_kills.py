@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from tests.support.link_kills import Trial, commit, standing
-from tests.support.tiers import rest_full
 
 from weft.comm.shm import supported
 
@@ -12,14 +11,14 @@ from weft.comm.shm import supported
 TOLD_S = 1.0
 
 
+@pytest.mark.soak
 @pytest.mark.multiprocess
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(supported() is not None, reason=f"{supported()}")
-@pytest.mark.parametrize(("first", "kills"), rest_full([(0, 10), (1000, 200)]))
-def test_every_survivor_is_told_who_is_gone(first: int, kills: int) -> None:
+def test_every_survivor_is_told_who_is_gone() -> None:
     before = standing()
     late = []
-    for key in range(first, first + kills):
+    for key in range(210):
         trial = Trial.draw(key)
         for survivor in commit(trial):
             assert survivor.error.startswith("PeerLost: "), (key, trial, survivor)

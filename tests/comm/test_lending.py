@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.endpoints import DEADLINE_S, Mesh, in_thread
+from tests.support.tiers import rest_full
 
 from weft.comm import framing
 from weft.comm.endpoint import Arrival, Endpoint, Joined, Lost, Place, Sending
@@ -144,6 +145,7 @@ def pair() -> Iterator[list[ShmEndpoint]]:
         member.close()
 
 
+@pytest.mark.full
 def test_a_frame_that_waits_is_lent_once(two: list[ShmEndpoint]) -> None:
     lender, reader = two
     sending = lender.isend(1, 1, b"", [filled(lender, LARGE)])
@@ -237,7 +239,7 @@ BROKEN = {
 }
 
 
-@pytest.mark.parametrize("how", BROKEN)
+@pytest.mark.parametrize("how", rest_full(BROKEN, keep=3))
 def test_a_frame_that_lies_ends_its_connection(how: str) -> None:
     kind, meta, payload = BROKEN[how]
     liar, honest, reader = cast(list[ShmEndpoint], Mesh(3, HEAP).members)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft.comm import link_benchmark
@@ -57,6 +57,7 @@ def measured(link: Clocked, effort: Effort) -> link_benchmark.LinkSpeed:
         return link_benchmark.measure(link, effort, torch.device("cpu"))
 
 
+@settings(max_examples=20)
 @given(
     latency_s=st.floats(1e-6, 5e-3),
     bytes_per_s=st.floats(1e6, 1e10),

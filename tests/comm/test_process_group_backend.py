@@ -29,7 +29,7 @@ def given(rank: int, numel: int, dtype: torch.dtype = torch.float64) -> torch.Te
     return torch.arange(numel).mul(rank + 1).remainder(11).to(dtype)
 
 
-@pytest.mark.parametrize("world", [1, 2, 3])
+@pytest.mark.parametrize("world", [pytest.param(3, marks=pytest.mark.smoke), 1])
 def test_collectives_do_what_torch_says_they_do(world: int) -> None:
     def each(link: Link) -> list[Any]:
         told: list[Any] = []
@@ -166,6 +166,7 @@ def test_within_one_of_the_same_workers_it_is_that_one() -> None:
     assert [o.get() for o in ranks(2, each)] == [[3.0, 3.0, 2.0]] * 2
 
 
+@pytest.mark.smoke
 def test_groups_use_the_links_that_were_laid_for_them() -> None:
     """A mesh of 2 x 2 on four workers, each pair of which has a link of its own."""
     regions = {pair: Region.create(2, 1 << 16) for pair in ((0, 1), (2, 3), (0, 2), (1, 3))}

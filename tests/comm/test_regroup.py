@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 import torch
 from tests.support.endpoints import Mesh, in_thread, kill
+from tests.support.tiers import rest_soak
 
 from weft.comm.endpoint import Endpoint
 from weft.comm.inproc import inproc_endpoints
@@ -44,7 +45,7 @@ def work(
             group = regroup(endpoint, group, PATIENCE_S)
 
 
-@pytest.mark.parametrize("key", range(8))
+@pytest.mark.parametrize("key", rest_soak(range(8), keep=3))
 def test_those_that_are_left_go_on_together(key: int) -> None:
     dice = random.Random(key)
     world = dice.randint(3, 6)
@@ -96,6 +97,7 @@ def test_one_that_is_started_anew_and_two_that_are_new_come_in() -> None:
     assert groups.pop().members[:2] == (0, 2)  # who was there before comes first
 
 
+@pytest.mark.full
 def test_a_silent_one_is_left_out_and_comes_in_again() -> None:
     endpoints = inproc_endpoints(3, deadline_s=1.0)
     woken = threading.Event()

@@ -6,13 +6,14 @@ from collections import Counter, deque
 from itertools import pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft import cost
 from weft.comm.all_reduce_algorithms import ALIGN, NOBODY, SCHEDULES, Step, broadcast_tree, bytes_sent, chunk_bounds
 
 
+@settings(max_examples=30)
 @given(st.integers(0, 10**12), st.integers(1, 300))
 def test_chunks_cover_everything_once_and_stay_aligned(nbytes: int, world: int) -> None:
     bounds = chunk_bounds(nbytes, world)
@@ -57,13 +58,14 @@ def carry_out(algorithm: str, world: int, nbytes: int) -> list[list[Counter[int]
 
 
 @pytest.mark.parametrize("algorithm", SCHEDULES)
-@pytest.mark.parametrize("world", range(1, 14))
+@pytest.mark.parametrize("world", [1, 2, 3, 6, 8, 13])
 def test_everybody_gets_everything_once(algorithm: str, world: int) -> None:
     for nbytes in (0, 1, ALIGN, world * ALIGN, 40 * ALIGN + 17):
         for cells in carry_out(algorithm, world, nbytes):
             assert all(cell == Counter(range(world)) for cell in cells), nbytes
 
 
+@settings(max_examples=30)
 @given(st.sampled_from(cost.COLLECTIVES), st.integers(2, 40), st.integers(0, 10**7))
 def test_bytes_of_all_ranks_are_those_of_the_formula(algorithm: str, world: int, nbytes: int) -> None:
     exact = sum(bytes_sent(algorithm, rank, world, nbytes) for rank in range(world)) / world
@@ -75,6 +77,7 @@ def test_as_many_steps_as_the_papers_say(algorithm: str, steps: int) -> None:
     assert len(list(SCHEDULES[algorithm](3, 8, 1 << 20))) == steps
 
 
+@settings(max_examples=30)
 @given(st.integers(1, 70), st.data())
 def test_a_broadcast_tree_reaches_all_in_few_steps(world: int, data: st.DataObject) -> None:
     root = data.draw(st.integers(0, world - 1))

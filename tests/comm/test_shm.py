@@ -1,4 +1,4 @@
-"""Shared memory: the laws of every Link, then what only this transport promises. Ranks are forked processes."""
+"""Behavior specific to the shared-memory transport. test_links.py checks its Link conformance."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.links import HEAP, shm
 from tests.support.tiers import rest_full
 
 from weft.comm.link import Link
@@ -25,35 +26,25 @@ from weft.errors import CommError, ConfigError, DeadlineExceeded, Mismatch, Peer
 from weft.testing.conformance import (
     DEADLINE_S,
     DTYPES,
-    LAWS,
-    Make,
     Outcome,
     assert_reduced,
     contribution,
-    in_processes,
 )
 
 pytestmark = [
-    pytest.mark.multiprocess,
+    pytest.mark.usefixtures("accumulator_per_thread"),
     pytest.mark.skipif(supported() is not None, reason=f"{supported()}"),
 ]
 
-HEAP = 24 << 20
 
-torch.testing.assert_close(torch.ones(1), torch.ones(1))  # imports for half a second: here, not in each rank
-
-
-def ranks(world: int, fn: Callable[[Any], Any], deadline_s: float = DEADLINE_S, heap: int = HEAP) -> list[Outcome]:
-    """What became of each rank that ran ``fn(link)``."""
-    return shm(heap)(world)(fn, deadline_s)
+def ranks(world: int, fn: Callable[[Any], Any], heap: int = HEAP) -> list[Outcome]:
+    """Run ``fn(link)`` in one thread per rank."""
+    return shm(heap)(world)(fn)
 
 
-def shm(heap: int = HEAP) -> Make:
-    return in_processes(
-        connect=lambda rank, world, region, deadline_s: ShmLink(region, rank, deadline_s),
-        prepare=lambda world: Region.create(world, heap),
-        clean_up=lambda region: region.close(),
-    )
+def forked_ranks(world: int, fn: Callable[[Any], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
+    """Run ``fn(link)`` in one process per rank, for tests that need signals or real parallelism."""
+    return shm(processes=True)(world)(fn, deadline_s)
 
 
 def values(outcomes: list[Outcome]) -> list[Any]:
@@ -62,12 +53,6 @@ def values(outcomes: list[Outcome]) -> list[Any]:
 
 def bits(tensor: torch.Tensor) -> bytes:
     return tensor.double().numpy().tobytes()
-
-
-@pytest.mark.parametrize("world", rest_full([3, 1, 2, 4]))
-@pytest.mark.parametrize("law", LAWS, ids=lambda law: law.__name__)
-def test_obeys_the_laws_of_a_link(law: Callable[[Make, int], None], world: int) -> None:
-    law(shm(), world)
 
 
 # -- sums
@@ -112,8 +97,20 @@ def test_all_reduce_equals_one_process(world: int, room: int, calls: list[Any]) 
     assert all(other == first for other in others)
 
 
-@pytest.mark.parametrize("numel", [100, 50_000, 1_500_000])  # one sync; one round; three rounds of scratch
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize(
+    ("dtype", "numel"),  # the sizes take one sync, one round, and several rounds of scratch memory
+    rest_full(
+        [
+            (torch.bfloat16, 100),
+            (torch.float32, 50_000),
+            (torch.float16, 50_000),
+            (torch.float32, 100),
+            (torch.float32, 1_500_000),
+            (torch.bfloat16, 1_500_000),
+        ],
+        keep=4,
+    ),
+)
 def test_sums_in_rank_order(dtype: torch.dtype, numel: int) -> None:
     """From left to right; halves are held in float32 and rounded once."""
 
@@ -172,6 +169,7 @@ def test_only_the_view_is_touched() -> None:
     values(ranks(3, fn))
 
 
+@pytest.mark.full
 def test_all_gather_and_broadcast_of_any_size() -> None:
     def fn(link: Link) -> None:
         for numel in (SLOT, SLOT + 1, SCRATCH, 2 * SCRATCH + 5):
@@ -187,6 +185,7 @@ def test_all_gather_and_broadcast_of_any_size() -> None:
     values(ranks(3, fn))
 
 
+@pytest.mark.multiprocess
 def test_thousands_of_exchanges_with_more_ranks_than_cores() -> None:
     def fn(link: Any) -> None:
         dice = torch.Generator().manual_seed(5)  # the same on all ranks
@@ -202,7 +201,7 @@ def test_thousands_of_exchanges_with_more_ranks_than_cores() -> None:
             assert max(map(len, (link._plans, link._kept, link._again))) <= MAX_PLANS
 
     world = 2 * len(os.sched_getaffinity(0))
-    values(ranks(world, fn))
+    values(forked_ranks(world, fn))
 
 
 @pytest.mark.parametrize("numel", [100, 50_000])
@@ -226,6 +225,7 @@ def test_a_buffer_that_shows_other_memory_is_another_call(numel: int) -> None:
 # -- who does what where
 
 
+@settings(max_examples=30)
 @given(st.lists(st.tuples(st.sampled_from(DTYPES), st.integers(0, 700)), max_size=8), st.integers(64, 3000))
 def test_pack_places_each_element_once(buffers: list[tuple[torch.dtype, int]], room: int) -> None:
     placed = [torch.zeros(numel, dtype=torch.int) for _, numel in buffers]
@@ -342,6 +342,7 @@ def test_a_known_call_that_others_do_not_make(numel: int) -> None:
     values(ranks(3, fn))
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("numel", [100, 50_000])
 def test_a_rank_lost_before_a_known_call_is_named_at_once(numel: int) -> None:
     def fn(link: Any) -> float:
@@ -356,11 +357,12 @@ def test_a_rank_lost_before_a_known_call_is_named_at_once(numel: int) -> None:
         assert caught.value.ranks == (1,)
         return time.monotonic() - begin
 
-    first, lost, third = ranks(3, fn)
+    first, lost, third = forked_ranks(3, fn)
     assert lost.died
     assert max(first.get(), third.get()) < DEADLINE_S / 2
 
 
+@pytest.mark.multiprocess
 @pytest.mark.parametrize("marked", [False, True], ids=["seen by the others", "marked by the supervisor"])
 def test_a_lost_rank_is_named_at_once(marked: bool) -> None:
     """Killed: its process is looked at. Marked as dead: believed, even where the process seems to live."""
@@ -379,7 +381,7 @@ def test_a_lost_rank_is_named_at_once(marked: bool) -> None:
         assert caught.value.ranks == (1,)
         return time.monotonic() - begin
 
-    first, lost, third = ranks(3, fn)
+    first, lost, third = forked_ranks(3, fn)
     assert lost.died
     assert max(first.get(), third.get()) < DEADLINE_S / 2
 
@@ -396,6 +398,7 @@ def test_who_has_come_before_it_died_is_not_missed() -> None:
     values(ranks(3, fn))
 
 
+@pytest.mark.multiprocess
 def test_a_stopped_rank_leaves_the_memory_alone_when_it_goes_on() -> None:
     """It slept before the first sync of a large call; all others gave up; then it comes."""
 
@@ -413,11 +416,12 @@ def test_a_stopped_rank_leaves_the_memory_alone_when_it_goes_on() -> None:
             assert (heap == 1).all()
         return str(caught.value), caught.value.ranks
 
-    for message, blamed in values(ranks(3, fn, deadline_s=1.0)):
+    for message, blamed in values(forked_ranks(3, fn, deadline_s=1.0)):
         assert blamed == (2,)
         assert "rank 2 did not come within 1 s to call 2, all_reduce(sum) of float32[100000]" in message
 
 
+@pytest.mark.multiprocess
 def test_an_interrupted_rank_is_named(pipe: tuple[int, int]) -> None:
     """At once, by a rank that waits for another, and by one that comes later."""
     ear, mouth = pipe
@@ -437,7 +441,7 @@ def test_an_interrupted_rank_is_named(pipe: tuple[int, int]) -> None:
             link.barrier()
         os.write(mouth, b"!")
 
-    values(ranks(3, fn))
+    values(forked_ranks(3, fn))
 
 
 def test_a_rank_that_closed_its_link_and_lives_is_named(pipe: tuple[int, int]) -> None:

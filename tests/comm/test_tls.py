@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from tests.support.endpoints import Mesh, in_thread
+from tests.support.tiers import rest_full
 
 from weft.comm.collectives import RingLink
 from weft.comm.endpoint import Endpoint
@@ -18,7 +19,7 @@ from weft.comm.tls import context_of, make_key
 from weft.errors import ConfigError, DeadlineExceeded
 
 
-@pytest.mark.parametrize("numel", [1, 1000, 3_000_000])
+@pytest.mark.parametrize("numel", rest_full([1000, 3_000_000]))
 def test_sums_are_the_same(key: str, numel: int) -> None:
     """Large ones leave and come at the same time, on every connection."""
 
@@ -34,7 +35,8 @@ def test_sums_are_the_same(key: str, numel: int) -> None:
     assert {wait() for wait in waits} == {10.0 * 4 * 4}
 
 
-@pytest.mark.parametrize("holds", ["another key", "none"])
+@pytest.mark.smoke
+@pytest.mark.parametrize("holds", rest_full(["another key", "none"]))
 def test_nobody_else_gets_in(tmp_path: Path, key: str, holds: str) -> None:
     other = tmp_path / "other.key"
     make_key(other)

@@ -37,14 +37,14 @@ def test_the_users_own_group_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("numel", [INLINE_BYTES // 2, INLINE_BYTES // 2 + 1])
-@pytest.mark.parametrize("dtype", [torch.int16, torch.bool])
-def test_dtypes_that_gloo_does_not_know(dtype: torch.dtype, numel: int) -> None:
+def test_dtypes_that_gloo_does_not_know() -> None:
     def fn(link: Link) -> None:
-        shape = (numel,) if dtype == torch.int16 else (2 * numel,)
-        buffer = contribution(shape, dtype, link.rank)
-        link.all_reduce([buffer], "max")
-        assert_reduced(buffer, shape, dtype, link.world, "max")
+        for dtype in (torch.int16, torch.bool):
+            for nbytes in (INLINE_BYTES, INLINE_BYTES + 2):
+                shape = (nbytes // dtype.itemsize,)
+                buffer = contribution(shape, dtype, link.rank)
+                link.all_reduce([buffer], "max")
+                assert_reduced(buffer, shape, dtype, link.world, "max")
 
     for outcome in TRANSPORTS["gloo"](2)(fn):
         outcome.get()
@@ -62,6 +62,7 @@ def test_an_uneven_gather_moves_what_there_is() -> None:
     assert sent == [2 * SLOT_BYTES + 2 * 4 * n for n in (0, 100_000, 30_000)]
 
 
+@pytest.mark.full
 def test_a_rank_that_never_comes_is_named(tmp_path: Path) -> None:
     with pytest.raises(DeadlineExceeded, match="rank 1 is not there") as caught:
         TorchDistLink(0, 2, store=tmp_path / "store", deadline_s=0.5)

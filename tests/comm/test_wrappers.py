@@ -161,6 +161,7 @@ def test_throttle_needs_sockets() -> None:
         FaultyLink(SoloLink(), [throttle(rank=0, bytes_per_s=1000)], lambda: 0)
 
 
+@pytest.mark.full
 def test_a_delay_adds_to_the_waiting_of_all() -> None:
     def fn(link: Link) -> tuple[float, float, float]:
         begin = time.monotonic()

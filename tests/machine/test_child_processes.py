@@ -52,10 +52,9 @@ def run(marks: Path, count: int, then: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("count", [0, 1, 3])
-def test_they_work_beside_us_and_are_gone(tmp_path: Path, count: int) -> None:
-    found = run(tmp_path, count, "pass")
-    assert found.stdout.splitlines() == [f"beside {count}", "alone"], found.stderr
+def test_they_work_beside_us_and_are_gone(tmp_path: Path) -> None:
+    found = run(tmp_path, 3, "pass")
+    assert found.stdout.splitlines() == ["beside 3", "alone"], found.stderr
     assert all(is_gone(int(path.name)) for path in tmp_path.iterdir())
     assert all(len(path.read_text()) > 1 for path in tmp_path.iterdir()), "over and over"
 

@@ -13,11 +13,6 @@ import pytest
 from weft.errors import ConfigError
 from weft.testing.hosts import END_S, Host, hosts, sweep, why_not
 
-pytestmark = [
-    pytest.mark.multiprocess,
-    pytest.mark.hosts(alone=True),
-]
-
 SEND = """
 import socket, sys
 with socket.create_connection((sys.argv[1], 5000), timeout=20) as sock:
@@ -52,6 +47,8 @@ def networks() -> set[str]:
     return {os.readlink(p) for p in Path("/proc").glob("[0-9]*/ns/net") if p.exists()}
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_hosts_reach_each_other_and_nobody_else() -> None:
     before = networks()
     interfaces = set(psutil.net_if_addrs())
@@ -65,7 +62,8 @@ def test_hosts_reach_each_other_and_nobody_else() -> None:
     assert networks() == before
 
 
-@pytest.mark.full
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_a_rate_caps_both_what_a_host_sends_and_what_it_receives() -> None:
     """Not a measure of speed: a cap is a bound from above (a burst of 64 kB comes on top)."""
     with hosts(3, rate="20mbit") as (a, b, c):
@@ -80,6 +78,8 @@ def test_a_rate_caps_both_what_a_host_sends_and_what_it_receives() -> None:
             b.run([sys.executable, "-c", SEND, c.address, "1000000"])
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_all_that_runs_there_ends_with_it() -> None:
     with hosts(1) as (host,):
         shell = host.popen(["sh", "-c", "sleep 1000 & setsid sleep 1000 & echo; wait"], stdout=subprocess.PIPE)
@@ -91,6 +91,8 @@ def test_all_that_runs_there_ends_with_it() -> None:
     assert alive == []
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_an_error_of_the_user_leaves_nothing() -> None:
     before = networks()
 
@@ -104,6 +106,8 @@ def test_an_error_of_the_user_leaves_nothing() -> None:
     assert networks() == before
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_a_user_that_is_killed_leaves_nothing(tmp_path: Path) -> None:
     """The kernel removes the namespaces; what has forked itself away from its parents is swept by the next user."""
     code = """
@@ -129,6 +133,8 @@ with hosts(2) as (a, b):
     assert networks() == before
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_sweeping_spares_the_living() -> None:
     with hosts(1) as (host,):
         process = host.popen(["sleep", "1000"])
@@ -142,6 +148,8 @@ def test_what_is_not_possible_is_refused(number: int, rate: str | None, words: s
         pass
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_an_ordinary_user_has_them_within_a_user_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     if why := why_not():
@@ -152,6 +160,8 @@ def test_an_ordinary_user_has_them_within_a_user_namespace(monkeypatch: pytest.M
     assert networks() == before
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_where_the_kernel_allows_none_it_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "unshare").write_text("#!/bin/sh\necho unshare failed: Operation not permitted >&2\nexit 1\n")
     (tmp_path / "unshare").chmod(0o755)
@@ -163,6 +173,8 @@ def test_where_the_kernel_allows_none_it_says_so(monkeypatch: pytest.MonkeyPatch
         pass
 
 
+@pytest.mark.multiprocess
+@pytest.mark.hosts(alone=True)
 def test_a_short_message_waits_for_its_turn_too() -> None:
     """What a host may send at once after a pause is a few packets."""
     with hosts(2, rate="10mbit") as (a, b):
