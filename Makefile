@@ -24,7 +24,7 @@ install: .venv/.installed-dev
 
 # Train a small convolutional network on handwritten digits under each pattern, and compare the patterns.
 demo: .venv/.installed-demo
-	$(BIN)/weft compare digits --workers 2
+	$(BIN)/weft compare digits --workers 2 --rounds 1 --max-slowdown 3 --no-checks
 
 test: .venv/.installed-test
 	$(PYTEST) --tier unit,smoke $(TESTS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import subprocess
@@ -31,10 +32,17 @@ SETTINGS: dict[str, Any] = {"workers": 2, "batch": 24, "steps": 8, "seed": 3}
 SYNCHRONOUS = ("allreduce", "sharded", "ps")
 
 
+@pytest.mark.ci
 def test_each_row_trains_what_a_run_does(tmp_path: Path) -> None:
     """With the same settings, whatever ran before it."""
     found = weft.compare(
-        Regression(), ",".join(SYNCHRONOUS), dtype="float64", rounds=2, run_dir=tmp_path / "all", **SETTINGS
+        Regression(),
+        ",".join(SYNCHRONOUS),
+        dtype="float64",
+        rounds=2,
+        checks=False,
+        run_dir=tmp_path / "all",
+        **SETTINGS,
     )
     assert [row.entry for row in found] == [*SYNCHRONOUS]
     assert [len(row.trials) for row in found] == [2, 2, 2]
@@ -129,9 +137,10 @@ def test_what_is_done_is_not_done_again(tmp_path: Path, monkeypatch: pytest.Monk
     assert weft.compare(Slow(), "allreduce", **job | {"steps": 20}) == found
 
 
+@pytest.mark.smoke
 def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
     command = ["compare", "diabetes", "-p", "allreduce,localsgd:every=5", "--steps", "20"]
-    more = ["--rounds", "1", "--target", "r2=0.99", "--json", "--run-dir", str(tmp_path / "all")]
+    more = ["--rounds", "1", "--no-checks", "--target", "r2=0.99", "--json", "--run-dir", str(tmp_path / "all")]
     done = weft_command(*command, *more)
     assert done.returncode == 0, done.stderr
     told = json.loads(done.stdout.splitlines()[-1])
@@ -176,3 +185,17 @@ def test_a_race_that_shows_nothing_is_told(tmp_path: Path) -> None:
     said = " ".join(found.warnings)
     assert "allreduce:compress=topk:0.1: no tensor of this model is large enough" in said
     assert "set a harder --target" in said
+
+
+def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits_s = iter([math.inf, 0.0, math.inf, math.inf, math.inf])
+    monkeypatch.setattr("weft.comparison.trials.time_limit_s", lambda *_: next(limits_s))
+    settings = SETTINGS | {"steps": 60, "rounds": 2, "checks": False, "max_slowdown": 3, "target": "loss=1e-9"}
+    found = weft.compare(Slow(), "allreduce,ps,localsgd", run_dir=tmp_path, **settings)
+    assert [[trial.stopped for trial in row.trials] for row in found] == [[False, False], [True], [False, False]]
+    assert found["ps"].trials[0].steps < 60 == found["localsgd"].trials[0].steps
+    assert [text for text in found.warnings if "top" in text] == [
+        "Stopped early, after 3x the training time of the fastest pattern: ps. Their figures cover only part of the budget."
+    ]
+    assert "ps (stopped early)" in (tmp_path / "comparison.html").read_text()
+    assert read(tmp_path) == found

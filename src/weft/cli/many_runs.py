@@ -56,6 +56,13 @@ def compare(
     rounds: Annotated[
         int, typer.Option(help="how often each is run; 0: again as long as that takes less than a minute")
     ] = 0,
+    max_slowdown: Annotated[
+        float | None,
+        typer.Option(
+            metavar="FACTOR",
+            help="stop a pattern once it has trained FACTOR times as long as the fastest one [default: never]",
+        ),
+    ] = None,
     checks: Annotated[
         bool,
         typer.Option(
@@ -93,6 +100,7 @@ def compare(
             examples=examples,
             network=network,
             rounds=rounds,
+            max_slowdown=max_slowdown,
             checks=checks,
             run_dir=run_dir,
             watcher=live,

@@ -39,6 +39,8 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     text = f"Take {first.row.entry}: it comes to {goal} in {format_seconds(first.seconds.middle)}"
     if not others:
         alone = "" if len(measured) == 1 else ", and no other comes there in this budget"
+        if any(row.stopped for row in measured):
+            alone = ", and no other pattern got there before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
     second = others[0]
     ahead = second.seconds.middle / first.seconds.middle

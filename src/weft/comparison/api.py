@@ -49,6 +49,7 @@ def compare(
     deadline_s: float = 60.0,
     network: str | None = None,
     rounds: int = 0,
+    max_slowdown: float | None = None,
     checks: bool = True,
     run_dir: str | Path | None = None,
     watcher: Watcher | None = None,
@@ -59,7 +60,9 @@ def compare(
     ``patterns``: "all", or names with options, such as "allreduce,localsgd:every=10,allreduce:compress=topk:0.01". The budget is ``seconds`` of training,
     ``examples``, ``steps`` or ``epochs``, by default the task's own length. ``target``, "accuracy=0.95" or "rmse:min=0.2": what they race for; by default
     nearly the best that one of them comes to. ``network``: what each worker can send to the others and receive, "100mbit" or "1gbit"; by default they share
-    this machine's memory. ``rounds``: how often each is run (0: again as long as that takes less than a minute). ``checks``: also compare what is predicted of
+    this machine's memory. ``rounds``: how often each is run (0: again as long as that takes less than a minute).
+    ``max_slowdown``: stop a pattern once it has trained this many times as long as the fastest one that reached the goal.
+    ``checks``: also compare what is predicted of
     other links with some steps over one of 100 Mbit/s, where this machine can have it. What is done stays in
     ``run_dir``: after an interruption the same call goes on there.
 
@@ -71,6 +74,12 @@ def compare(
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     if rounds < 0:
         raise ConfigError(f"rounds={rounds} is not possible: give 1 or more, or 0 for as many as take a minute.")
+    if max_slowdown is not None and not 1 < max_slowdown < float("inf"):
+        raise ConfigError(f"max_slowdown={max_slowdown:g} is out of range. Give a factor greater than 1, such as 3.")
+    if max_slowdown is not None and seconds is not None:
+        raise ConfigError(
+            "max_slowdown has no effect with seconds, because every pattern trains equally long. Remove one of them."
+        )
     if workers < 1:
         raise ConfigError(f"workers={workers} is not possible: give 1 or more.")
     race = parse_target(target) if target is not None else None
@@ -81,7 +90,7 @@ def compare(
     code = code_of(task)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
-    asked = Request(name, options, workers, entries, settings, race, rounds, network or "", code)
+    asked = Request(name, options, workers, entries, settings, race, rounds, network or "", code, max_slowdown)
     trials = Trials(asked, place, folder, watcher or Watcher(), interrupts)
     if workers > (cores := int(usable_cores())):
         trials.warnings.append(

@@ -9,10 +9,17 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 
+import msgspec
+
 from weft.comparison.results import Evaluation, Trial
 from weft.config import RunFolder
 from weft.events import Event, read_events
 from weft.report.summary import SHARES, Summary
+
+
+def training_seconds(ticks: Event) -> float:
+    """Return the duration of the steps that a "ticks" event reports."""
+    return float(sum(ticks.values.get(key, 0.0) for key in SHARES.values()))
 
 
 class Course:
@@ -24,7 +31,7 @@ class Course:
     def add(self, event: Event) -> None:
         values = event.values
         self.steps.append(values["last"])
-        self.seconds.append(self.seconds[-1] + sum(values.get(key, 0.0) for key in SHARES.values()))
+        self.seconds.append(self.seconds[-1] + training_seconds(event))
         self.examples.append(self.examples[-1] + values.get("examples", 0))
         self.sent.append(self.sent[-1] + values["bytes_sent"] - values.get("bytes_between", 0))
 
@@ -45,8 +52,9 @@ class Course:
 
 
 def trial_of(folder: RunFolder) -> Trial:
-    """Read the trial from the events of a finished run."""
-    return read_trial(read_events(folder.events), str(folder.path))
+    """Read the trial from the events of a run that has finished or was stopped."""
+    trial = read_trial(read_events(folder.events), str(folder.path))
+    return msgspec.structs.replace(trial, stopped=folder.result() is None)
 
 
 def read_trial(events: Iterable[Event], run_dir: str) -> Trial:

@@ -19,7 +19,7 @@ from markupsafe import Markup
 from weft.comparison.folder import PAGE
 from weft.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.comparison.results import Comparison, Goal, Row
-from weft.comparison.table import with_spread
+from weft.comparison.table import STOPPED, time_to_goal
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
@@ -147,13 +147,13 @@ def figures_table(rows: list[Row], goal: Goal | None, winner: str) -> Markup:
     heads = ["pattern", f"to {goal}" if goal else "", metric, "examples/s", "sent by a worker", "memory of a worker"]
     body = []
     for row in rows:
-        arrival, end = row.seconds_to(goal) if goal else None, row.at_end(metric).middle
+        end = row.at_end(metric).middle
         speed, sent, memory = (
             row.spread(name).middle for name in ("examples_per_s", "bytes_per_worker", "peak_memory")
         )
         cells: list[tuple[float | str, str]] = [
-            (row.entry, row.entry),
-            (arrival.middle, with_spread(arrival)) if arrival else ("", ""),
+            (row.entry, row.entry + STOPPED * row.stopped),
+            (row.seconds_to(goal).middle, time_to_goal(row, goal)) if goal else ("", ""),
             (end, format_metric(end) if math.isfinite(end) else "not finite"),
             (speed, format_count(speed)),
             (sent, format_bytes(sent)),
@@ -253,6 +253,8 @@ def repeat(found: Comparison, configs: Mapping[str, Mapping[str, Any]]) -> str:
     for name, value in found.settings.items():
         flag = next(iter(SETTINGS[name].flags), "") if name in SETTINGS else ""
         words += [flag or f"--{name.replace('_', '-')}", _text(value)]
+    if found.max_slowdown:
+        words += ["--max-slowdown", _text(found.max_slowdown)]
     if found.asked_network:
         words += ["--network", found.asked_network]
     if found.goal and found.goal.asked:

@@ -53,7 +53,7 @@ def _picture(
         x, y, text = arrivals[row.entry], goal.value, x_text(arrivals[row.entry])
         if not math.isfinite(x):
             x, y = next(((x, y) for x, y in zip(line.xs[::-1], line.ys[::-1]) if math.isfinite(y)), (0.0, goal.value))
-            text = "not reached"
+            text = "stopped early" if row.stopped else "not reached"
         flags.append(Flag(n, x, y, text, strong=row.entry in best))
     flags.sort(key=lambda flag: arrivals[rows[flag.line].entry])
     return line_chart(

@@ -63,6 +63,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     peak_memory: int  # bytes that a step took at most in a worker; 0: it could not be told
     time: dict[str, float]  # parts of the workers' time: compute, communication, waiting, data
     evaluations: list[Evaluation]  # the last is at the end
+    stopped: bool = False  # before the end of its budget, by max_slowdown
 
     def at_end(self, metric: str) -> float:
         return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
@@ -120,6 +121,11 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return Spread.of(trial.examples_to(goal) for trial in self.trials)
 
     @property
+    def stopped(self) -> bool:
+        """Whether a trial was stopped early because it was far behind."""
+        return any(trial.stopped for trial in self.trials)
+
+    @property
     def time(self) -> dict[str, float]:
         names = self.trials[0].time if self.trials else {}
         return {name: median(trial.time[name] for trial in self.trials) for name in names}
@@ -166,6 +172,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     warnings: list[str] = []
     asked_network: str = ""  # as the user wrote it
     code: str = ""  # a digest of the task's
+    max_slowdown: float | None = None
     version: int = 1
 
     def __iter__(self) -> Iterator[Row]:

@@ -18,6 +18,7 @@ from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 
 EXPLAINED = "ex/s: examples a second, of all workers. sent, memory: of one worker, without Python's and torch's own memory. c/e/w: parts of its time spent computing, exchanging, waiting."
+STOPPED = " (stopped early)"
 ENTRY_WIDTH = 26  # what 80 columns leave: longer entries have their options in a line of their own
 
 
@@ -44,7 +45,7 @@ class Live(Watcher):
         self.status.update(f"{self.doing}: {format_share(min(1.0, part))}")
 
     def on_trial(self, entry: str, trial: Trial) -> None:
-        self._say(f"{entry}: {last_metrics(trial)} in {format_seconds(trial.seconds)}")
+        self._say(f"{entry}: {last_metrics(trial)} in {format_seconds(trial.seconds)}{STOPPED * trial.stopped}")
 
     def on_failure(self, entry: str, why: str) -> None:
         self._say(f"{entry}: left out: {why}")
@@ -70,7 +71,7 @@ def render(found: Comparison) -> RenderableType:
         if row.trials:
             style = "bold green" if row.entry == found.advice.winner else ""
             entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
-            table.add_row(entry, *cells(row, goal), style=style)
+            table.add_row(entry + f"\n{STOPPED}" * row.stopped, *cells(row, goal), style=style)
     parts: list[RenderableType] = [title, table, Text(EXPLAINED), Text(fates(found))]
     parts += [Text(f"warning: {text}") for text in found.warnings]
     parts += [Text(line) for line in elsewhere(found)]
@@ -116,13 +117,20 @@ def heads(goal: Goal | None) -> list[str]:
 def cells(row: Row, goal: Goal | None) -> list[str]:
     time = row.time
     return [
-        with_spread(row.seconds_to(goal)) if goal else "",
+        time_to_goal(row, goal) if goal else "",
         format_metric(row.at_end(goal.metric if goal else "loss").middle),
         format_count(row.spread("examples_per_s").middle),
         format_bytes(row.spread("bytes_per_worker").middle),
         format_bytes(row.spread("peak_memory").middle) if row.spread("peak_memory").middle else "-",
         "/".join(f"{100 * time.get(name, 0.0):.0f}" for name in ("compute", "communication", "waiting")),
     ]
+
+
+def time_to_goal(row: Row, goal: Goal) -> str:
+    """Format the row's time to the goal, or a lower bound if it was stopped before it got there."""
+    if row.stopped and not math.isfinite(row.seconds_to(goal).middle):
+        return f"> {format_seconds(row.trials[-1].seconds)}"
+    return with_spread(row.seconds_to(goal))
 
 
 def with_spread(spread: Spread) -> str:

@@ -19,6 +19,7 @@ from weft.comparison.length import corrected, misses, steps_of, steps_within
 from weft.comparison.local import Progress, ThisMachine
 from weft.comparison.measure import trial_of
 from weft.comparison.results import Comparison, Goal, Row, Trial
+from weft.comparison.time_limit import TimeLimit, time_limit_s
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
@@ -70,6 +71,7 @@ class Request:
     rounds: int
     network: str = ""
     code: str = ""
+    max_slowdown: float | None = None
 
 
 class Trials:
@@ -131,7 +133,7 @@ class Trials:
         """All rounds, or until the user stops it. Raises what the first has failed of if all did."""
         begun, number = time.monotonic(), 0
         while self.goes_on(number, max(time.monotonic() - begun, self.trained_s)):
-            todo = [entry for entry in self.entries if entry.text not in self.failures]
+            todo = [entry for entry in self.entries if not self.is_out(entry)]
             at = number % max(1, len(todo))
             for k, entry in enumerate([*todo[at:], *todo[:at]], 1):
                 self.watcher.on_begin(entry.text, k, len(todo))
@@ -139,6 +141,10 @@ class Trials:
             number += 1
         if self.first_error is not None and not any(self.trials.values()):
             raise self.first_error
+
+    def is_out(self, entry: Entry) -> bool:
+        """Whether the entry takes no part in further rounds, because it failed or was far behind."""
+        return entry.text in self.failures or any(trial.stopped for trial in self.trials[entry.text])
 
     @property
     def trained_s(self) -> float:
@@ -207,13 +213,14 @@ class Trials:
         if not is_done(path):
             every = eval_every(self.prepared[entry.text].plan)
             settings = {**self.settings_of(entry), "save_every": 0, "eval_every": every}
-            watch = Progress(self.watcher.on_progress, self.warnings)
-            self.place.run(entry.pattern, entry.options, settings, path, watch, self.interrupts)
+            rows = self._rows()
+            limit_s = time_limit_s(rows, self._goal(rows), self.asked.max_slowdown)
+            with TimeLimit(limit_s, self.interrupts, self.watcher.on_progress, self.warnings) as watch:
+                self.place.run(entry.pattern, entry.options, settings, path, watch, self.interrupts)
         return trial_of(RunFolder.open(path))
 
-    def result(self) -> Comparison:
-        """The comparison of the trials finished so far."""
-        rows = [
+    def _rows(self) -> list[Row]:
+        return [
             Row(
                 entry=entry.text,
                 pattern=entry.pattern,
@@ -226,6 +233,10 @@ class Trials:
             )
             for entry in self.entries
         ]
+
+    def result(self) -> Comparison:
+        """The comparison of the trials finished so far."""
+        rows = self._rows()
         goal = self._goal(rows)
         return Comparison(
             task=self.asked.task,
@@ -239,9 +250,10 @@ class Trials:
             advice=advise(rows, goal),
             folder=str(self.folder),
             predictions=forecast(rows, self.prepared, goal) if goal is not None else [],
-            warnings=[*self.warnings, *self._missed(rows), *about_easy_goal(rows, goal)],
+            warnings=[*self.warnings, *self._missed(rows), *self._stopped(rows), *about_easy_goal(rows, goal)],
             asked_network=self.asked.network,
             code=self.asked.code,
+            max_slowdown=self.asked.max_slowdown,
         )
 
     def _missed(self, rows: Sequence[Row]) -> list[str]:
@@ -254,6 +266,14 @@ class Trials:
             return []
         return [
             f"The budget was {format_seconds(seconds)}, but {', '.join(off)}: the machine's pace changed, or steps are too long for it."
+        ]
+
+    def _stopped(self, rows: Sequence[Row]) -> list[str]:
+        if not (entries := [row.entry for row in rows if row.stopped]):
+            return []
+        return [
+            f"Stopped early, after {self.asked.max_slowdown:g}x the training time of the fastest pattern: "
+            f"{', '.join(entries)}. Their figures cover only part of the budget."
         ]
 
     def _budget(self) -> str:
