@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.codec_choice import (
     MIN_GAIN,

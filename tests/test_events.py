@@ -8,7 +8,7 @@ from unittest import mock
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.driver.supervision.results import Totals
 from weft.events import Event, EventLog, read_events

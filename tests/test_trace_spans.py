@@ -15,7 +15,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.comm.collectives import RingLink
 from weft.comm.inproc import inproc_endpoints

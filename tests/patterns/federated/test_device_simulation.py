@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.federated.device_simulation import DAY_S, HOUR_S, Devices, Fleet

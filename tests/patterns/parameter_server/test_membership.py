@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.errors import PeerLost
 from weft.patterns.parameter_server.membership import CopyState, Told, View, Voter, decide, first_view, majority

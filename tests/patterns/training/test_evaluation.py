@@ -11,7 +11,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 from tests.support.reference import Regression
 from tests.support.tiers import rest_full
 

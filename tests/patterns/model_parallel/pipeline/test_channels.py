@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 from tests.support.schedules import programs
 
 from weft.errors import ConfigError

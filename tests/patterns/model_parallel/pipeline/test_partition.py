@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, total

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 from tests.support.schedules import programs
 
 from weft.errors import ConfigError, UnknownName

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 from tests.support.schedules import programs
 
 from weft.cost import LinkSpeed

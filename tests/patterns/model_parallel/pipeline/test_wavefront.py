@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.hypothesis_settings import few_examples
+from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import arrivals, in_flight, validate
