@@ -38,6 +38,7 @@ from weft.tasks.recommend import Recommend
 from weft.tasks.series import Series
 
 SEED = 3
+NEVER_CLIPS = 1e6  # exercises the norm of sparse gradients, which clip_grad_norm_ cannot compute
 CLIP = 0.05
 #: Of 211 examples, the ninth batch has three. That leaves one of four ranks, or of four micro-batches, empty.
 EMPTY_RANK: dict[str, Any] = {"batch": 26, "steps": 10}
@@ -118,7 +119,7 @@ CASES = [
     row("adafactor", "full", WithAdafactor, ParameterServer(servers=2), 2),
     row("zero-weight", "full", Masked, ParameterServer(), 2, **ZERO_WEIGHT),
     *(
-        row(f"rows-{rule}", "full", partial(recommend, rule=rule), ParameterServer(servers=servers, clip_norm=1e6), 3, batch=64, steps=6)
+        row(f"rows-{rule}", "full", partial(recommend, rule=rule), ParameterServer(servers=servers, clip_norm=NEVER_CLIPS), 3, batch=64, steps=6)
         for rule, servers in [("sgd", 1), ("adagrad", 3), ("adam", 3)]
     ),
 
@@ -186,7 +187,7 @@ def test_equals_one_process(
         monkeypatch.setitem(partition.ALL, OneTwoFive.name, OneTwoFive)
         reference = partial(reference, joined=partial(uneven_batches, make(), batch, seed))
     clip = getattr(pattern, "clip_norm", None)
-    expected = reference(make(), clip=clip)
+    expected = reference(make(), clip=None if clip == NEVER_CLIPS else clip)
 
     result = weft.run(make(), pattern, run_dir=tmp_path / "run", **settings)
 
