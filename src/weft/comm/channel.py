@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 import torch
 
+from weft.comm.collectives import byte_view
 from weft.comm.link import Link, late_error
 from weft.errors import CommError
 from weft.trace_spans import SECOND_THREAD
@@ -172,7 +173,7 @@ def packed(tag: Tag, message: Message) -> torch.Tensor:
     kinds = [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
     head = msgspec.msgpack.encode((tag, kinds))
     pieces = [torch.tensor([len(head)]).view(torch.uint8), torch.frombuffer(bytearray(head), dtype=torch.uint8)]
-    pieces += [t.detach().contiguous().reshape(-1).view(torch.uint8) for t in message]
+    pieces += [byte_view(t.detach().contiguous()) for t in message]
     ends, at = [], 0
     for piece in pieces:
         ends.append(at + len(piece))

@@ -464,9 +464,17 @@ class _Kept:
 
 def as_bytes(tensor: torch.Tensor) -> memoryview:
     """The memory of a contiguous CPU tensor of any dtype."""
+    return byte_view(tensor).numpy().data
+
+
+def byte_view(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the memory of a contiguous tensor as a flat uint8 tensor."""
     import torch
 
-    return tensor.view(-1).view(torch.uint8).numpy().data
+    flat = tensor.view(-1)
+    if flat.numel() <= 1:  # counts as contiguous with any stride, but view(dtype) requires a stride of 1
+        flat = flat.as_strided(flat.shape, (1,))
+    return flat.view(torch.uint8)
 
 
 def _add(first: torch.Tensor, second: torch.Tensor, into: torch.Tensor) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from weft.comm.collectives import as_bytes
+from weft.comm.collectives import as_bytes, byte_view
 from weft.comm.link import Link, tell_all
 from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint.state import decode, encode
@@ -27,7 +27,7 @@ def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
     tree, kinds, sent = tell_all(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
     if link.rank != root:
         flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
-    link.broadcast([as_numbers(tensor) for tensor in flat.values()], root)
+    link.broadcast([byte_view(tensor) for tensor in flat.values()], root)
     if state is not None:
         return state
     if (found := checksum([tree, kinds], flat)) != sent:
@@ -41,10 +41,5 @@ def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
 def checksum(description: object, tensors: Mapping[str, Tensor]) -> int:
     crc = zlib.crc32(msgspec.json.encode(description))
     for tensor in tensors.values():
-        crc = zlib.crc32(as_bytes(as_numbers(tensor)), crc)
+        crc = zlib.crc32(as_bytes(tensor), crc)
     return crc
-
-
-def as_numbers(tensor: Tensor) -> Tensor:
-    """The same memory, as bytes."""
-    return tensor.view(-1).view(torch.uint8)

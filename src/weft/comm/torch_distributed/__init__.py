@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from weft.comm.call_site import call_site
+from weft.comm.collectives import byte_view
 from weft.comm.framing import Meta
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic
 from weft.comm.torch_distributed.process_groups import ProcessGroups
@@ -101,14 +102,12 @@ class TorchDistLink(Link):
             self._wait(works)
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        import torch
-
         if self.world == 1:
             return [tensor.detach().clone()]
         row_shape = tensor.shape[1:]  # a tensor without dims counts as one row
         row_bytes = math.prod(row_shape) * tensor.element_size()
         num_rows = len(tensor) if tensor.dim() else 1
-        mine = tensor.detach().contiguous().view(-1).view(torch.uint8)
+        mine = byte_view(tensor.detach().contiguous())
         with self._call("all_gather", [tensor], ragged=True) as call:
             slots = self._meet(call, mine if mine.numel() <= INLINE_BYTES else mine[:0], num_rows)
             lengths = [slot.num_rows * row_bytes for slot in slots]

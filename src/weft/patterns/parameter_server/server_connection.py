@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
+from weft.comm.collectives import byte_view
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
 from weft.comm.send_buffers import Buffers, Bytes
@@ -306,7 +307,7 @@ class ServerConnection:
             told = done if alone else None
             push = m.Push(self.epoch, shard, batch, share, self.has[shard], weight, absent[shard], counts, told)
             payload = [each.places for each in rows[shard]] + [each.values for each in rows[shard]]
-            numbers = [t.contiguous().reshape(-1).view(torch.uint8).numpy().data for t in payload]
+            numbers = [byte_view(t.contiguous()).numpy().data for t in payload]
             sent = memory
             if self.pushes:
                 check_finite(self.flats[shard], Pushed(memory, 0, weight, self.rank), batch)

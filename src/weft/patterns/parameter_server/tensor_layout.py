@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from weft.comm.collectives import byte_view
 from weft.comm.send_buffers import Bytes
 from weft.patterns.facts import BufferFact, Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
@@ -132,7 +133,7 @@ def are_places(places: Tensor, rows: int) -> bool:
 
 def bytes_of(tensor: Tensor) -> memoryview:
     """The bytes of a tensor's numbers; a copy only where they do not lie end to end."""
-    return tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data
+    return byte_view(tensor.contiguous()).numpy().data
 
 
 def dtype_of(fact: BufferFact) -> torch.dtype:

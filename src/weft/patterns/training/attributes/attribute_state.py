@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Dataset
 
+from weft.comm.collectives import as_bytes
 from weft.errors import CheckpointError
 from weft.patterns.training.attributes.object_parts import (
     CONTAINERS,
@@ -429,7 +430,7 @@ def fingerprint(tensor: Tensor) -> Hashable:
 
 def checksum(tensor: Tensor) -> int:
     """A CRC of the tensor's values; for a large tensor, of a sample of them."""
-    return zlib.crc32(sampled(tensor.detach()).cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return zlib.crc32(as_bytes(sampled(tensor.detach()).cpu().contiguous()))
 
 
 def sampled(numbers: Any) -> Any:
