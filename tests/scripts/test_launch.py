@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import termios
 from pathlib import Path
 
 import psutil
@@ -58,6 +60,7 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     assert 'train.py", line 14' in failed.stderr
     with pytest.raises(ConfigError, match="weft launch"):
         weft.resume(tmp_path / "run")
+    shutil.rmtree(tmp_path / "run" / "logs")  # as in a copy of the folder
     done = start(tmp_path, command, TRAINS)
     assert (done.returncode, done.stdout) == (0, "done --workers 7 -o\n"), done.stderr
     assert logged_steps(tmp_path / "run") == [1, 2, 3, 4, 5, 6]
@@ -108,6 +111,18 @@ def test_workers_end_with_their_launcher(tmp_path: Path, number: int, status: in
         assert launcher.wait(100) == status
     assert workers
     assert all(each.status() == psutil.STATUS_ZOMBIE for each in psutil.wait_procs(workers, 10)[1])
+
+
+def test_every_worker_has_a_terminal_if_the_launcher_has_one(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(
+        "import os, sys, torch, weft\nrun = weft.attach()\nrun.prepare(torch.nn.Linear(1, 1))\n"
+        "if run.rank: print('x' * 10**5, [os.get_terminal_size(fd).columns for fd in (0, 1)], repr(sys.stdin.read()))"
+    )
+    ours, theirs = os.openpty()
+    with open(ours, "rb"), open(theirs, "rb"):
+        termios.tcsetwinsize(theirs, (30, 99))
+        subprocess.run([*LAUNCH, "train.py"], cwd=tmp_path, stdin=theirs, stdout=theirs, check=True, timeout=250)
+    assert (tmp_path / "run" / "logs" / "worker-1.log").read_text() == "x" * 10**5 + " [99, 99] ''\n"
 
 
 @pytest.mark.hosts

@@ -217,6 +217,20 @@ def line_search(attach: Any) -> Any:
     return model.state_dict()
 
 
+def closure_over_a_loader(attach: Any) -> Any:
+    run, model = attach(), nn.Linear(4, 3)
+    optimizer = torch.optim.LBFGS(model.parameters(), max_iter=3)
+    loader = run.prepare(model, optimizer, DataLoader(examples(12), batch_size=4))[2]
+
+    def closure() -> Tensor:
+        optimizer.zero_grad()
+        (loss := sum(F.cross_entropy(model(x), y) for x, y in loader)).backward()
+        return loss
+
+    optimizer.step(closure)
+    return model.state_dict()
+
+
 def one_after_the_other(attach: Any) -> Any:
     run, dataset, found = attach(), examples(), {}
     for fold in "ab":
@@ -268,7 +282,7 @@ def evaluation(attach: Any) -> Any:
 def test_other_loops_are_equal_too(tmp_path: Path, pattern: str) -> None:
     scripts = [two_models, one_after_the_other, own_checkpoints, time_first_with_a_penalty, evaluation]
     if pattern == "allreduce":
-        scripts.append(line_search)
+        scripts += [line_search, closure_over_a_loader]
     check_equal({script.__name__: script for script in scripts}, tmp_path, 2, pattern)
 
 
@@ -306,6 +320,26 @@ def test_local_steps_by_the_rule(tmp_path: Path, pattern: str, skipped: int, las
         return model.state_dict() if run.is_main else None
 
     assert distance(on_workers(script, tmp_path, 2, pattern)[0], on_workers(by_hand, tmp_path / "plain", 1)[0]) < 1e-9
+
+
+@pytest.mark.parametrize(
+    "pattern", ["localsgd every=2 outer=diloco", "gossip every=2 outer=diloco", "localsgd every=2 compress=sign"]
+)
+def test_weights_loaded_after_prepare_train_like_weights_loaded_before(tmp_path: Path, pattern: str) -> None:
+    def script(loads_late: bool) -> Any:
+        run, model, pretrained = weft.attach(), Net(), Net().layers.state_dict()
+        if not loads_late:
+            model.layers.load_state_dict(pretrained)
+        model, optimizer, loader = run.prepare(
+            model, torch.optim.SGD(model.parameters(), 0.1), make_loader("", examples())
+        )
+        model.layers.load_state_dict(pretrained)
+        for x, y in loader:
+            step(model, optimizer, x, y)
+        return model.state_dict()
+
+    early, late = (on_workers(partial(script, late), tmp_path / str(late), 2, pattern)[0] for late in (False, True))
+    assert distance(late, early) < 1e-9
 
 
 class Augmented(TensorDataset):
@@ -379,7 +413,8 @@ def test_workers_drop_out_other_units_and_copies_need_no_weft(tmp_path: Path) ->
     def script() -> Any:
         run = weft.attach()
         model, loader = run.prepare(nn.Sequential(nn.Linear(4, 50), nn.Dropout()), make_loader("", examples()))
-        assert b"weft.scripts" not in pickle.dumps(model)
+        assert b"weft" not in pickle.dumps(model)
+        assert not copy.deepcopy(model)._forward_pre_hooks
         return copy.deepcopy(model)(next(iter(loader))[0]) == 0
 
     assert not torch.equal(*on_workers(script, tmp_path, 2, "localsgd"))

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from textwrap import dedent
 
 import pytest
 import torch
 import torch.nn.functional as F
 from tests.support.command_line import weft_command
-from tests.support.script_workers import on_workers
+from tests.support.script_workers import from_source, on_workers, warnings_in
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import weft
 from weft.config import RunFolder
 from weft.errors import ConfigError, WeftError
-from weft.events import read_events
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
 from weft.scripts.loss_check import about_loss
@@ -45,7 +43,7 @@ for x in loader:
 
 def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
     text = SCRIPT.format(**dict.fromkeys(("before", "after", "within", "end"), "") | lines)
-    on_workers(lambda: exec(compile(dedent(text), "train.py", "exec"), {}), folder, 2, pattern)
+    on_workers(from_source(text), folder, 2, pattern)
 
 
 @pytest.mark.multiprocess
@@ -96,6 +94,32 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
             "before run.prepare",
         ),
         ({"before": "optimizer = torch.optim.Adafactor(model.parameters())", "pattern": "sharded"}, "Task.optimizer"),
+        ({"before": "optimizer = None", "pattern": "localsgd"}, "no optimizer was prepared"),
+        (
+            {
+                "after": "loader = [*loader.original] * 2",
+                "within": "run.weigh(4); model[0].bias.data += 1; continue",
+                "pattern": "gossip",
+            },
+            "without a step of a prepared optimizer",
+        ),
+        ({"within": "model[0].bias.data -= torch.autograd.grad(loss, model[0].bias)[0]; continue"}, "models differ"),
+        (
+            {
+                "before": "other = torch.optim.Adam([scale := nn.Parameter(torch.ones(1))])",
+                "within": "other.step(); loss *= scale[0]",
+            },
+            r"Adam trains 1 tensor\(s\) that Weft does not synchronize",
+        ),
+        (
+            {"within": "loss += model[0](x).mean() if run.rank else model[1](x).mean()", "pattern": "sharded"},
+            "same blocks",
+        ),
+        (
+            {"before": "exec('optimizer.step()', {'__name__': 'transformers.trainer', 'optimizer': optimizer})"},
+            "Trainer of transformers",
+        ),
+        ({"after": "run.gather(['a', 'b'])"}, "got a str"),
     ],
 )
 def test_is_refused(tmp_path: Path, lines: dict[str, str], said: str) -> None:
@@ -139,6 +163,56 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
     [
         ({"within": "model.state_dict()", "pattern": "localsgd every=3"}, "run.sync()"),
         ({"after": "model.state_dict()['0.bias'].zero_()", "pattern": "sharded"}, "is a copy"),
+        (
+            {"within": "loss = torch.amp.GradScaler('cpu').scale(nn.L1Loss(reduction='sum')(model[0](x), x))"},
+            "reduction='sum'",
+        ),
+        (
+            {"before": "loader = DataLoader(rows, 5)", "after": "loader = [2 * x for x in loader]"},
+            "fetches batches ahead",
+        ),
+        ({"before": "loader = DataLoader(rows, 5)", "after": "next(iter(loader))", "within": "model(2 * x)"}, ""),
+        (
+            {"after": "other = iter(run.prepare(DataLoader(rows, 3)))", "within": "loss += model(next(other)).mean()"},
+            "combines several",
+        ),
+        *(
+            (
+                {
+                    "before": "model.register_buffer('queue', torch.zeros(2))",
+                    "within": "model.queue.copy_(x[0])",
+                    "pattern": pattern,
+                },
+                "buffers (queue)",
+            )
+            for pattern in ("allreduce", "sharded", "localsgd every=1")
+        ),
+        ({"before": "model.register_buffer('count', torch.zeros(1))", "within": "model.count += 1"}, ""),
+        ({"after": "run.prepare(torch.optim.lr_scheduler.StepLR(optimizer, run.workers))"}, "do not scale schedule"),
+        (
+            {
+                "within": "noise = torch.zeros(2, requires_grad=True); inner = torch.optim.SGD([noise]); noise.mean().backward(); inner.step()"
+            },
+            "",
+        ),
+        (
+            {
+                "before": "ema = [p.detach().clone() for p in model.parameters()]",
+                "within": "ema[0] += 1",
+                "end": "run.save()",
+            },
+            "include ema",
+        ),
+        (
+            {
+                "before": "ema = [p.detach().clone() for p in model.parameters()]",
+                "within": "ema[0] += 1",
+                "end": "run.save(kept=ema)",
+            },
+            "",
+        ),
+        ({"before": "rng = np.random.default_rng(0)", "within": "rng.random()", "end": "run.save()"}, "include rng"),
+        ({"before": "rng = run.prepare(np.random.default_rng(0))", "within": "rng.random()", "end": "run.save()"}, ""),
         ({"within": "loss += nn.MSELoss(reduction='sum')(model[0](x), x)"}, "reduction='sum'"),
         (
             {
@@ -151,8 +225,7 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
 )
 def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: str) -> None:
     start(tmp_path, **lines)
-    told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]
-    assert [said in text for text in told] == [True] * bool(said)
+    assert [said in text for text in warnings_in(tmp_path)] == [True] * bool(said)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +233,11 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
     [
         (lambda x: x.mean() + F.mse_loss(x, -x, reduction="sum"), False, False, "reduction='sum'"),
         (lambda x: F.mse_loss(x, -x, reduction="sum"), True, False, ""),
-        (lambda x: F.mse_loss(x, -x, reduction="sum") / len(x), False, False, ""),
+        (lambda x: F.mse_loss(x, -x, reduction="sum") / x.numel(), False, True, ""),
+        (lambda x: F.mse_loss(x, -x, reduction="sum") / 8, False, False, "reduction='sum'"),
+        (lambda x: 0.5 * F.kl_div(x, x, reduction="sum"), False, False, "reduction='sum'"),
+        (lambda x: F.kl_div(x, x, reduction="batchmean"), False, False, ""),
+        (lambda x: F.mse_loss(x, -x), True, False, "too large"),
         (lambda x: F.cross_entropy(x, torch.tensor([0, 1]), torch.ones(2)) / 2, False, False, "class weights"),
         (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, False, "leaves out"),
         (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, True, ""),
@@ -169,7 +246,7 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
 def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
     loss_of: Callable[[Tensor], Tensor], sums: bool, is_weighed: bool, message: str
 ) -> None:
-    warning = about_loss(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed)
+    warning = about_loss(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed, examples=2)
     assert message in warning if message else not warning
 
 
@@ -220,3 +297,11 @@ def test_trackers_get_each_argument_of_a_script_but_its_secrets() -> None:
     assert options == [0.1, -2, True, "***", 8]
     assert "abcdefgh" not in str(settings)
     assert "epochs" not in settings
+
+
+@pytest.mark.multiprocess
+def test_unsaved_state_is_reported_again_at_the_resume(tmp_path: Path) -> None:
+    lines = {"before": "ema = torch.optim.swa_utils.AveragedModel(model)", "within": "ema.update_parameters(model)"}
+    start(tmp_path, **lines, end="run.save()")
+    start(tmp_path, **lines, after="run.load()")
+    assert ["does not include ema" in text for text in warnings_in(tmp_path)] == [True, True]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperCommand
 
 from weft.cli.arguments import PatternSettings
+from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
 from weft.run_settings import SETTINGS
 
@@ -17,7 +19,7 @@ class LaunchCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
-            return super().parse_args(ctx, args)
+            return super().parse_args(ctx, self._with_default_steps(args))
         except typer.TyperException as error:
             flag = getattr(error, "option_name", "")
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
@@ -25,6 +27,16 @@ class LaunchCommand(TyperCommand):
                     f"{flag} is for Weft's own loop, in `weft run` of a task. A script decides that itself; its own options stand after its name."
                 ) from None
             raise
+
+    def _with_default_steps(self, args: list[str]) -> list[str]:
+        """Give a bare ``--check-equivalence`` its value, unless it comes after the script's name."""
+        takes_value = {flag for each in self.params if not getattr(each, "is_flag", True) for flag in each.opts}
+        args, place = list(args), 0
+        while place < len(args) and args[place].startswith("-") and args[place] != "--":
+            if args[place] == "--check-equivalence" and not re.fullmatch(r"[-+]?\d+", "".join(args[place + 1 :][:1])):
+                args[place] += f"={CHECKED_STEPS}"
+            place += 1 + (args[place] in takes_value)
+        return args
 
 
 def launch(
@@ -55,6 +67,16 @@ def launch(
     deadline: Annotated[
         float | None, typer.Option(help="seconds that a worker waits for another [default: 1800]")
     ] = None,
+    check_equivalence: Annotated[
+        int,
+        typer.Option(
+            metavar="[K]",
+            show_default=False,
+            help="first compare the gradients of K steps with a single process, and do not train if they differ "
+            f"[default: off; without a number {CHECKED_STEPS}]",
+        ),
+    ] = 0,
+    tolerance: Annotated[float | None, typer.Option(help=f"{SETTINGS['tolerance'].help} [default: by dtype]")] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m")] = False,
 ) -> None:
     """Start a training script on several workers. It keeps its own loop: docs/scripts.md."""
@@ -65,4 +87,4 @@ def launch(
     options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
     pattern = pattern or ("allreduce" if options else None)
     request = Request(pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline)
-    launcher.launch(script, request, workers, threads, module)
+    launcher.launch(script, request, workers, threads, module, check_equivalence, tolerance)

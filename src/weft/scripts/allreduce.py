@@ -62,7 +62,7 @@ class AllReduceTraining(Synchronous):
         if not self.syncs or self.lockstep.skipping:
             return
         self.check_ready()
-        self.lockstep.agree(Call.BACKWARD)
+        self.buffer_check.compare(self.lockstep.agree(Call.BACKWARD, self.buffer_check.checksum(self.lockstep.steps)))
         self._in_backward = not self.lockstep.skipping
         if self._in_backward:
             if self.replica.before_last_backward is not None:
@@ -93,6 +93,9 @@ class AllReduceTraining(Synchronous):
     def after_step(self) -> None:
         if (steps := self.lockstep.steps) & (steps - 1) == 0:
             self.check_equal()
+
+    def check_not_trained_by_hand(self) -> None:
+        self.check_equal()
 
     def begin_pass(self) -> int:
         steps = super().begin_pass()

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -22,12 +22,13 @@ from weft.driver.request import name_pattern
 from weft.errors import ConfigError, Mismatch, WeftError, to_wire
 from weft.patterns.base import Pattern
 from weft.scripts.attached_run import AttachedRun
+from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hints import hint_for
 from weft.scripts.lockstep import DECIDE_TOGETHER, Lockstep, line_of_script
-from weft.scripts.random_numbers import set_state, state_of_first
-from weft.scripts.recorder import Recorder, say
+from weft.scripts.random_numbers import seed_all, set_state, state_of_first
+from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
-from weft.scripts.request import LAUNCH, Launched, Note, Request, make_config, of_environment, open_folder
+from weft.scripts.request import LAUNCH, Launched, Note, Request, make_config, of_environment, open_folder, say
 
 
 def attach(
@@ -63,7 +64,7 @@ class Process:
         told = os.environ.pop(LAUNCH, None)  # programs that the script starts are no workers
         self.launched = None if told is None else msgspec.json.decode(told, type=Launched)
         self.run: AttachedRun | None = None
-        self.asked = Request()
+        self.asked, self.world = Request(), 1
         self.pid = os.getpid()
         self.print_error, sys.excepthook = sys.excepthook, self.on_error
 
@@ -71,13 +72,17 @@ class Process:
         if self.run is not None:
             if not self.run.finished and asked in (Request(), self.asked):
                 return self.run
-            if self.run.workers > 1:
+            if self.world > 1:
                 raise ConfigError("the workers of a script attach once: for another model, call run.prepare again.")
             self.run.finish()
         launched, self.asked = self.launched, asked
+        if settings := launched and launched.trial:  # the launcher has chosen the pattern and the folder
+            asked = Request()
+            seed_all(0)
         request = (launched.request if launched else of_environment(os.environ)).merged(asked, "weft.attach(...)")
         rendezvous = Rendezvous(launched)
-        config = make_config(request, sys.argv, rendezvous.world)
+        self.world = rendezvous.world
+        config = make_config(request, sys.argv, self.world)
         rendezvous.meet(config.deadline_s, insecure)
         link = rendezvous.link(torch.device("cpu"))
         patterns = tell_all(link, f"{config.pattern} {config.pattern_options or ''}".strip())
@@ -92,13 +97,24 @@ class Process:
         locks = launched is None or launched.folder != str(path)
         recorder = Recorder(folder or RunFolder(path), config, writes=link.rank == 0, locks=locks)
         set_state(state)
-        self.run = AttachedRun(rendezvous, Lockstep(link), recorder, self.on_prepared)
+        lockstep = Lockstep(link)
+        trial = Trial(settings, lockstep, functools.partial(self.end_trial, lockstep)) if settings else None
+        self.run = AttachedRun(rendezvous, lockstep, recorder, self.on_prepared, trial)
         self.end_first()
         return self.run
 
     def on_prepared(self) -> None:
         self.note(prepared=True)
         self.end_first()
+
+    def end_trial(self, lockstep: Lockstep, verdict: str | WeftError) -> NoReturn:
+        """Exit at once, so that the script's cleanup code does not save or upload a half-trained model."""
+        if isinstance(verdict, str):
+            self.note(verdict=verdict)
+        else:
+            self.note(error=to_wire(verdict))
+        lockstep.link.close()
+        os._exit(0 if isinstance(verdict, str) else verdict.code)
 
     def end_first(self) -> None:
         """Before the libraries that have been loaded until now end."""
@@ -115,7 +131,7 @@ class Process:
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child, or a prompt at which the user goes on
             self.print_error(kind, error, stack)
             return
-        if self.run is not None and self.run.workers > 1 and (hint := hint_for(error)):
+        if self.run is not None and self.world > 1 and (hint := hint_for(error)):
             error.add_note(f"weft: {hint}")
         wire = to_wire(error, "".join(traceback.format_exception(error)))
         if isinstance(error, WeftError):

@@ -11,40 +11,29 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from weft.config import RunFolder
 from weft.errors import CheckpointError, ConfigError, DataError, DeadlineExceeded, Incompatible, UnknownName, WeftError
 from weft.scripts import checkpoints
+from weft.scripts.equivalence.trial import Trial
+from weft.scripts.hints import replacement_for
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.local_batches import cut, of_first_worker
 from weft.scripts.lockstep import Call, Lockstep
+from weft.scripts.loop_checks import UnpreparedSteps
 from weft.scripts.preparation import start_training
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
+from weft.scripts.script_state import is_generator
 from weft.scripts.training import Training
 
-#: What Accelerate and Lightning Fabric call it.
-ELSEWHERE = {
-    "backward": "loss.backward()",
-    "accumulate": "(loss / k).backward() for each batch, and optimizer.step() after every k-th",
-    "autocast": "torch.autocast",
-    "clip_grad_norm_ clip_gradients": "torch.nn.utils.clip_grad_norm_",
-    "gather_for_metrics all_gather": "run.gather",
-    "reduce all_reduce": "run.mean or run.sum",
-    "is_main_process is_local_main_process is_global_zero": "run.is_main",
-    "num_processes world_size": "run.workers",
-    "process_index global_rank": "run.rank",
-    "wait_for_everyone": "run.barrier",
-    "main_process_first rank_zero_first": "run.main_first",
-    "no_backward_sync": "run.no_sync",
-    "unwrap_model get_state_dict": "the model itself, and its state_dict()",
-    "save_state": "run.save",
-    "load_state": "run.load",
-    "log_dict": "run.log",
-    "setup setup_dataloaders register_for_checkpointing": "run.prepare",
-    "launch init_trackers end_training": "nothing in its place",
-}
+SCALED_SCHEDULE = (
+    "The script has read run.workers and prepares a scheduler. Unlike Accelerate, Weft steps a scheduler once per "
+    "call and keeps the batch size global, so do not scale schedule lengths or learning rates by run.workers. If the "
+    "script does not, leave the scheduler out of run.prepare to silence this warning; checkpoints include it anyway."
+)
 
 
 class AttachedRun:
@@ -54,9 +43,14 @@ class AttachedRun:
     """
 
     def __init__(
-        self, rendezvous: Rendezvous, lockstep: Lockstep, recorder: Recorder, on_prepared: Callable[[], None]
+        self,
+        rendezvous: Rendezvous,
+        lockstep: Lockstep,
+        recorder: Recorder,
+        on_prepared: Callable[[], None],
+        trial: Trial | None,
     ) -> None:
-        self.rank, self.workers, self.is_main = rendezvous.rank, rendezvous.world, rendezvous.rank == 0
+        self.rank, self.is_main = rendezvous.rank, rendezvous.rank == 0
         self.device = rendezvous.own_device()
         self.run_dir = recorder.folder.path
         self.finished = False
@@ -68,10 +62,20 @@ class AttachedRun:
         )
         self._current: Training | None = None
         self._stateful: list[Any] = []
+        self._trial, self._has_read_workers = trial, False
+        self._unprepared = contextlib.ExitStack()
+        if rendezvous.world > 1 or trial is not None:
+            self._unprepared.enter_context(UnpreparedSteps(self.is_main).handle)
 
     def __getattr__(self, name: str) -> NoReturn:
-        instead = "".join(f": write {here}" for names, here in ELSEWHERE.items() if name in names.split())
+        instead = f": write {here}" if (here := replacement_for(name)) else ""
         raise AttributeError(f"what weft.attach() returns has no {name!r}{instead}.", name=name, obj=self)
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        self._has_read_workers = True
+        return self._rendezvous.world
 
     @property
     def step(self) -> int:
@@ -95,10 +99,12 @@ class AttachedRun:
         if reduction not in ("mean", "sum"):
             raise UnknownName.of("reduction", str(reduction), ("mean", "sum"))
         if strange := [
-            o for o in objects if not (o is None or isinstance(o, DataLoader) or hasattr(o, "load_state_dict"))
+            o
+            for o in objects
+            if not (o is None or isinstance(o, DataLoader) or hasattr(o, "load_state_dict") or is_generator(o))
         ]:
             raise Incompatible(
-                f"run.prepare takes models, optimizers, DataLoaders and what has a state_dict, and was given a {type(strange[0]).__name__}. Batches that come from no "
+                f"run.prepare takes models, optimizers, DataLoaders, random generators and objects with a state_dict, and was given a {type(strange[0]).__name__}. Batches that come from no "
                 "DataLoader are cut by run.split(batch)."
             )
         self._lockstep.agree(Call.PREPARE)
@@ -106,19 +112,26 @@ class AttachedRun:
             if self._current is not None:
                 self._current.replace()
             self._current = training = start_training(
-                modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum"
+                modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum", self._trial
             )
+            self._unprepared.close()
             batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
-            self._recorder.prepared(training.facts, batch, training.link.transport, training.sums)
+            self._recorder.prepared(
+                training.facts, batch, training.link.transport, training.sums, quiet=self._trial is not None
+            )
             self._on_prepared()
         elif reduction == "sum":
             raise Incompatible("reduction='sum' belongs to the call of run.prepare that is given the model.")
+        is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.is_verified)
+        if self._has_read_workers and is_unverified and any(isinstance(each, LRScheduler) for each in objects):
+            self._recorder.warn(SCALED_SCHEDULE)
         prepared = [self._prepare(each) for each in objects]
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
     def _prepare(self, thing: Any) -> Any:
-        if isinstance(thing, DataLoader):
-            thing = PreparedLoader(thing, self._lockstep.link, self._training)
+        if issubclass(type(thing), DataLoader):  # a PreparedLoader also passes isinstance
+            with contextlib.nullcontext() if self._trial is None else self._trial.replay.paused():
+                thing = PreparedLoader(thing, self._lockstep.link, self._training)
         if isinstance(thing, Optimizer):
             if thing not in self._training().optimizers:
                 self._training().add_optimizer(thing)
@@ -138,6 +151,8 @@ class AttachedRun:
         self._lockstep.agree(Call.SPLIT)
         whole, total = of_first_worker(batch[0] if len(batch) == 1 else batch, training.link, dim)
         share = training.share_rule(total)(total)
+        if self._trial is not None and (recorded := self._trial.global_batch(whole, share)) is not None:
+            whole = recorded
         return training.begin_batch(cut(whole, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
@@ -162,6 +177,7 @@ class AttachedRun:
         """Over workers, of a number, a tensor, or a dict of them. Each counts by ``weight``: by default its examples in this batch, or, after a loop, in that loop."""
         if weight is None:
             weight = self._current.examples if self._current is not None else 1.0
+        self._note_reduction()
         weights = self._lockstep.agree(Call.MEAN, float(weight))
         return self._add_up(value, float(weight) / sum(weights) if sum(weights) else 1 / len(weights))
 
@@ -184,25 +200,53 @@ class AttachedRun:
             return total.to(value.device, value.dtype if value.is_floating_point() else total.dtype)
         return total.numpy() if isinstance(value, np.ndarray) else total.tolist()
 
-    def gather(self, tensor: Tensor) -> Tensor:
-        """The rows of all workers, by rank: of predictions for a batch, those for the global batch. No gradient flows through it."""
-        if tensor.requires_grad and torch.is_grad_enabled():
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the rows of all workers in rank order. For a local batch, that gives the global batch.
+
+        Args:
+            tensor: A tensor or an array, or tuples, lists and dicts of them. No gradient flows through the result.
+        """
+        self._note_reduction()
+        self._lockstep.agree(Call.GATHER)
+        return self._gather(tensor)
+
+    def _gather(self, value: Any) -> Any:
+        if value is None:
+            return None
+        if isinstance(value, Mapping):
+            return dict(value) | {key: self._gather(value[key]) for key in sorted(value, key=str)}
+        if isinstance(value, tuple | list):
+            parts = [self._gather(each) for each in value]
+            return getattr(type(value), "_make", type(value))(parts)
+        if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+            return self._gather(torch.from_numpy(value.copy())).numpy()
+        if not isinstance(value, Tensor):
+            raise DataError(
+                f"run.gather takes tensors and arrays, also in tuples, lists and dicts, but got a {type(value).__name__}. "
+                "Convert numbers with torch.tensor(...), and gather indices instead of strings."
+            )
+        if value.requires_grad and torch.is_grad_enabled():
             raise Incompatible(
                 "run.gather is for metrics, and no gradient flows through it: write run.gather(tensor.detach())."
             )
-        self._lockstep.agree(Call.GATHER)
-        rows: Tensor = torch.atleast_1d(tensor)
+        rows: Tensor = torch.atleast_1d(value)
         share = self._current and self._current.share
         if self._lockstep.skipping or (share and share.copies > 1):
             return rows
-        self._warn_of_copies()
+        if share is None:
+            self._warn_of_copies()
         return torch.cat(self._lockstep.link.all_gather(rows))
+
+    def _note_reduction(self) -> None:
+        if self._current is not None:
+            self._current.reduces_batches = True
 
     def _warn_of_copies(self) -> None:
         if self._current is not None and self._current.seen_twice:
             self._recorder.warn(
-                f"a batch of {self._current.seen_twice} example(s) was too small to share, so each worker has taken all of it. Training is right; a sum "
-                "over workers counts it once for each. Use run.mean, or evaluate under torch.no_grad(), where each example comes once.",
+                f"A batch of {self._current.seen_twice} example(s) was too small to split, so each worker took all of "
+                "it. Gradients are right, but run.sum counts that batch once per worker, and so does run.gather after "
+                "the loop. Use run.mean, or call run.gather for each batch.",
                 about="copies",
             )
 
@@ -284,10 +328,13 @@ class AttachedRun:
                 self._lockstep.skipping = False
                 with contextlib.suppress(DeadlineExceeded):  # worker 0 may have much to do alone
                     self._lockstep.agree(Call.EXIT)
+                if self._trial is not None and self._current is not None:
+                    self._trial.finish()
         except WeftError as met:
             error = met
             raise
         finally:
+            self._unprepared.close()
             if self._current is not None:
                 self._current.close()
             self._lockstep.link.close()

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils._pytree import tree_map
 
@@ -24,12 +23,28 @@ from weft.patterns.training.optimizers.optimizer_state import (
     mean_state,
     optimizer_state_by_name,
 )
+from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.resilience import checkpoint
 from weft.runtime.main import save_jointly, saved_under
+from weft.scripts.loader import PreparedLoader
 from weft.scripts.lockstep import Call
 from weft.scripts.random_numbers import get_state, set_state
-from weft.scripts.recorder import say
+from weft.scripts.request import say
+from weft.scripts.script_state import is_generator, plain
 from weft.scripts.training import Training
+
+
+class GeneratorState:
+    """Gives a random generator of torch, numpy or Python a ``state_dict``."""
+
+    def __init__(self, generator: Any) -> None:
+        self.generator = generator
+
+    def state_dict(self) -> dict[str, str]:
+        return {"state": generator_state(self.generator)}
+
+    def load_state_dict(self, state: Mapping[str, str]) -> None:
+        set_generator_state(self.generator, state["state"])
 
 
 def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
@@ -37,7 +52,9 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
     named: dict[str, Any] = {}
     for each in prepared:
         kind = type(each).__name__.replace("PreparedLoader", "loader")
-        named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = each
+        named[f"{kind} {sum(name.startswith(f'{kind} ') for name in named)}"] = (
+            GeneratorState(each) if is_generator(each) else each
+        )
     for name, found in training.schedulers_and_scalers().items():
         others = [each for each in found if not any(each is known for known in prepared)]
         if len(others) > 1:
@@ -57,7 +74,12 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     try:
         part = {key: value for key, value in own.items() if key != "optimizer"}
         part["values"] = tree_map(plain, dict(values))
-        part["others"] = {name: each.state_dict() for name, each in stateful(training, prepared).items()}
+        others = stateful(training, prepared)
+        part["others"] = {name: each.state_dict() for name, each in others.items()}
+        part["gradients"] = training.gradients() if training.has_unapplied_gradients else {}
+        if link.rank == 0:
+            part["unsaved"] = find_unsaved(training, list(others.values()), values)
+            warn_of_unsaved(training, part["unsaved"])
         part["random"] = {"state": get_state(gpu_generators(training)), "apart": training.draws_apart}
         if link.rank == 0:
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
@@ -81,8 +103,22 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     link.barrier()
 
 
-def plain(value: Any) -> Any:
-    return value.item() if isinstance(value, np.generic) else value
+def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str, Any]) -> list[str]:
+    covered = [*others, *training.optimizers, *gpu_generators(training), torch.default_generator]
+    covered += [each.generator for each in others if isinstance(each, GeneratorState)]
+    covered += [each for loader in others if type(loader) is PreparedLoader for each in loader.saved_objects()]
+    return training.unsaved.changed(covered, values)
+
+
+def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
+    if names:
+        training.recorder.warn(
+            f"The checkpoint does not include {', '.join(names[:5])}, which changed during training and starts afresh "
+            "after a resume. Save such state as run.save(ema=ema.state_dict()), and restore it from the result of "
+            "run.load(). Random generators, and objects with a state_dict that are not modules, can be passed to "
+            "run.prepare instead.",
+            about="unsaved",
+        )
 
 
 def gpu_generators(training: Training) -> list[torch.Generator]:
@@ -120,6 +156,10 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
         load_optimizer_state_by_name(optimizer, training.params, state)
     for name, each in others.items():
         each.load_state_dict((first if lost else own)["others"][name])
+    accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
+    names = [name for name in training.params if any(name in each for each in accumulated)]
+    training.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
+    training.has_unapplied_gradients = bool(names)
     training.lockstep.steps = recorder.step = manifest.step
     kept = {
         n: dict(part)
@@ -134,6 +174,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:
         say("; ".join([f"going on from step {manifest.step}", *filter(None, lost.values())]))
+    warn_of_unsaved(training, first.get("unsaved", ()))
     return dict(own["values"])
 
 

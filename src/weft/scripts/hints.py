@@ -1,4 +1,4 @@
-"""What to do about errors of torch or Python that a script meets only among several workers."""
+"""Remedies for errors that a script meets only on several workers, and for the APIs of other libraries."""
 
 from __future__ import annotations
 
@@ -17,6 +17,38 @@ HINTS = {
     ),
     r"storage of size 0": "A sharded model frees its parameters after one backward, so it has no gradients of gradients: use --pattern allreduce.",
 }
+
+
+#: Attributes of Accelerate and Lightning Fabric, and what replaces them.
+REPLACEMENTS = {
+    "backward": "loss.backward(). If they accumulated k batches for you, write (loss / k).backward()",
+    "accumulate": "(loss / k).backward() for each batch, and step the optimizer and the scheduler after every k-th",
+    "autocast": "torch.autocast, and a torch.amp.GradScaler for float16",
+    "clip_grad_norm_ clip_gradients": "torch.nn.utils.clip_grad_norm_, after scaler.unscale_() if there is a GradScaler",
+    "gather_for_metrics": "run.gather",
+    "all_gather": "run.gather. It concatenates along dimension 0 instead of stacking, and passes no gradient",
+    "reduce all_reduce": "run.sum or run.mean. Accelerate's default is the sum, and Fabric's the mean",
+    "is_main_process is_global_zero": "run.is_main",
+    "is_local_main_process": "run.is_main, which is true on one worker of the whole run and not on one per host",
+    "num_processes world_size": (
+        "run.workers, but remove it from batch sizes, learning rates and schedule lengths: Weft keeps the batch size "
+        "global and steps a scheduler once per call"
+    ),
+    "process_index global_rank": "run.rank",
+    "wait_for_everyone": "run.barrier",
+    "main_process_first rank_zero_first": "run.main_first",
+    "no_backward_sync": "run.no_sync(enabled), without the model",
+    "unwrap_model get_state_dict": "the model itself, and its state_dict()",
+    "save_state": "run.save(), without a path",
+    "load_state": "run.load()",
+    "log_dict": "run.log",
+    "setup setup_dataloaders register_for_checkpointing": "run.prepare. A loader's batch_size is that of all workers",
+    "launch init_trackers end_training": "nothing in its place",
+}
+
+
+def replacement_for(attribute: str) -> str:
+    return next((here for names, here in REPLACEMENTS.items() if attribute in names.split()), "")
 
 
 def hint_for(error: BaseException) -> str:

@@ -1,80 +1,124 @@
-"""A script's DataLoader, of whose batches each worker loads its part.
-
-The script's own sampler runs on every worker, with the random numbers of worker 0. So the global batches are those of the script alone, whatever the sampler.
-"""
+"""A script's DataLoader, wrapped so that each worker loads its part of every global batch."""
 
 from __future__ import annotations
 
 import itertools
-from collections import deque
-from collections.abc import Callable, Iterator, Sized
-from dataclasses import dataclass
+import random
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset, get_worker_info
 
 from weft.comm.link import Link, tell_all
 from weft.data.seeding import key_int
 from weft.errors import DataError, Incompatible
-from weft.scripts.local_batches import Share, are_alike, checksum, with_full_end
+from weft.patterns.training.rng_state import generator_state, set_generator_state
+from weft.scripts import sampling
+from weft.scripts.local_batches import Share, are_alike, checksum
 from weft.scripts.lockstep import Call
-from weft.scripts.random_numbers import CommonNumbers, State, numbers_aside, state_of_first
+from weft.scripts.random_numbers import CommonNumbers, numbers_aside, seed_all, state_of_first
+from weft.scripts.sampling import Progress
+from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, search
 from weft.scripts.training import Training
 
-AHEAD = 256  # batches of indices that are drawn at once
 SAMPLES = 8  # examples that workers compare
 KEPT = "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
 DRAW_ALIKE = (
-    "Call weft.attach() before the script draws or splits anything, and give a seed to generators of its own. If each worker is meant to have its own data, "
-    "leave the loader out of run.prepare, and call run.weigh(len(batch)) before each backward."
+    "Call weft.attach() before the script draws or splits anything, and seed the script's own generators. If each "
+    "worker is meant to have its own data, leave the loader out of run.prepare, and call run.weigh(len(batch)) before "
+    "each backward."
+)
+SAME_FEEDBACK = "If the sampler follows the training, update it from run.gather(...) or run.mean(...)."
+COUNTS_FROM_ZERO = (
+    "The run resumed in the middle of an epoch, but the script's batch counter starts from the beginning. Whatever "
+    "depends on it, such as gradient accumulation, differs from an uninterrupted run. Write "
+    "enumerate(loader, loader.resumed_at), or save at the end of an epoch."
 )
 
-Part = tuple[Any, Share, float]  # a local batch, and the checksum of its global one
-
-
-@dataclass(eq=False)
-class Progress:
-    """Within a pass over the loader. ``begun``: the random numbers by which its order is drawn."""
-
-    begun: State
-    batches: int = 0
+Part = tuple[Any, Share, float]  # a local batch, its share, and the checksum of its global batch
 
 
 class PreparedLoader:
-    """Has the length and the attributes of ``loader``."""
+    """A stand-in for ``loader``: its length and attributes are read from the original, and written to it."""
+
+    __slots__ = (
+        "__weakref__",
+        "_generators",
+        "_is_offset_known",
+        "_lasting",
+        "_open",
+        "_passes",
+        "_resumed",
+        "_sampler",
+        "_training",
+        "original",
+    )
 
     def __init__(self, loader: DataLoader[Any], link: Link, training: Callable[[], Training]) -> None:
-        self.original, self._training = loader, training
-        self._streams = isinstance(loader.dataset, IterableDataset)
+        check_loader(loader, link.world)
+        self.original, self._training, self._sampler = loader, training, SamplerState(loader)
         owners = (loader, loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
         found = (getattr(owner, "generator", None) for owner in owners)
         self._generators = list(dict.fromkeys(each for each in found if isinstance(each, torch.Generator)))
         self._passes = 0
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
         self._resumed: Progress | None = None
+        self._is_offset_known = False  # the script has read resumed_at
         self._lasting: DataLoader[Any] | None = None  # with persistent workers
-        check_loader(loader, link.world)
-        if link.world > 1 and not self._streams and isinstance(loader.dataset, Sized):
+        if link.world > 1 and not isinstance(loader.dataset, IterableDataset) and isinstance(loader.dataset, Sized):
             check_same_data(loader.dataset, link, reads=not loader.num_workers)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "original"), name)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in PreparedLoader.__slots__:
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self.original, name, value)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self.original)  # for isinstance(loader, DataLoader)
+
     def __len__(self) -> int:
         return len(self.original)
 
+    @property
+    def resumed_at(self) -> int:
+        """The number of batches that the next pass skips because the run resumed within it. Otherwise 0."""
+        self._is_offset_known = True
+        return 0 if self._resumed is None else self._resumed.batches
+
     def __iter__(self) -> Iterator[Any]:
-        training = self._training()
-        steps = training.begin_pass() - (self._resumed is not None)  # the pass that goes on has made steps
+        training, is_resumed = self._training(), self._resumed is not None
+        has_offset = is_resumed and not self._is_offset_known
+        if has_offset and sampling.is_enumerated():
+            training.recorder.warn(COUNTS_FROM_ZERO)
+        steps = training.begin_pass() - is_resumed  # a resumed pass has made steps
         progress = self._resumed or Progress(state_of_first(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)
+        parts, is_custom = self._parts(progress, training), sampling.is_custom(self.original.batch_sampler)
         try:
-            for number, (batch, share, digest) in enumerate(self._parts(progress, training), 1):
-                if number & (number - 1) == 0 and not are_alike(training.lockstep.agree(Call.EPOCH, digest)):
-                    raise DataError(f"batch {number} of a loader is not the same on all workers. {DRAW_ALIKE}")
+            for number in itertools.count(1):
+                with training.outside_replay():
+                    if (part := next(parts, None)) is None:
+                        break
+                batch, share, digest = part
+                if (is_custom or number & (number - 1) == 0) and not are_alike(
+                    training.lockstep.agree(Call.EPOCH, digest)
+                ):
+                    remedy = SAME_FEEDBACK if is_custom and number > 1 else DRAW_ALIKE
+                    raise DataError(
+                        f"batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
+                    )
+                if training.trial is not None:
+                    batch = self.original.collate_fn(training.trial.local_examples(batch, share))
                 progress.batches += 1
                 yield training.begin_batch(batch, share)
                 training.end_batch()
@@ -82,21 +126,33 @@ class PreparedLoader:
             self._passes += 1
             self._open.remove(progress)
             training.leave_pass(steps)
+        if has_offset and training.has_unapplied_gradients:
+            training.recorder.warn(COUNTS_FROM_ZERO)
         training.end_pass(steps)
 
     def _parts(self, progress: Progress, training: Training) -> Iterator[Part]:
-        """From where ``progress`` stands."""
-        common, done = CommonNumbers(progress.begun, self._generators), progress.batches
-        share_of = training.share_rule(self.original.batch_size)
-        if self._streams:
-            return itertools.islice(self._of_stream(common, share_of), done, None)
-        again = done if self.original.num_workers else 0  # their random numbers come to where they were only so
-        return itertools.islice(self._of_indices(common, share_of, done - again, training), again, None)
+        """Continue from ``progress``. In a trial, the batches are lists of examples that are not collated yet."""
+        own, done = self.original, progress.batches
+        common = CommonNumbers(progress.random_state, self._generators)
+        share_of = training.share_rule(own.batch_size)
+        collate = own.collate_fn if training.trial is None else uncollated
+        if isinstance(own.dataset, IterableDataset):
+            return itertools.islice(self._of_stream(common, partial(collate_part, collate, share_of)), done, None)
+        if sampling.is_custom(own.batch_sampler):
+            batches = sampling.draw_on_demand(self._sampler, common, progress, training.recorder.warn)
+        else:
+            batches = sampling.draw_ahead(own.batch_sampler, common)
+        if training.evaluates and (world := training.link.world) > 1:
+            least = world * (2 if (own.batch_size or 0) >= 4 * world else 1)
+            batches = sampling.with_full_end(batches, own.batch_sampler, least, training.may_regroup)
+        skipped = 0 if own.num_workers else done  # loader processes reach their random state only by loading again
+        shared = ((indices, share_of(len(indices))) for indices in itertools.islice(batches, skipped, None))
+        parts = self._of_indices(shared, skipped, common, collate, training.link)
+        return itertools.islice(parts, done - skipped, None)
 
-    def _of_stream(self, common: CommonNumbers, share_of: Callable[[int], Share]) -> Iterator[Part]:
-        """Each worker reads all of it."""
+    def _of_stream(self, common: CommonNumbers, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
+        """Each worker reads the whole stream."""
         own = self.original
-        collate = partial(collate_part, own.collate_fn, share_of)
         loader = self._like_original(
             batch_size=own.batch_size, drop_last=own.drop_last, collate_fn=collate, generator=own.generator
         )
@@ -110,30 +166,49 @@ class PreparedLoader:
             yield part
 
     def _of_indices(
-        self, common: CommonNumbers, share_of: Callable[[int], Share], done: int, training: Training
+        self,
+        batches: Iterator[tuple[list[Any], Share]],
+        first: int,
+        common: CommonNumbers,
+        collate: Callable[[Any], Any],
+        link: Link,
     ) -> Iterator[Part]:
-        own, link = self.original, training.link
-        seeds = torch.Generator()
+        own, seeds, seed = self.original, torch.Generator(), 0
         if not (own.persistent_workers and self._passes):
             with common.drawing():  # torch draws a seed for the loader's processes before it draws the order
                 seeds.set_state((own.generator or torch.default_generator).get_state())
                 seed = int(torch.empty((), dtype=torch.int64).random_(generator=own.generator))
             if link.rank:
                 seeds.manual_seed(seed + link.rank)
-        batches = global_batches(own.batch_sampler, common)
-        if training.evaluates:
-            batches = with_full_end(batches, link.world * (2 if (own.batch_size or 0) >= 4 * link.world else 1))
-        loader = self._like_original(batch_sampler=LocalIndices(), collate_fn=own.collate_fn, generator=seeds)
+        init = partial(init_loader_process, own.worker_init_fn, link.rank) if link.rank else own.worker_init_fn
+        loader = self._like_original(
+            batch_sampler=LocalIndices(), collate_fn=collate, generator=seeds, worker_init_fn=init
+        )
+        batches, for_loader = itertools.tee(batches)  # so that the sampler draws outside of own_numbers
         assert isinstance(loader.batch_sampler, LocalIndices)
-        asked = loader.batch_sampler.begin(itertools.islice(batches, done, None), share_of)
-        for batch in loader:
-            yield batch, *asked.popleft()
+        loader.batch_sampler.batches = (indices[share.start : share.stop] for indices, share in for_loader)
+        generators = self._data_generators()
+
+        def own_numbers(number: int) -> AbstractContextManager[None]:
+            if link.world == 1 or own.num_workers:
+                return nullcontext()
+            return numbers_aside(partial(key_int, seed, "batch", number, link.rank), generators)
+
+        loaded = iter(loader)
+        for number, (indices, share) in zip(itertools.count(first), batches):
+            with own_numbers(number):
+                batch = next(loaded)
+            yield batch, share, checksum(repr(indices))
+        next(loaded, None)  # ends the loader's processes
+
+    def _data_generators(self) -> list[Any]:
+        return generators_in([self.original.dataset, self.original.collate_fn])
 
     def _like_original(self, **changed: Any) -> DataLoader[Any]:
         if self._lasting is not None:
             return self._lasting
         kept = {name: getattr(self.original, name) for name in KEPT.split()}
-        loader = DataLoader(self.original.dataset, **kept, **changed)
+        loader = DataLoader(self.original.dataset, **kept | changed)
         self._lasting = loader if loader.persistent_workers else None
         return loader
 
@@ -141,41 +216,59 @@ class PreparedLoader:
         progress = self._resumed or (self._open[-1] if self._open else None)
         return {
             "passes": self._passes,
-            "progress": None if progress is None else [progress.begun, progress.batches],
+            "progress": None if progress is None else list(vars(progress).values()),
             "generators": [each.get_state() for each in self._generators],
+            "data_generators": [generator_state(each) for each in self._data_generators()],
+            "sampler": self._sampler.changes(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._passes = state["passes"]
         self._resumed = None if state["progress"] is None else Progress(*state["progress"])
+        self._sampler.loaded = state.get("sampler", [])
+        self._sampler.restore(self._sampler.loaded)
         for generator, saved in zip(self._generators, state["generators"]):
             generator.set_state(saved)
+        if not isinstance(self.original.dataset, IterableDataset) or self._resumed is None:  # a stream is read again
+            for generator, saved in zip(self._data_generators(), state.get("data_generators", ())):
+                set_generator_state(generator, saved)
+
+    def saved_objects(self) -> list[Any]:
+        """Return the objects whose state ``state_dict`` covers."""
+        own = self.original
+        return [
+            own.sampler,
+            own.batch_sampler,
+            *generators_in([own.batch_sampler, own.generator]),
+            *self._data_generators(),
+        ]
 
 
 class LocalIndices:
-    """The batch sampler of a worker's own DataLoader."""
+    """The batch sampler of a worker's own DataLoader. A loader with persistent workers keeps it for all passes."""
 
-    def begin(self, batches: Iterator[list[Any]], share_of: Callable[[int], Share]) -> deque[tuple[Share, float]]:
-        """Returns what is known of the batches that the DataLoader has asked for, and not yet handed out."""
-        self.batches, self.share_of, self.asked = batches, share_of, deque[tuple[Share, float]]()
-        return self.asked
+    batches: Iterable[list[Any]] = ()
 
     def __iter__(self) -> Iterator[list[Any]]:
-        for indices in self.batches:
-            share = self.share_of(len(indices))
-            self.asked.append((share, checksum(repr(indices))))
-            yield indices[share.start : share.stop]
+        return iter(self.batches)
 
 
-def global_batches(batch_sampler: Any, common: CommonNumbers) -> Iterator[list[Any]]:
-    with common.drawing():
-        batches = iter(batch_sampler)
-    while True:
-        with common.drawing():
-            drawn = [list(batch) for batch in itertools.islice(batches, AHEAD)]
-        yield from drawn
-        if len(drawn) < AHEAD:
-            return
+def generators_in(owners: list[Any]) -> list[Any]:
+    return [generator for _, generator in search(owners, is_generator, MAX_DEPTH + 3)]
+
+
+def init_loader_process(original: Callable[[int], None] | None, rank: int, worker_id: int) -> None:
+    """Mix the rank into all seeds, because a ``worker_init_fn`` or a dataset may set the same ones on every rank."""
+    if original is not None:
+        original(worker_id)
+    info = get_worker_info()
+    assert info is not None
+    seed = key_int(info.seed, "loader process", rank, np.random.randint(2**31), random.getrandbits(31))
+    seed_all(seed, generators_in([info.dataset]))
+
+
+def uncollated(examples: Any) -> Any:
+    return examples
 
 
 def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], Share], examples: list[Any]) -> Part:
@@ -203,7 +296,7 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
 def sampled(dataset: Any) -> float:
     """The checksum of some examples, augmented alike on all workers."""
     try:
-        with numbers_aside(lambda: 0):
+        with numbers_aside(lambda: 0, generators_in([dataset])):
             return checksum([dataset[k] for k in range(0, len(dataset), len(dataset) // SAMPLES + 1)])
     except Exception:  # it takes other indices
         return 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,19 +41,6 @@ class Share(NamedTuple):
     def examples(self) -> float:
         """For how many this worker counts."""
         return (self.stop - self.start) / self.copies
-
-
-def with_full_end(batches: Iterable[list[Any]], least: int) -> Iterator[list[Any]]:
-    """A batch of fewer than ``least`` examples takes some of the one before: an evaluation then counts each example once."""
-    before: list[Any] | None = None
-    for batch in batches:
-        if before is not None:
-            if 0 < (lacking := least - len(batch)) <= len(before) - least:
-                before, batch = before[:-lacking], [*before[-lacking:], *batch]
-            yield before
-        before = batch
-    if before is not None:
-        yield before
 
 
 def mark(batch: Any, share: Share) -> None:

@@ -12,6 +12,8 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from weft.codecs.spec import NONE
+from weft.comm.link import tell_all
 from weft.errors import Incompatible
 from weft.patterns.context import Resume
 from weft.patterns.gossip.mixing import Mixing
@@ -19,9 +21,12 @@ from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
 from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.optimizers.outer_optimizer import Outer
+from weft.scripts.hooks import Hook
+from weft.scripts.local_batches import checksum_of_samples
 from weft.scripts.lockstep import Call, Position
 from weft.scripts.script_model import GradientWeight, ScriptModel
-from weft.scripts.training import Hook, Training
+from weft.scripts.training import Training
 
 
 class LocalTraining(Training):
@@ -31,17 +36,55 @@ class LocalTraining(Training):
         self.weight = GradientWeight()
         self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         pattern = replica.ctx.pattern
+        assert isinstance(pattern, LocalSGD | Gossip)
         self.exchange: PeriodicMean | Mixing
         if isinstance(pattern, LocalSGD):
             self.exchange = PeriodicMean(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
+            self.outer_optimizer = self.exchange.optimizer
         else:
-            assert isinstance(pattern, Gossip)
             self.exchange = Mixing(replica, pattern)
+            self.outer_optimizer = None if self.exchange.outer is None else self.exchange.outer.optimizer
         replica.step = self.lockstep.steps
-        self._equal_at = replica.step  # the step at which all last had one model
+        #: The exchange works on the change since its last round, so it has to know when weights are loaded.
+        self._has_anchor = pattern.outer != Outer() or pattern.compress != NONE
+        self._expected: float | None = None  # a checksum of the parameters, taken where a load is likely
+        self._was_rebased = False
+        self._untrained: list[float] = []  # checksums of the parameters before the first step
+        self._mark_equal()
         self._has_left = False  # the loader, by `break`
         for module in self.modules:
             self.handles.append(module.register_state_dict_pre_hook(Hook(self._before_use)))
+            self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._expect_load)))
+
+    def _mark_equal(self) -> None:
+        self._equal_at = self.lockstep.steps  # the step at which all workers last had the same model
+        self._expect_load()
+
+    def _expect_load(self, *unused: Any) -> None:
+        if self._has_anchor and self._expected is None:
+            self._expected = checksum_of_samples(self.replica.params.values())
+
+    def _follow_load(self) -> None:
+        """If the parameters have changed without a step, the outer optimizer continues from the new ones."""
+        if self._expected is not None and self._expected != checksum_of_samples(self.replica.params.values()):
+            self.exchange.rebase()
+            self._was_rebased = True
+        self._expected = None
+
+    def _before_exchange(self) -> None:
+        self._follow_load()
+        if self._has_anchor and isinstance(self.exchange, PeriodicMean) and any(tell_all(self.link, self._was_rebased)):
+            self.exchange.average_anchors()
+        self._was_rebased = False
+
+    def check_not_trained_by_hand(self) -> None:
+        self._untrained.append(checksum_of_samples(self.replica.params.values()))
+        if len(self._untrained) >= 3 and len({*self._untrained[-3:]}) == 3:  # one change may be an initialization
+            raise Incompatible(
+                "The script changes the model's parameters without a step of a prepared optimizer. Under "
+                f"{self.config.pattern}, Weft averages after such steps only, so the workers would never average. "
+                "Replace the handwritten update with torch.optim.SGD or an Optimizer subclass, and prepare it."
+            )
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         super().add_optimizer(optimizer)
@@ -55,12 +98,13 @@ class LocalTraining(Training):
         self.weight.set(factor, self.replica.params.values())
 
     def before_step(self, optimizer: Optimizer) -> None:
-        self.check_ready()
+        self._follow_load()
         self.replica.check_none_thawed()
         self._has_left = False
         if self.completes_step(optimizer):
             if self._is_due():
-                self.lockstep.agree(Call.AVERAGE)
+                own_buffers = self.buffer_check.checksum(self.lockstep.steps // int(self.exchange.every))
+                self.buffer_check.compare(self.lockstep.agree(Call.AVERAGE, own_buffers))
             own = self.replica.gradients()
             if (update := self.exchange.gradients(own)) is not own:
                 put_back(update, self.replica.params)
@@ -73,9 +117,12 @@ class LocalTraining(Training):
 
     def after_step(self) -> None:
         self.replica.step = self.lockstep.steps
+        meets = isinstance(self.exchange, PeriodicMean) and self._is_due()
+        if meets:
+            self._before_exchange()
         self.exchange.parameters(self.replica.step)
-        if isinstance(self.exchange, PeriodicMean) and not self.exchange.since:
-            self._equal_at = self.replica.step
+        if meets:
+            self._mark_equal()
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
         own = positions[self.link.rank]
@@ -118,11 +165,12 @@ class LocalTraining(Training):
     def _average(self) -> None:
         if self._equal_at == self.lockstep.steps:
             return
-        self._equal_at = self.lockstep.steps
+        self._before_exchange()
         if isinstance(self.exchange, Mixing):
             self.exchange.take_mean(1 / self.link.world)
         else:
             self.exchange.flush()
+        self._mark_equal()
 
     def before_forward(self, module: nn.Module) -> None:
         if self.evaluates and not module.training and any(p.requires_grad for p in module.parameters()):
@@ -140,13 +188,15 @@ class LocalTraining(Training):
             )
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        self._before_exchange()
         self.exchange.flush()
         if isinstance(self.exchange, PeriodicMean):
-            self._equal_at = self.lockstep.steps
+            self._mark_equal()
         return self.exchange.state(), self.exchange.own_state()
 
     def load_exchange(self, resume: Resume) -> None:
         self.replica.step = self._equal_at = resume.step
+        self._expected, self._was_rebased = None, False
         self.replica.buffers.begin()
         if isinstance(self.exchange, Mixing) and self.exchange.compressed is not None:
             self.exchange.take_mean(float(self.link.rank == 0))  # neighbours know the model from before it was loaded
@@ -156,6 +206,7 @@ class LocalTraining(Training):
 
     def go_on(self) -> None:
         self.replica.go_on_from_own()
+        self._expect_load()
 
     def close(self) -> None:
         super().close()

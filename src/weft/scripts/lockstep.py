@@ -21,7 +21,7 @@ from weft.comm.link import Link, name_ranks, tell_all
 from weft.errors import Mismatch
 from weft.tracebacks import PACKAGE
 
-LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__)
+LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__, "<frozen ")
 DECIDE_TOGETHER = (
     "All workers must take the same way through a script, but for printing and writing files: call run.mean, run.save and prepared loaders outside of "
     "`if run.is_main:`, and decide together where a loss or a clock decides (`if run.any(condition): break`)."
@@ -99,7 +99,11 @@ class Lockstep:
         raise Mismatch(f"after {positions[0].steps} steps the workers have parted: {said}. {cure}")
 
 
+def is_script_file(filename: str) -> bool:
+    return not filename.startswith(LIBRARIES) and "-packages/" not in filename
+
+
 def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
     """ "train.py:12": the innermost that is neither torch's nor Weft's; empty if there is none."""
-    own = [frame for frame in stack if not frame.filename.startswith(LIBRARIES) and "-packages/" not in frame.filename]
+    own = [frame for frame in stack if is_script_file(frame.filename)]
     return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

@@ -1,66 +1,88 @@
-"""Looks at the losses of a script's first steps: only a mean over examples adds up over workers without the script's help."""
+"""Inspection of a loss's autograd graph. Only a mean over examples combines across workers without the script's help."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Iterator
 from typing import Any
 
-import torch
 from torch import Tensor
 
-WATCHED = 8  # calls of backward
-MEAN, SUM = 1, 2  # torch's numbers for reductions
-ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Neg", "ToCopy")  # by which losses are put together
+MEAN, SUM = 1, 2  # torch's codes for reductions
+ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Neg", "ToCopy")  # the operations that combine the terms of a loss
+SUMMED = (
+    "The loss is a sum over the batch, but Weft treats it as a mean, so the gradients are too small. "
+    "Write run.prepare(..., reduction='sum')."
+)
+SCALED_SUM = (
+    "The loss is a sum over the batch times a factor, and Weft treats it as a mean. If the factor is a constant, the "
+    "gradients are too small: write run.prepare(..., reduction='sum'). If it divides by this worker's number of "
+    "examples or tokens, confirm that with run.weigh(count) before backward."
+)
+AVERAGED = (
+    "The loss is a mean over the batch, but run.prepare was given reduction='sum', so the gradients are too large. "
+    "Remove that argument."
+)
+CLASS_WEIGHTS = (
+    "The loss is a mean with class weights, whose sum differs between workers. To match a single process, call "
+    "run.weigh(weights[y].sum()) before backward."
+)
+IGNORED_TARGETS = (
+    "The loss leaves out some targets, and their number may differ between workers. To match a single process, call "
+    "run.weigh((y != ignore_index).sum()) before backward."
+)
 
 
-class BackwardWatch:
-    """Shows ``see`` each loss before its backward. torch has no hook that is given the loss, so this stands in for torch.autograd.backward meanwhile."""
+def about_loss(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str:
+    """Return why the gradient may differ from that of a single process, or "" if the graph shows no reason.
 
-    def __init__(self, see: Callable[[Tensor], None]) -> None:
-        self.see, self.left, self.backward = see, WATCHED, torch.autograd.backward
-        torch.autograd.backward = self
-
-    def __call__(self, tensors: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(tensors, Tensor):
-            self.see(tensors)
-        self.left -= 1
-        if not self.left:
-            self.remove()
-        self.backward(tensors, *args, **kwargs)
-
-    def remove(self) -> None:
-        if torch.autograd.backward is self:
-            torch.autograd.backward = self.backward
-
-
-def about_loss(loss: Tensor, sums: bool, is_weighed: bool) -> str:
-    """Why the result will differ from that of one process; empty: nothing shows. ``sums``, ``is_weighed``: as the script has said."""
-    for node, is_scaled in terms(loss.grad_fn):
+    Args:
+        loss: The tensor on which the script calls backward.
+        sums: Whether the script has declared that its loss is a sum.
+        is_weighed: Whether the script has called ``run.weigh`` for this batch.
+        examples: The size of this worker's part of the batch.
+    """
+    for node, divisors in terms(loss.grad_fn):
         reduction = getattr(node, "_saved_reduction", None)
-        if reduction == SUM and not (sums or is_scaled):
-            return "the loss is a sum over the batch, and is taken for a mean, so gradients are too small: write run.prepare(..., reduction='sum')."
-        if reduction == MEAN and node.name().startswith("NllLoss") and not is_weighed:
+        if node.name() == "SumBackward0":  # several of torch's losses end in a plain sum, such as l1_loss and kl_div
+            shape = node._saved_self_sym_sizes
+            is_mean = any(math.isclose(each, size) for each in divisors for size in (examples, math.prod(shape)))
+            reduction = SUM if shape and shape[0] == examples and not is_mean else None
+        if reduction == SUM and not sums and not (divisors and is_weighed):
+            return SCALED_SUM if divisors else SUMMED
+        if reduction == MEAN and sums and not divisors:
+            return AVERAGED
+        if reduction == MEAN and node.name().startswith("NllLoss") and not is_weighed and not sums:
             if node._saved_weight is not None:
-                return "the loss is a mean by class weights, of which workers have different sums: for the result of one process call run.weigh(weights[y].sum()) before backward."
+                return CLASS_WEIGHTS
             if (node._saved_target == ignored_by(node)).any():
-                return "the loss leaves out some targets. If workers have different numbers of them, call run.weigh((y != ignore_index).sum()) before backward, for the result of one process."
+                return IGNORED_TARGETS
     return ""
 
 
 def ignored_by(node: Any) -> int:
-    """torch tells -100 as a number without a sign."""
+    """Return the node's ``ignore_index``, which torch exposes as an unsigned number."""
     return (int(node._saved_ignore_index) + 2**63) % 2**64 - 2**63
 
 
-def terms(root: Any) -> Iterator[tuple[Any, bool]]:
-    """The nodes that a loss is put together of; and whether each is multiplied or divided, which may make a mean of it."""
-    left, seen = [(root, False)], set()
+def terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
+    """Yield the nodes that a loss is composed of, each with the numbers by which it is divided (NaN if unknown)."""
+    left: list[tuple[Any, tuple[float, ...]]] = [(root, ())]
+    seen = set()
     while left:
-        node, is_scaled = left.pop()
+        node, divisors = left.pop()
         if node is None or node in seen:
             continue
         seen.add(node)
-        if (kind := node.name().partition("Backward")[0]) in ARITHMETIC:
-            left += [(each, is_scaled or kind in ("Mul", "Div")) for each, _ in node.next_functions]
-        else:
-            yield node, is_scaled
+        if (kind := node.name().partition("Backward")[0]) not in ARITHMETIC:
+            yield node, divisors
+            continue
+        if kind in ("Mul", "Div"):
+            other = node._saved_other
+            factor = math.nan if other is None or (isinstance(other, Tensor) and other.numel() != 1) else _item(other)
+            divisors = (*divisors, factor if kind == "Div" else 1 / (factor or math.nan))
+        left += [(each, divisors) for each, _ in node.next_functions]
+
+
+def _item(number: Any) -> float:
+    return float(abs(number.detach() if isinstance(number, Tensor) else number))

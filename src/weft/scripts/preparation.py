@@ -11,6 +11,7 @@ from weft.clusters.base import resolve
 from weft.comm.link import Link, tell_all
 from weft.errors import Incompatible
 from weft.patterns.training.parameters import about_joint_norm, about_max_norm
+from weft.scripts.equivalence.trial import Trial
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
@@ -28,7 +29,12 @@ BESIDE_BYTES = 1 << 20  # of what travels beside gradients
 
 
 def start_training(
-    modules: Sequence[nn.Module], rendezvous: Rendezvous, lockstep: Lockstep, recorder: Recorder, sums: bool
+    modules: Sequence[nn.Module],
+    rendezvous: Rendezvous,
+    lockstep: Lockstep,
+    recorder: Recorder,
+    sums: bool,
+    trial: Trial | None,
 ) -> Training:
     config = recorder.config
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
@@ -37,8 +43,11 @@ def start_training(
             f"{type(modules[0]).__name__} has no parameter to train: give run.prepare the model that has, or leave this one out."
         )
     facts = facts_of(model, config, rendezvous.hosts)
+    is_verified = rendezvous.launched is not None and rendezvous.launched.is_verified
+    if trial is not None:
+        trial.on_prepared(model)
     if config.workers == 1:
-        return Training(lockstep, recorder, facts, model, modules, sums)
+        return Training(lockstep, recorder, facts, model, modules, sums, trial, is_verified)
     check_alike(model, lockstep.link)
     splits = config.pattern == "sharded"
     nbytes = BESIDE_BYTES + facts.running_bytes + sum(p.nbytes for p in facts.params if p.trainable and not splits)
@@ -53,7 +62,9 @@ def start_training(
     ):
         if text:
             recorder.warn(text)
-    training: Training = resolve(TRAININGS[config.pattern])(lockstep, recorder, facts, model, modules, sums)
+    training: Training = resolve(TRAININGS[config.pattern])(
+        lockstep, recorder, facts, model, modules, sums, trial, is_verified
+    )
     return training
 
 

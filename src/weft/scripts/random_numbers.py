@@ -5,13 +5,21 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from weft.comm.link import Link
-from weft.patterns.training.rng_state import host_state, set_host_state
+from weft.data.seeding import key_int
+from weft.patterns.training.rng_state import (
+    generator_state,
+    host_state,
+    host_state_kept,
+    set_generator_state,
+    set_host_state,
+)
 
 State = list[Tensor]  # of Python's and numpy's generators, of torch's, then of further ones
 
@@ -31,18 +39,33 @@ def state_of_first(link: Link, generators: Sequence[torch.Generator] = ()) -> St
     return [link.all_gather(own if link.rank == 0 else own[:0])[0].clone() for own in get_state(generators)]
 
 
+def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
+    """Seed the global CPU generators of torch, numpy and Python, and ``generators``, which may be of any of them."""
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed % 2**32)
+    random.seed(seed)
+    for place, generator in enumerate(generators):
+        own_seed = key_int(seed, "generator", place)
+        if isinstance(generator, torch.Generator):
+            generator.manual_seed(own_seed)
+        elif isinstance(generator, np.random.Generator):
+            generator.bit_generator.state = type(generator.bit_generator)(own_seed).state
+        else:
+            generator.seed(own_seed % 2**32)
+
+
 @contextmanager
-def numbers_aside(make_seed: Callable[[], int]) -> Iterator[None]:
-    """Inside, the CPU's generators have this seed. Afterwards they are where they were before it was made."""
-    before = get_state()
+def numbers_aside(make_seed: Callable[[], int], generators: Sequence[Any] = ()) -> Iterator[None]:
+    """Apply ``seed_all`` within the block, and then restore the states from before ``make_seed`` was called."""
+    of_torch, of_others = torch.get_rng_state(), [generator_state(each) for each in generators]
     try:
-        seed = make_seed()
-        torch.default_generator.manual_seed(seed)
-        np.random.seed(seed % 2**32)
-        random.seed(seed)
-        yield
+        with host_state_kept():
+            seed_all(make_seed(), generators)
+            yield
     finally:
-        set_state(before)
+        torch.set_rng_state(of_torch)
+        for generator, state in zip(generators, of_others, strict=True):
+            set_generator_state(generator, state)
 
 
 class CommonNumbers:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import sys
 import time
 from typing import Any
 
@@ -22,6 +21,7 @@ from weft.plan import MemberPlan, Plan
 from weft.report.exporters import Observer, Silent, exported
 from weft.resilience import checkpoint
 from weft.runtime.main import SUMS, TICK_S, USAGE_S
+from weft.scripts.request import say
 
 
 class Warnings(Silent):
@@ -30,10 +30,6 @@ class Warnings(Silent):
             say(f"warning: {event.values['text']}")
         elif event.kind == "tracker":
             say(event.values["text"])
-
-
-def say(text: str) -> None:
-    print(f"weft: {text}", file=sys.stderr, flush=True)
 
 
 class Recorder:
@@ -60,19 +56,20 @@ class Recorder:
                 self._at_end.callback(folder.remove_if_unused)
             self._observer = self._at_end.enter_context(exported(config, folder, Warnings()))
 
-    def prepared(self, facts: Facts, batch: int, transport: str, sums: bool) -> None:
+    def prepared(self, facts: Facts, batch: int, transport: str, sums: bool, quiet: bool) -> None:
         """``batch``: the global one; 0: no loader tells."""
         if not self.writes or self._plan is not None:
             return
         self.config = config = msgspec.structs.replace(self.config, batch=batch)
         self._plan = plan_of(config, facts, transport)
-        if config.workers > 1:
+        if config.workers > 1 and not quiet:
             options = "".join(f" {name}={value}" for name, value in changed_options(config).items())
             shared = f"each batch of {batch}" if batch else "each batch"
             say(
                 f"{config.pattern}{options}: {config.workers} workers share {shared}, over {transport}; the loss counts as a {'sum' if sums else 'mean'} over examples"
             )
-        say(f"run folder {os.path.relpath(self.folder.path)}")
+        if not quiet:
+            say(f"run folder {os.path.relpath(self.folder.path)}")
         if not self.holds_earlier:
             self.begin()
 

@@ -6,6 +6,7 @@ import dataclasses
 import datetime
 import secrets
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -76,6 +77,14 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return str(Path(value).resolve()) if value is not None and name == "run_dir" else value
 
 
+class TrialSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One trial of ``--check-equivalence``. ``tape`` is the folder that holds the recording of the single process."""
+
+    tape: str
+    steps: int
+    tolerance: float | None
+
+
 class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What `weft launch` tells a worker. ``store``: the file in which workers meet; ``notes``: that in which they tell it how far they came."""
 
@@ -85,6 +94,8 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     store: str
     notes: str
     folder: str  # which it has made for the run, and holds
+    trial: TrialSettings | None = None
+    is_verified: bool = False  # by the equivalence check
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -93,6 +104,11 @@ class Note(msgspec.Struct, frozen=True):
     rank: int
     prepared: bool = False
     error: dict[str, Any] | None = None
+    verdict: str = ""  # of a trial
+
+
+def say(text: str) -> None:
+    print(f"weft: {text}", file=sys.stderr, flush=True)
 
 
 def of_environment(environ: Mapping[str, str]) -> Request:

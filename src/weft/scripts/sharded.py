@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -17,22 +17,28 @@ from weft.comm.link import Op, WrappedLink, tell_all
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.replica.dtensors import distributed_like, local, whole
-from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS
 from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, parts_as_wholes, shard
 from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.training.gradient_mean import Running, learn_late
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
+from weft.scripts.hooks import Hook
 from weft.scripts.local_batches import are_alike, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep, Position
+from weft.scripts.loop_checks import parameters_of
 from weft.scripts.request import WRITE_A_TASK
 from weft.scripts.script_model import ScriptModel
 from weft.scripts.synchronous import Synchronous
-from weft.scripts.training import LOAD_TOGETHER, Hook, parameters_of
+from weft.scripts.training import LOAD_TOGETHER
 
 TOGETHER = (
     "Under `sharded` all workers call the model, and read its parameters, together: evaluate outside of `if run.is_main:`, and leave out a batch by "
     "`if run.any(condition): continue`."
+)
+SAME_BLOCKS = (
+    "Under `sharded`, the workers gather each block's parameters together, so all must run the same blocks of the model "
+    "in every step. A branch that depends on the examples or on chance breaks that. Compute both branches and select "
+    "with a mask, move the branch into one block, or use --pattern allreduce."
 )
 
 
@@ -43,32 +49,42 @@ class AgreeingLink(WrappedLink):
         super().__init__(lockstep.link)
         self.lockstep = lockstep
 
-    def _all_come(self) -> bool:
+    @contextlib.contextmanager
+    def _together(self) -> Iterator[bool]:
+        """Yield False in a skipped step."""
         self.lockstep.agree(Call.PARTS)
-        return not self.lockstep.skipping
+        try:
+            yield not self.lockstep.skipping
+        except Mismatch as error:
+            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}") from error
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
-        if self._all_come():
-            self._link.all_reduce(buffers, op)
+        with self._together() as exchanges:
+            if exchanges:
+                self._link.all_reduce(buffers, op)
 
     def broadcast(self, buffers: Sequence[Tensor], root: int = 0) -> None:
-        if self._all_come():
-            self._link.broadcast(buffers, root)
+        with self._together() as exchanges:
+            if exchanges:
+                self._link.broadcast(buffers, root)
 
     def all_gather(self, tensor: Tensor) -> list[Tensor]:
-        return self._link.all_gather(tensor) if self._all_come() else [tensor] * self.world
+        with self._together() as exchanges:
+            return self._link.all_gather(tensor) if exchanges else [tensor] * self.world
 
     def all_gather_into(self, whole: Tensor, mine: Tensor) -> None:
-        if self._all_come():
-            self._link.all_gather_into(whole, mine)
-        else:
-            whole.zero_()
+        with self._together() as exchanges:
+            if exchanges:
+                self._link.all_gather_into(whole, mine)
+            else:
+                whole.zero_()
 
     def reduce_scatter(self, mine: Tensor, given: Tensor) -> None:
-        if self._all_come():
-            self._link.reduce_scatter(mine, given)
-        else:
-            mine.zero_()
+        with self._together() as exchanges:
+            if exchanges:
+                self._link.reduce_scatter(mine, given)
+            else:
+                mine.zero_()
 
 
 class ShardedTraining(Synchronous):
@@ -147,6 +163,8 @@ class ShardedTraining(Synchronous):
             calls = {each.call for each in positions}
             if Call.FORWARD in calls or (Call.PARTS in calls and self._stepped_at == self.lockstep.batches):
                 return self.lockstep.insist(positions, TOGETHER)
+            if Call.PARTS in calls and Call.BATCH not in calls:
+                return self.lockstep.insist(positions, f"{SAME_BLOCKS} {TOGETHER}")
             goes_ahead = super().reconcile(positions)
             if self.lockstep.skipping:
                 self._before_skip = {n: p.grad.clone() for n, p in self.params.items() if p.grad is not None}
@@ -191,12 +209,14 @@ class ShardedTraining(Synchronous):
         if self.lockstep.skipping:
             return
         params, replica = parameters_of(optimizer), self.replica
+        if self.buffer_check.is_due(self.lockstep.steps):
+            self.buffer_check.compare(self.lockstep.agree(Call.SYNC, self.buffer_check.checksum(self.lockstep.steps)))
         replica.late_buffers = replica.buffers.settle()
         own = [self.log.order, -self.log.order, len(replica.late_buffers), *(id(p) in self.log.used for p in params)]
         self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
         last, first, late, *used = largest.tolist()
         if last != -first:
-            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}.")
+            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}")
         for p, is_used in zip(params, used, strict=True):
             self.log.used.discard(id(p))
             if not is_used:  # zeros would make AdamW move it
@@ -217,6 +237,15 @@ class ShardedTraining(Synchronous):
         self._before_skip, self.log.order = None, 0
         for module in self.modules:
             forget_forward(module)
+
+    def gradients(self) -> dict[str, Tensor]:
+        return {name: whole(p.grad) for name, p in self.params.items() if p.grad is not None}
+
+    def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
+        for name, gradient in gradients.items():
+            p = self.params[name]
+            p.grad = distributed_like(gradient, p)
+            self.log.used.add(id(p))
 
     def close(self) -> None:
         super().close()

@@ -19,7 +19,8 @@ from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.resilience.state_broadcast import give
 from weft.scripts.local_batches import are_alike
 from weft.scripts.lockstep import Call, Position
-from weft.scripts.training import Training, parameters_of
+from weft.scripts.loop_checks import parameters_of
+from weft.scripts.training import Training
 
 
 class Synchronous(Training):
@@ -67,7 +68,6 @@ class Synchronous(Training):
         raise NotImplementedError
 
     def before_step(self, optimizer: Optimizer) -> None:
-        self.check_ready()
         steps = self.lockstep.steps
         options = [x for each in options_of(optimizer) for x in numbers_in(each)]
         rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))  # so that small ones count too

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import gc
-import sys
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -24,25 +23,15 @@ from weft.patterns.facts import Facts
 from weft.patterns.training.loop import Meter
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
+from weft.scripts.equivalence.trial import Trial
+from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import Share, are_alike, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position
-from weft.scripts.loss_check import BackwardWatch, about_loss
+from weft.scripts.loop_checks import BufferCheck, LossChecks, OtherOptimizers
 from weft.scripts.recorder import Recorder
+from weft.scripts.script_state import UnsavedState
 
 LOAD_TOGETHER = "Load a model on all workers, and call run.barrier() before, if worker 0 has just written it."
-
-
-class Hook:
-    """On a module. A copy of that (an average of weights, a pickle) has nothing to do with the run, and needs no Weft."""
-
-    def __init__(self, call: Callable[..., Any]) -> None:
-        self.call = torch.compiler.disable(call)
-
-    def __call__(self, *args: Any) -> Any:
-        return self.call(*args)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return partial, (sys.audit, "weft.hook")  # Python's own function that takes any arguments, and does nothing
 
 
 class Training:
@@ -56,13 +45,16 @@ class Training:
         model: nn.Module,
         modules: Sequence[nn.Module],
         sums: bool,
+        trial: Trial | None,
+        is_verified: bool,
     ) -> None:
         self.lockstep, self.recorder, self.model, self.modules, self.sums = lockstep, recorder, model, modules, sums
         self.device = next((p.device for p in model.parameters()), torch.device("cpu"))
         self.config, self.facts = recorder.config, facts
-        self.handles: list[RemovableHandle | BackwardWatch] = []
+        self.handles: list[RemovableHandle | BackwardWatch | CleanCopies] = []
         self.optimizers: list[Optimizer] = []
         self.stepping: list[Optimizer] = []  # the same, or those that they wrap
+        self.outer_optimizer: Optimizer | None = None  # the pattern's own
         self._stepped: set[Optimizer] = set()
         self._newest: Optimizer | None = None
         #: This worker's gradient times this, averaged over workers, is that of the global batch; None: it has had no batch.
@@ -73,11 +65,20 @@ class Training:
         self.seen_twice = 0  # in that pass, by all workers
         self.syncs = True  # False within run.no_sync()
         self.draws_apart = self.link.rank == 0  # with other random numbers than worker 0
+        self.reduces_batches = False  # the script has called run.gather or run.mean within this pass
+        self.has_unapplied_gradients = self.in_closure = False
+        self.trial, self.is_verified, self._has_stepped = trial, is_verified, False
+        self.unsaved = UnsavedState(model)
+        self._local_batches = 0  # of training, including those that only run.weigh reveals
+        self._backward_batch: int | None = None  # the local batch of the last backward pass, if it had one
+        self._loss_checks = LossChecks(self.link.world, sums, is_verified, recorder.warn)
+        self._other_optimizers, self.buffer_check = OtherOptimizers(), BufferCheck(model, recorder.warn)
         self._meter, self._report = Meter({WORLD: self.link}), StepReport()
         self._step_began = self._asked = time.perf_counter()
         self.start()
+        if self.link.world > 1 or trial is not None:
+            self.handles.append(BackwardWatch(self._before_backward, self._after_backward))
         if self.link.world > 1:
-            self.handles.append(BackwardWatch(self._see_loss))
             self.handles.append(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_any_step)))
         self.params = dict(model.named_parameters())
         lockstep.reconcile = self.reconcile
@@ -85,6 +86,7 @@ class Training:
             if not isinstance(module, torch.jit.ScriptModule):
                 hook = Hook(self._before_forward)
                 self.handles.append(module.register_forward_pre_hook(hook, with_kwargs=True, prepend=True))
+                self.handles.append(CleanCopies(module))
 
     def start(self) -> None:
         """Sets up what the pattern needs."""
@@ -112,15 +114,31 @@ class Training:
 
     def share_rule(self, batch_size: int | None) -> Callable[[int], Share]:
         """BatchNorm and `.squeeze()` need two examples, which the short last batch of an epoch may not have for each worker."""
-        world = self.link.world
-        needs_two = not self.evaluates and (batch_size or 2 * world) >= 2 * world
-        return partial(Share.of, rank=self.link.rank, world=world, least=1 + needs_two)
+        rank, world, trains = self.link.rank, self.link.world, not self.evaluates
+        has_two = (batch_size or 2 * world) >= 2 * world
+        return lambda total: Share.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
+
+    def may_regroup(self, examples: int) -> bool:
+        """Decide whether a last evaluation batch that is too small to split takes examples from the one before."""
+        if not self.reduces_batches:
+            self.recorder.warn(
+                f"The last evaluation batch has only {examples} example(s), so Weft regroups the last two batches to "
+                "evaluate each example once. Totals are unchanged, but a metric per batch differs from that of a "
+                "single process. To keep the batches, leave this loader out of run.prepare."
+            )
+        return not self.reduces_batches
+
+    def outside_replay(self) -> AbstractContextManager[None]:
+        """Mark code that a trial must not intercept, such as the sampling and loading of examples."""
+        return nullcontext() if self.trial is None else self.trial.replay.paused()
 
     def begin_pass(self) -> int:
         """Returns the steps so far."""
         self.lockstep.skipping = False  # others cannot be left out of a loop: that is told as an error
         self.lockstep.agree(Call.EPOCH)
-        self.seen, self.seen_twice = 0.0, 0
+        self.seen, self.seen_twice, self.reduces_batches = 0.0, 0, False
+        if self.share is None:
+            self._loss_checks.forget_batches()
         self._asked = time.perf_counter()
         return self.lockstep.steps
 
@@ -135,9 +153,23 @@ class Training:
         if not self.evaluates:
             self._report.examples += share.total
             self._count_as(share)
+            self._loss_checks.on_batch(share)
+            self._on_training_batch()
         if self.link.world > 1:
             mark(batch, share)
         return batch
+
+    def _on_training_batch(self) -> None:
+        self._local_batches += 1
+        if self._local_batches == 1:
+            self.unsaved.remember()
+        if self.link.world > 1:
+            self._other_optimizers.on_batch()
+            if not (self._has_stepped or self.in_closure) and self._local_batches & (self._local_batches - 1) == 0:
+                self.check_not_trained_by_hand()
+
+    def check_not_trained_by_hand(self) -> None:
+        """Called at training batches 1, 2, 4, 8, ... until the first step of a prepared optimizer."""
 
     def end_batch(self) -> None:
         self._asked = time.perf_counter()
@@ -155,8 +187,10 @@ class Training:
 
     def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.before_forward(module)
-        if not self.evaluates and self._counted is None and (share := marked_in((args, kwargs))):
-            self._count_as(share)
+        if not self.evaluates and self._counted is None:
+            self._loss_checks.on_forward(share := marked_in((args, kwargs)))
+            if share:
+                self._count_as(share)
 
     def before_forward(self, module: nn.Module) -> None:
         pass
@@ -168,26 +202,42 @@ class Training:
     def weigh(self, count: float) -> None:
         counts = self.lockstep.agree(Call.WEIGH, count)
         self._counted = count
+        if self.share is None:
+            self._on_training_batch()
         if self.sums:
             self.set_factor(len(counts) / (self.share.copies if self.share else 1))
         else:
             self.set_factor(count * len(counts) / sum(counts) if count else 0.0)
 
     def set_factor(self, factor: float) -> None:
-        if not self.draws_apart:  # or all would drop out the same units
+        if not self.draws_apart and self.trial is None:  # or all would drop out the same units
             seed_torch(key_int(int(torch.randint(2**62, ())), "worker", self.link.rank))
             self.draws_apart = True
         self.factor = factor
 
-    def _see_loss(self, loss: torch.Tensor) -> None:
-        if text := about_loss(loss, self.sums, self._counted is not None):
-            self.recorder.warn(text)
+    def _before_backward(self, loss: torch.Tensor | None) -> None:
+        is_local = self.share is not None or self._counted is not None
+        self._backward_batch = self._local_batches if is_local else None
+        if self.link.world > 1:
+            with self.outside_replay():
+                self._loss_checks.on_backward(loss, self._counted is not None)
+        if self.trial is not None:
+            self.trial.before_backward(loss)
+
+    def _after_backward(self) -> None:
+        self.has_unapplied_gradients = True
+        is_ready = self.link.world == 1 or (self.optimizers and self.factor is not None)
+        if not is_ready and self.syncs and any(p.grad is not None for p in self.params.values()):
+            self.check_ready()
+        if self.trial is not None and not self.lockstep.skipping:
+            self.trial.after_backward(self.in_closure)
 
     def check_ready(self) -> None:
         """At a backward."""
         if not self.optimizers:
             raise Incompatible(
-                "the script calls backward, and Weft has not seen its optimizer: give it to run.prepare."
+                "The script calls backward, but no optimizer was prepared, so Weft cannot see its steps. Pass the "
+                "optimizer to run.prepare. Replace a handwritten update with torch.optim.SGD or an Optimizer subclass."
             )
         if self.factor is None:
             raise Incompatible(
@@ -218,19 +268,26 @@ class Training:
         return optimizer in self._stepped or optimizer is self._newest or len(self._stepped) == len(self.stepping) - 1
 
     def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if optimizer in self.stepping or optimizer in self.optimizers:
-            return
-        if {*map(id, parameters_of(optimizer))} & {*map(id, self.params.values())}:
-            raise Incompatible(
-                f"{type(optimizer).__name__} steps the model, and Weft has not seen it: write optimizer = run.prepare(optimizer)."
-            )
+        if optimizer not in (*self.stepping, *self.optimizers, self.outer_optimizer):
+            self._other_optimizers.check(optimizer, self.params.values(), self._backward_batch)
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self.recorder.check_may_train()
+        closure = kwargs.get("closure") or (args[1] if len(args) > 1 and callable(args[1]) else None)
+        if closure is None and self.link.world > 1:
+            self.check_ready()
         self.before_step(optimizer)
-        if closure := kwargs.get("closure") or (args[1] if len(args) > 1 and callable(args[1]) else None):
-            return args[:1], kwargs | {"closure": lambda: self.loss_of_closure(closure())}
-        return None
+        return None if closure is None else (args[:1], kwargs | {"closure": lambda: self._call_closure(closure)})
+
+    def _call_closure(self, closure: Callable[[], Any]) -> Any:
+        self._loss_checks.before_closure()
+        self.in_closure = True
+        try:
+            loss = closure()
+        finally:
+            self.in_closure = False
+        self._loss_checks.after_closure()
+        return self.loss_of_closure(loss)
 
     def before_step(self, optimizer: Optimizer) -> None:
         pass
@@ -241,6 +298,9 @@ class Training:
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self.lockstep.skipping:
             return
+        self.has_unapplied_gradients, self._has_stepped = False, True
+        if self.trial is not None:
+            self.trial.after_update(optimizer, self.completes_step(optimizer))
         if self.completes_step(optimizer):
             self._stepped.clear()
             self.finish_step()
@@ -265,7 +325,9 @@ class Training:
         """All workers have one model afterwards."""
 
     def check_equal(self) -> None:
-        if not are_alike(self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))):
+        if not self.in_closure and not are_alike(
+            self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))
+        ):
             raise Mismatch(
                 f"after step {self.lockstep.steps} the workers' models differ. Beside loss.backward() and the optimizer, the script changes them by something that each "
                 f"worker has for itself: torch.autograd.grad, random numbers, a new layer, or a file. {LOAD_TOGETHER}"
@@ -290,6 +352,16 @@ class Training:
 
     #: Each worker's optimizer has a state of its own.
     optimizers_differ = False
+
+    def gradients(self) -> dict[str, torch.Tensor]:
+        """Return this worker's accumulated gradients, by parameter name. All workers call this together."""
+        return {name: p.grad.to_dense() for name, p in self.params.items() if p.grad is not None}
+
+    def load_gradients(self, gradients: Mapping[str, torch.Tensor]) -> None:
+        sparse = {each.name for each in self.facts.params if each.sparse}
+        for name, gradient in gradients.items():
+            p = self.params[name]
+            p.grad = (gradient.to_sparse(1) if name in sparse else gradient.clone()).to(p.device)
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """What the pattern keeps: alike on all workers, and on this one. All call together; until ``go_on`` the model is that of all."""
@@ -317,7 +389,3 @@ def refuse_replaced(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
     raise Incompatible(
         "the script trains a model whose place a later run.prepare has given to another. Give all models that train together to one call: run.prepare(generator, critic, ...)."
     )
-
-
-def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
-    return [p for group in optimizer.param_groups for p in group["params"]]

@@ -167,7 +167,7 @@ class Mixing(Exchange):
             self.compressed = CompressedMixing(self.link, self.flat, spec, pattern.pull_of(spec), replica.seed)
         #: By round, whether some peer wants all to stop after it.
         self.stops = torch.zeros(self.graph.rounds_to_hear, dtype=torch.float64, device=ctx.device)
-        self._keep_last()
+        self.rebase()
 
     def gradients(self, update: Update) -> Update:
         replica = self.replica
@@ -212,7 +212,7 @@ class Mixing(Exchange):
         if self.outer is not None:
             self.outer.step()
         self._take()
-        self._keep_last()
+        self.rebase()
         self._count(takes)
         self.stops = (self.stops > 0).double()
         due = number % len(self.stops)
@@ -261,7 +261,7 @@ class Mixing(Exchange):
         if self.link.world == 1:
             return
         self._take_mean_of_all(share * self.link.world)
-        self._keep_last()
+        self.rebase()
         if self.compressed is not None:
             self.compressed.begin()
         self._confirm(self.flat.views)
@@ -316,7 +316,8 @@ class Mixing(Exchange):
     def _take(self) -> None:
         torch._foreach_copy_(list(self.replica.mixed().values()), list(self.flat.views.values()))
 
-    def _keep_last(self) -> None:
+    def rebase(self) -> None:
+        """Measure the next round's progress from the current parameters."""
         if self.last is not None:
             torch._foreach_copy_(list(self.last.views.values()), list(self.replica.mixed().values()))
 
@@ -342,7 +343,7 @@ class Mixing(Exchange):
         part = resume.parts.get(part_of(self.link.rank), {})  # none if another pattern saved it
         if "optimizer" in part:
             load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, part["optimizer"])
-        self._keep_last()
+        self.rebase()
         if OWN not in part:
             return
         own, device = part[OWN], self.replica.ctx.device

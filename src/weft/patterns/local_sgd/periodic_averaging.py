@@ -127,10 +127,20 @@ class PeriodicMean(Exchange):
             self.link.all_reduce(staged)
         late.take(correction)
 
+    @torch.no_grad()
+    def rebase(self) -> None:
+        """Measure progress from the current parameters, which were loaded and not trained."""
+        torch._foreach_copy_(list(self.anchor.views.values()), list(self.replica.params.values()))
+
+    @torch.no_grad()
+    def average_anchors(self) -> None:
+        """Make the anchors equal again after some rank has called ``rebase``. All ranks call this together."""
+        self.link.all_reduce(self.anchor.buffers)
+        torch._foreach_div_(self.anchor.buffers, self.link.world)
+
     def _set_out(self) -> None:
         """From where the replica stands now; so do all others."""
-        with torch.no_grad():
-            torch._foreach_copy_(list(self.anchor.views.values()), list(self.replica.params.values()))
+        self.rebase()
         self.replica.averaged_over = self.size if self.apart else self.link.world
         self._count_anew()
 

@@ -1,0 +1,139 @@
+"""Removes the differences between a single process and several workers that are expected.
+
+Dropout and shuffling within a batch are switched off. The single process records all other random tensors and its
+BatchNorm statistics, and each worker uses its part of them.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_map_only
+
+from weft.scripts.local_batches import Share
+
+aten = torch.ops.aten
+
+
+class Tape:
+    """What the single process records for the workers: one file per key, in a private temporary folder."""
+
+    def __init__(self, folder: Path, records: bool) -> None:
+        self.folder, self.records = folder, records
+
+    def exchange(self, key: Sequence[object], value: Any) -> Any:
+        """Record ``value`` and return it. On a worker, return the recorded value, or None if there is none."""
+        path = self.folder / "-".join(map(str, key))
+        if not self.records:
+            return torch.load(path, weights_only=False) if path.exists() else None
+        try:  # clone, because a view would be saved with its whole storage
+            torch.save(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), value), path)
+        except (TypeError, AttributeError, pickle.PicklingError):  # then workers use their own value
+            path.unlink(missing_ok=True)
+        return value
+
+
+class Replay(TorchDispatchMode):
+    """Intercepts torch's random operations and BatchNorm. Once entered, it stays active until the process ends."""
+
+    def __init__(self, tape: Tape) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.tape = tape
+        self.dtypes = set[torch.dtype]()  # of all floating-point results
+        self.switched_off = set[str]()
+        self.unreplayed = set[str]()  # sources of randomness that make the workers differ from the single process
+        self._position: tuple[int, ...] = ()
+        self._count, self._pid = 0, os.getpid()
+        self._shares: list[Share] = []
+        self._batch_norm, F.batch_norm = F.batch_norm, self._fixed_batch_norm
+
+    def begin_batch(self, position: tuple[int, ...], share: Share) -> None:
+        self._position, self._count = position, 0
+        self._shares = [share, *self._shares[:3]]  # the script may fetch ahead, or use several loaders
+
+    def paused(self) -> AbstractContextManager[Any]:
+        return _disable_current_modes()  # type: ignore[no-untyped-call]
+
+    def _exchange(self, value: Any) -> Any:
+        self._count += 1
+        with self.paused():
+            return self.tape.exchange(("draw", *self._position, self._count), value)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if os.getpid() != self._pid:
+            return func(*args, **kwargs)
+        if torch.Tag.nondeterministic_seeded in func.tags:
+            return self._draw(func, list(args), kwargs)
+        result = func(*args, **kwargs)
+        if isinstance(result, Tensor) and result.is_floating_point():
+            self.dtypes.add(result.dtype)
+        return result
+
+    def _draw(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        if func is aten.bernoulli_.float:  # the mask of dropout on a CPU, and of stochastic depth
+            self.switched_off.add("dropout")
+            return args[0].fill_(1)
+        if func.overloadpacket is aten.randperm:
+            return func(*args, **kwargs).sort().values
+        for place, argument in enumerate(func._schema.arguments):  # fused kernels, such as attention
+            if argument.name in ("dropout", "dropout_p") or (func is aten.native_dropout.default and place == 1):
+                if place < len(args) and args[place]:
+                    self.switched_off.add("dropout")
+                    args[place] = 0.0
+                return func(*args, **kwargs)
+        result = func(*args, **kwargs)
+        if not isinstance(result, Tensor):
+            return result
+        signature = [str(func), *(each for each in args if isinstance(each, int | float))]
+        recorded = self._exchange([signature, result])
+        if not self.tape.records:
+            part = self._own_part(recorded[1], result.shape) if recorded and recorded[0] == signature else None
+            if part is None:
+                self.unreplayed.add(f"torch.{func.overloadpacket.__name__}")
+            else:
+                result.copy_(part)
+        return result
+
+    def _own_part(self, whole: Tensor, shape: torch.Size) -> Tensor | None:
+        """Return this worker's part of a tensor that was drawn for the global batch, or None if there is none."""
+        if whole.shape == shape:
+            return whole
+        if whole.dim() != len(shape) or any(own > size for own, size in zip(shape, whole.shape)):
+            return None
+        for share in self._shares:
+            for dim, (own, size) in enumerate(zip(shape, whole.shape)):
+                if own < size and own * share.total == size * (share.stop - share.start):
+                    rows = whole.narrow(dim, size * share.start // share.total, own)
+                    return rows[tuple(map(slice, shape))]  # a worker's sequences may be padded to a shorter length
+        return None
+
+    def _fixed_batch_norm(
+        self,
+        input: Tensor,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
+        weight: Tensor | None = None,
+        bias: Tensor | None = None,
+        training: bool = False,
+        momentum: float = 0.1,
+        eps: float = 1e-5,
+    ) -> Tensor:
+        """Normalize with the statistics of the global batch, treated as constants."""
+        if training:
+            self.switched_off.add("BatchNorm's per-worker statistics")
+            values = input.detach().to(input.dtype if weight is None else weight.dtype)
+            own = torch.var_mean(values, [0, *range(2, input.dim())], correction=0)
+            recorded = self._exchange(list(own))
+            fits = recorded is not None and getattr(recorded[0], "shape", None) == own[0].shape
+            running_var, running_mean = (each.to(input.device) for each in (recorded if fits else own))
+        return self._batch_norm(input, running_mean, running_var, weight, bias, False, momentum, eps)

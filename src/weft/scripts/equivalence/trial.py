@@ -1,0 +1,281 @@
+"""One process of an equivalence trial: it records its first steps, or compares them with the recording."""
+
+from __future__ import annotations
+
+import gc
+import math
+import random
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from weft.comm.link import tell_all
+from weft.errors import Incompatible, NotEquivalent, WeftError
+from weft.patterns.training.equal_copies import numbers_in
+from weft.patterns.training.optimizers.optimizer_state import options_of
+from weft.patterns.training.rng_state import generator_state, host_state
+from weft.scripts.equivalence.file_guard import TRAINING_BEGINS
+from weft.scripts.equivalence.replay import Replay, Tape
+from weft.scripts.local_batches import Share, are_alike, checksum
+from weft.scripts.lockstep import Lockstep
+from weft.scripts.request import TrialSettings
+from weft.scripts.script_state import is_generator, script_variables
+
+#: The largest difference, relative to the gradient's norm, by the least precise dtype that the script computes in.
+TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 2**-7, torch.bfloat16: 2**-5}
+#: GradScaler starts at most here. Its default overflows in the first steps, and not at the same step on all layouts.
+MAX_LOSS_SCALE = 256.0
+MAX_BATCHES = 1000  # ends the trial of a script that never steps
+CAUSES = """Likely causes:
+  - The loss is a sum over the batch. Write run.prepare(..., reduction="sum"), and divide any term that does not
+    depend on the examples, such as a penalty, by run.workers.
+  - The loss is a mean over something other than examples, such as tokens, a mask or class weights. Call
+    run.weigh(count) before backward.
+  - An optimizer or a parameter was not prepared. Pass every model and optimizer that trains to one run.prepare.
+  - The loss compares examples within a batch, or depends on their position in it. A worker sees only its own part.
+    Use a loss per example, or one loader per kind of example.
+  - The script updates other state from its local batch. Update it from run.mean(...) or run.gather(...)."""
+
+
+class Trial:
+    """Receives the events of the script's loop. It ends the process after the last checked step.
+
+    Args:
+        settings: What the launcher has asked for.
+        lockstep: The connection to the other workers. A single process records, and several workers compare.
+        end: Reports the verdict to the launcher and exits.
+    """
+
+    def __init__(self, settings: TrialSettings, lockstep: Lockstep, end: Callable[[str | WeftError], NoReturn]) -> None:
+        self.settings, self.lockstep, self.end = settings, lockstep, end
+        self.tape = Tape(Path(settings.tape), records=lockstep.link.world == 1)
+        self.replay = Replay(self.tape)
+        self.model: nn.Module | None = None
+        self._updates = self._batches = self._models = 0  # _batches counts from the last update
+        self._steps = self._training_batches = 0
+        self._has_batches = self._is_first_gradient_kept = False
+        self._gradients: dict[str, Tensor] | None = None  # after the last backward pass, before any clipping
+        self._random_state = ""
+        self._outside: dict[int, tuple[Tensor, set[int]]] = {}  # leaves of the loss, with the batches that used them
+        self._compared, self._largest = 0, 0.0
+
+    def on_prepared(self, model: nn.Module) -> None:
+        if self.model is None:
+            self.replay.__enter__()  # type: ignore[no-untyped-call]
+        self.model, self._models = model, self._models + 1
+        self._adopt(("model", self._models), [*model.parameters(), *model.buffers()])
+
+    @torch.no_grad()
+    def _adopt(self, key: tuple[object, ...], tensors: list[Tensor]) -> None:
+        """Continue from the values of the single process, so that rounding errors do not accumulate."""
+        recorded = self.tape.exchange(key, tensors) or []
+        for own, theirs in zip(tensors, recorded):
+            if own is not theirs and own.shape == theirs.shape:
+                own.data.copy_(theirs)
+
+    # -- batches
+
+    def global_batch(self, own: Any, share: Share) -> Any:
+        """Return the single process's version of the next batch, or None if it has none.
+
+        ``own`` is a list of examples, or the tensors that the script passed to ``run.split``.
+        """
+        if not self._has_batches:
+            self._has_batches = True
+            sys.audit(TRAINING_BEGINS)
+            limit_loss_scale()
+        self._batches += 1
+        self._training_batches += torch.is_grad_enabled()
+        if self._training_batches > MAX_BATCHES:
+            self.finish()
+        position = (self._updates, self._batches)
+        self.replay.begin_batch(position, share)
+        np.random.seed(position)
+        random.seed(str(position))
+        if not torch.is_grad_enabled():
+            return None
+        total, batch = self.tape.exchange(("batch", *position), [share.total, own]) or (share.total, None)
+        if total != share.total:
+            self._fail(
+                f"the global batch has {share.total} examples, but {total} in a single process. Weft splits each batch "
+                "between the workers, so do not multiply or divide batch_size by run.workers."
+            )
+        return batch
+
+    def local_examples(self, own: Any, share: Share) -> Any:
+        """Return this worker's part of the single process's examples, so that both see the same augmentation."""
+        recorded = self.global_batch(own, share)
+        return recorded[share.start : share.stop] if type(recorded) is list and len(recorded) == share.total else own
+
+    # -- gradients
+
+    def before_backward(self, loss: Tensor | None) -> None:
+        assert self.model is not None
+        prepared = {id(p) for p in self.model.parameters()}
+        for leaf in leaves_of(loss):
+            if id(leaf) not in prepared:
+                self._outside.setdefault(id(leaf), (leaf, set()))[1].add(self.lockstep.batches)
+
+    def after_backward(self, in_closure: bool) -> None:
+        """A closure runs many times within one step, and only its first run starts from equal parameters."""
+        if self._is_first_gradient_kept or not (gradients := self._current_gradients()):
+            return
+        if not self._has_batches:
+            self.end(
+                Incompatible(
+                    "--check-equivalence cannot compare this script, because it trains on batches that come from "
+                    "neither a prepared loader nor run.split. Weft does not know their global batch. Use one of the "
+                    "two, or launch without the check."
+                )
+            )
+        self._gradients, self._is_first_gradient_kept = gradients, in_closure
+        generators = script_variables(lambda value: is_generator(value) and not isinstance(value, torch.Generator))
+        self._random_state = repr(
+            [checksum(host_state()), *(checksum(generator_state(g)) for g in generators.values())]
+        )
+
+    def _current_gradients(self) -> dict[str, Tensor]:
+        assert self.model is not None
+        named = self.model.named_parameters()
+        return {name: p.grad.detach().to_dense().to("cpu", copy=True) for name, p in named if p.grad is not None}
+
+    def after_update(self, optimizer: Optimizer, completes_step: bool) -> None:
+        assert self.model is not None
+        stepped = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        names = {name for name, p in self.model.named_parameters() if id(p) in stepped}
+        applied = {} if self._is_first_gradient_kept else self._current_gradients()
+        self._compare(
+            {name: gradient for name, gradient in (self._gradients or {}).items() if name in names},
+            {name: gradient for name, gradient in applied.items() if name in names},
+            merged_options(optimizer),
+        )
+        self._adopt(("parameters", self._updates), list(self.model.parameters()))
+        self._updates, self._batches, self._gradients, self._is_first_gradient_kept = self._updates + 1, 0, None, False
+        self._steps += completes_step
+        if self._steps >= self.settings.steps:
+            self.finish()
+
+    def finish(self) -> NoReturn:
+        """End the trial, after its last step or because the script has ended earlier."""
+        self._compare(self._gradients or {}, {}, {})
+        if not self._compared:
+            self.end(
+                Incompatible("--check-equivalence has nothing to compare, because the script never calls backward.")
+            )
+        ignored = " and ".join(sorted(self.replay.switched_off))
+        self.end(
+            f"equal to one process within {self._largest:.1g} over {max(1, self._steps)} step(s)"
+            + f", with {ignored} switched off for the check" * bool(ignored)
+        )
+
+    # -- comparison
+
+    def _compare(
+        self, backward: dict[str, Tensor], applied: dict[str, Tensor], options: dict[str, list[float]]
+    ) -> None:
+        own = {"backward": backward, "applied": applied, "options": options, "random": self._random_state}
+        recorded = self.tape.exchange(("update", self._updates), own)
+        self._compared += bool(backward or applied)
+        if self.tape.records:
+            return
+        if recorded is None:
+            self._fail("the workers call the optimizer more often than a single process does.")
+        self._compare_outside_parameters()
+        if recorded["random"] != self._random_state:
+            self.replay.unreplayed.add("numpy or Python")
+        for key, values in options.items():
+            if not all(map(math.isclose, values, recorded["options"].get(key, values))):
+                self._fail(
+                    f"the optimizer's {key} is {values[0]:.6g}, but {recorded['options'][key][0]:.6g} in a single "
+                    "process. The batch size is global and a scheduler steps once per update, so do not scale rates "
+                    "or schedule lengths by run.workers."
+                )
+        found = self._difference(backward, recorded["backward"], "after backward")
+        found = found or self._difference(applied, recorded["applied"], "at optimizer.step()")
+        findings, sources = zip(*tell_all(self.lockstep.link, [found, sorted(self.replay.unreplayed)]), strict=True)
+        if not (found := next(filter(None, findings), "")):
+            return
+        if unreplayed := sorted({source for each in sources for source in each}):
+            self.end(
+                f"warning: the equivalence check is inconclusive. At step {self._step} {found} This is expected, because "
+                f"the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To check the "
+                "rest of the script, switch that randomness off or move it into the dataset."
+            )
+        self._fail(f"{found}\n{CAUSES}")
+
+    def _difference(self, own: Mapping[str, Tensor], theirs: Mapping[str, Tensor], when: str) -> str:
+        """Describe how the gradients differ, or return "" if they agree within the tolerance."""
+        gaps = {name: norm(own.get(name, 0) - theirs.get(name, 0)) for name in {**theirs, **own}}
+        own_norm, their_norm = (math.hypot(*map(norm, each.values())) for each in (own, theirs))
+        if not math.isfinite(own_norm) and not math.isfinite(their_norm):
+            return ""
+        relative = math.hypot(*gaps.values()) / (their_norm or own_norm or 1.0)
+        tolerance = self.settings.tolerance
+        if tolerance is None:
+            tolerance = max(TOLERANCES.get(dtype, 0.0) for dtype in self.replay.dtypes)
+        if relative <= tolerance:
+            self._largest = max(self._largest, relative)
+            return ""
+        return (
+            f"the gradient {when} differs by {relative:.2g} of its norm (tolerance {tolerance:.1g}), most in "
+            f"{max(gaps, key=gaps.__getitem__)!r}. Its norm is {own_norm:.4g} on the workers and {their_norm:.4g} in a "
+            "single process."
+        )
+
+    def _compare_outside_parameters(self) -> None:
+        """Inputs that require a gradient are leaves too, but each of them is used by one batch only."""
+        leaves = [
+            leaf for leaf, batches in self._outside.values() if isinstance(leaf, nn.Parameter) or len(batches) > 1
+        ]
+        for leaf, *values in zip(leaves, *tell_all(self.lockstep.link, [checksum(leaf) for leaf in leaves])):
+            if not are_alike(values):
+                names = script_variables(lambda value, leaf=leaf: value is leaf)  # type: ignore[misc]
+                name = next(iter(names), f"of shape {tuple(leaf.shape)}").replace("._parameters", "")
+                self._fail(
+                    f"the parameter {name.replace('._modules', '')} differs between the workers. It is not part of a "
+                    "prepared model, so Weft does not synchronize it. Pass its module to run.prepare together with the "
+                    "model, and put a loose tensor in a torch.nn.ParameterList."
+                )
+
+    @property
+    def _step(self) -> int:
+        return self._steps + 1
+
+    def _fail(self, text: str) -> NoReturn:
+        self.end(NotEquivalent(f"not equal to one process: at step {self._step} {text}"))
+
+
+def norm(tensor: Any) -> float:
+    return float(torch.linalg.vector_norm(tensor.abs().double()))
+
+
+def merged_options(optimizer: Optimizer) -> dict[str, list[Any]]:
+    """Return each hyperparameter with its values in all parameter groups."""
+    groups = options_of(optimizer)
+    return {
+        key: [x for group in groups for x in numbers_in({key: group.get(key)})] for key in (groups[0] if groups else ())
+    }
+
+
+def leaves_of(loss: Tensor | None) -> Iterator[Tensor]:
+    """Yield the tensors that receive a gradient from ``loss``, in an order that is the same on all workers."""
+    left: list[Any] = [None if loss is None else loss.grad_fn]
+    seen = set()
+    while left:
+        if (node := left.pop()) is not None and node not in seen:
+            seen.add(node)
+            left += [each for each, _ in node.next_functions]
+            if hasattr(node, "variable"):
+                yield node.variable
+
+
+def limit_loss_scale() -> None:
+    for each in gc.get_objects():
+        if issubclass(type(each), torch.amp.GradScaler) and (state := each.state_dict()):
+            each.load_state_dict(state | {"scale": min(state["scale"], MAX_LOSS_SCALE)})

@@ -1,0 +1,82 @@
+"""Hooks through which Weft sees a script's loop. They leave no trace in copies or pickles of the model."""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+
+class Hook:
+    """A module hook that is not compiled. Add a ``CleanCopies`` to the module to keep it out of copies."""
+
+    def __init__(self, call: Callable[..., Any]) -> None:
+        self.call = torch.compiler.disable(call)
+
+    def __call__(self, *args: Any) -> Any:
+        return self.call(*args)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # For modules that bypass __getstate__, such as parametrized ones: a builtin that ignores its arguments.
+        return partial, (sys.audit, "weft.hook")
+
+
+class CleanCopies:
+    """Makes ``copy.deepcopy`` and ``torch.save`` of a module omit every ``Hook``."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        vars(module)["__getstate__"] = self
+
+    def __call__(self) -> Any:
+        state: Any = type(self.module).__getstate__(self.module)
+        if not isinstance(state, dict):
+            return state
+        tables = {name: table for name, table in state.items() if "_hooks" in name and isinstance(table, OrderedDict)}
+        ours = {k for table in tables.values() for k, hook in table.items() if _is_ours(hook)}
+        clean = {
+            name: OrderedDict(item for item in table.items() if item[0] not in ours) for name, table in tables.items()
+        }
+        return {name: value for name, value in state.items() if value is not self} | clean
+
+    def remove(self) -> None:
+        vars(self.module).pop("__getstate__", None)
+
+
+def _is_ours(hook: Any) -> bool:
+    return isinstance(getattr(hook, "hook", hook), Hook)  # torch wraps the hooks of load_state_dict
+
+
+class BackwardWatch:
+    """Calls ``before(loss)`` and ``after()`` around each backward pass of the script.
+
+    torch has no hook that receives the loss, so this replaces ``torch.autograd.backward``.
+    """
+
+    def __init__(self, before: Callable[[Tensor | None], None], after: Callable[[], None]) -> None:
+        self.before, self.after, self.backward = before, after, torch.autograd.backward
+        self._passes_through = False  # in the nested calls of activation checkpointing, and after remove()
+        torch.autograd.backward = self
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __call__(self, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        if self._passes_through:
+            self.backward(tensors, *args, **kwargs)
+            return
+        self.before(tensors if isinstance(tensors, Tensor) else None)
+        self._passes_through = True
+        try:
+            self.backward(tensors, *args, **kwargs)
+        finally:
+            self._passes_through = False
+        self.after()
+
+    def remove(self) -> None:
+        self._passes_through = True
+        if torch.autograd.backward is self:
+            torch.autograd.backward = self.backward

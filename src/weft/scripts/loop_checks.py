@@ -1,0 +1,192 @@
+"""Cheap checks of a script's loop that run in every launch with several workers.
+
+They report what Weft can see by itself. ``weft launch --check-equivalence`` is the general check.
+"""
+
+from __future__ import annotations
+
+import gc
+import traceback
+import weakref
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from weft.errors import Incompatible
+from weft.patterns.training.running_buffers import saved_buffers
+from weft.scripts.local_batches import Share, are_alike, checksum
+from weft.scripts.loss_check import about_loss
+from weft.scripts.request import say
+
+CHECKED_LOSSES = 8
+MAX_PENDING = 64  # batches
+MIXED_WEIGHTS = (
+    "This loss may depend on another batch than the one fetched last, and the workers' parts of these batches differ "
+    "in size. Weft applies one weight per backward pass, so the gradient can differ from that of a single process. "
+    "If the script fetches batches ahead, call run.weigh(len(batch)) before backward. If one loss combines several "
+    "batches, use batch sizes that are multiples of the number of workers, and drop_last=True."
+)
+
+
+class LossChecks:
+    """Warns if a loss is not the mean over one batch, which is what Weft's gradient weights assume."""
+
+    def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
+        """``is_verified``: the script has passed the equivalence check, so its reductions are right."""
+        self.world, self.sums, self.warn = world, sums, warn
+        self._losses_left = 0 if is_verified else CHECKED_LOSSES
+        self._pending = deque[Share](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
+        self._has_fetched = False
+        self._weights = set[Hashable]()  # of the batches that the next backward pass may depend on
+        self._closure_weights = set[Hashable]()
+        self._examples = 0
+
+    def on_batch(self, share: Share) -> None:
+        self._pending.append(share)
+        self._has_fetched = True
+        self._examples = share.stop - share.start
+
+    def forget_batches(self) -> None:
+        """Forget batches that were fetched without training, as in ``next(iter(loader))``."""
+        self._pending.clear()
+        self._weights.clear()
+
+    def on_forward(self, share: Share | None) -> None:
+        """``share`` is None if the model's input is derived from a batch, so that it could be any pending one."""
+        self._weights |= {self._weight_of(each) for each in ([share] if share else self._pending)}
+        if self._has_fetched and self._pending:
+            self._pending.popleft()
+        self._has_fetched = False
+
+    def _weight_of(self, share: Share) -> Hashable:
+        """Return a key that is equal for two batches if each worker gives both the same weight."""
+        if self.sums:
+            return share.copies
+        return share.total if share.copies == 1 and share.total % self.world else 0
+
+    def on_backward(self, loss: Tensor | None, is_weighed: bool) -> None:
+        if self._has_fetched:  # the script does not call the model itself, as in model.loss(batch)
+            self.on_forward(None)
+        if len(self._weights) > 1 and not is_weighed:
+            self.warn(MIXED_WEIGHTS)
+        self._closure_weights |= self._weights
+        self._weights.clear()
+        if self._losses_left and loss is not None:
+            self._losses_left -= 1
+            if text := about_loss(loss, self.sums, is_weighed, self._examples):
+                self.warn(text)
+
+    def before_closure(self) -> None:
+        self._closure_weights.clear()
+
+    def after_closure(self) -> None:
+        if len(self._closure_weights) > 1:
+            self.warn(
+                "The optimizer's closure loops over batches that the workers split differently, so the loss that it "
+                "returns is only approximate. Return run.sum(total) / len(dataset), where total is summed per example."
+            )
+
+
+class UnpreparedSteps:
+    """Reports optimizer steps that come before any ``run.prepare``, which each worker makes alone."""
+
+    #: Packages that own the training loop, by the class that users know.
+    TRAINERS: ClassVar = {
+        "transformers": "Trainer",
+        "lightning": "Trainer",
+        "pytorch_lightning": "Trainer",
+        "accelerate": "Accelerator",
+    }
+
+    def __init__(self, is_main: bool) -> None:
+        self.warns = is_main
+        self.handle = register_optimizer_step_pre_hook(torch.compiler.disable(self._before_step))
+
+    def _before_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
+        packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_stack(None)]
+        if package := next((each for each in reversed(packages) if each in self.TRAINERS), None):
+            raise Incompatible(
+                f"The script trains with the {self.TRAINERS[package]} of {package}, whose loop Weft does not distribute, "
+                "so each worker would train alone on all data. Write the loop in the script and call run.prepare "
+                "(docs/scripts.md), or start the script with torchrun and without weft.attach()."
+            )
+        if self.warns:
+            self.warns = False
+            say(
+                f"warning: {type(optimizer).__name__} steps before any run.prepare, so each worker trains alone on all "
+                "data. To distribute this loop, pass its model, optimizer and loader to run.prepare."
+            )
+
+
+class OtherOptimizers:
+    """Rejects optimizers that were not prepared but train on the workers' local batches.
+
+    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed.
+    """
+
+    def __init__(self) -> None:
+        self._batch_of = weakref.WeakKeyDictionary[Optimizer, int]()  # where each was first seen
+        self._has_searched = False
+
+    def on_batch(self) -> None:
+        if not self._has_searched:
+            self._has_searched = True
+            self._batch_of.update({each: -1 for each in gc.get_objects() if issubclass(type(each), Optimizer)})
+
+    def check(self, optimizer: Optimizer, prepared: Iterable[Tensor], batch: int | None) -> None:
+        """``batch``: the number of the local batch that the gradients come from, or None if they come from none."""
+        name, params = type(optimizer).__name__, parameters_of(optimizer)
+        if {*map(id, params)} & {*map(id, prepared)}:
+            raise Incompatible(
+                f"{name} steps the model, and Weft has not seen it: write optimizer = run.prepare(optimizer)."
+            )
+        has_gradients = any(p.grad is not None for p in params)
+        if batch is not None and has_gradients and self._batch_of.setdefault(optimizer, batch) != batch:
+            raise Incompatible(
+                f"{name} trains {len(params)} tensor(s) that Weft does not synchronize, the first of shape "
+                f"{tuple(params[0].shape)}. Each worker would train its own copy on its part of the batch. Pass all "
+                "models and optimizers that train together to one call of run.prepare, and put loose tensors in a "
+                "torch.nn.ParameterList. If the distributed training is over, call run.finish() first."
+            )
+
+
+class BufferCheck:
+    """Warns once if buffers other than normalization statistics differ between workers, which then average them."""
+
+    def __init__(self, model: nn.Module, warn: Callable[[str], None]) -> None:
+        statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
+        self.model, self.warn, saved = model, warn, saved_buffers(model)
+        self._initial = {
+            name: checksum(b) for name, b in model.named_buffers() if name in saved and id(b) not in statistics
+        }
+        self._changed: list[str] = []
+
+    def is_due(self, step: int) -> bool:
+        return bool(self._initial) and (step <= CHECKED_LOSSES or step & (step - 1) == 0)
+
+    def checksum(self, step: int) -> float:
+        """Return the value that the workers compare before the exchange of ``step``, or 0 if there is no check."""
+        if not self.is_due(step):
+            return 0.0
+        now = {name: checksum(b) for name, b in self.model.named_buffers() if name in self._initial}
+        self._changed = [name for name, value in now.items() if value != self._initial[name]]
+        return checksum([now[name] - self._initial[name] for name in self._changed])
+
+    def compare(self, checksums: Sequence[float]) -> None:
+        if self._initial and not are_alike(checksums):
+            self._initial = {}
+            self.warn(
+                f"The workers write different values to the model's buffers ({', '.join(self._changed[:5])}), and Weft "
+                "averages them. That is right for a running mean, but not for a queue, a sum or a maximum. Update such "
+                "a buffer from run.gather(...), so that all workers write the same values."
+            )
+
+
+def parameters_of(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
