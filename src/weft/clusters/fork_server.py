@@ -15,7 +15,6 @@ import faulthandler
 import gc
 import importlib
 import os
-import select
 import selectors
 import signal
 import socket
@@ -37,6 +36,7 @@ from weft.comm.flight_recorder import Board, LastCall
 from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import die_with_parent
+from weft.machine.descriptors import wait_ready
 from weft.machine.resource_limits import memory_left
 from weft.options import load_validator
 
@@ -384,7 +384,7 @@ class ForkServer:
         until = time.monotonic() + ASK_S
         while (left := until - time.monotonic()) > 0 and asked:
             whole = all(stacks[child.member] for child in asked.values())
-            ready = select.select(list(asked), [], [], min(left, QUIET_S) if whole else left)[0]
+            ready = wait_ready(asked, min(left, QUIET_S) if whole else left)
             if whole and not ready:
                 break
             for answers in ready:

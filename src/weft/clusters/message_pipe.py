@@ -3,13 +3,13 @@ else, or more than ``limit`` bytes at once, counts as gone."""
 
 from __future__ import annotations
 
-import select
 import struct
 from typing import Any
 
 import msgspec
 
 from weft.comm.tls import SecureSocket, Stream
+from weft.machine.descriptors import wait_ready
 
 _LENGTH = struct.Struct("<I")
 LIMIT = 256 << 20  # a pickled task may be large; nothing else comes near
@@ -64,7 +64,7 @@ class Pipe:
     def ready(self, timeout_s: float) -> bool:
         if isinstance(self.sock, SecureSocket) and self.sock.pending():
             return True
-        return bool(select.select([self.sock], [], [], timeout_s)[0])
+        return bool(wait_ready([self.sock], timeout_s))
 
     def drain(self) -> list[Any]:
         """All messages already here, without waiting; also those before an end of the stream."""

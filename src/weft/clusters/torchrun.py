@@ -14,7 +14,6 @@ import hmac
 import itertools
 import os
 import secrets
-import select
 import signal
 import socket
 import sys
@@ -48,6 +47,7 @@ from weft.clusters.message_pipe import LIMIT, Closed, Pipe
 from weft.cost import HIERARCHICAL
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Incompatible, MemberFailed, from_wire, to_wire
 from weft.machine.child_processes import die_with_parent
+from weft.machine.descriptors import allow_open_files, wait_ready
 from weft.run_origin import Surroundings
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
@@ -60,6 +60,7 @@ LINGER_S = 2.0  # for followers to take the outcome
 WAKE_S = 0.5  # how often a follower looks whether it was signalled
 MAX_HELLO = 1 << 20
 MAX_STRANGERS = 64
+OTHER_FILES = 1024  # descriptors that rank 0 may need besides its connection to each rank
 
 _opened = itertools.count(1)  # a program may run several jobs; after a restart they come in the same order
 
@@ -231,6 +232,7 @@ class Leader(TorchrunSession):
         if self.place.world == 1:
             return True
         self._check_network(insecure)
+        allow_open_files(self.place.world + OTHER_FILES)
         until = time.monotonic() + deadline_s
         with listen(self.host, insecure=insecure) as listener:
             answer = secrets.token_hex(16)
@@ -271,7 +273,7 @@ class Leader(TorchrunSession):
                         tuple(missing),
                     )
                 waiting: list[socket.socket | Pipe] = [listener, *strangers]
-                ready = select.select(waiting, [], [], left)[0]
+                ready = wait_ready(waiting, left)
                 for stranger in [s for s in strangers if s in ready]:
                     try:
                         hello = self._hello(stranger)
@@ -357,7 +359,7 @@ class Leader(TorchrunSession):
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         events: list[SessionEvent] = []
-        ready = select.select([self._pipe, *self._others.values()], [], [], timeout_s)[0]
+        ready = wait_ready([self._pipe, *self._others.values()], timeout_s)
         if self._pipe in ready:
             events += [e for e in super().poll(0) if isinstance(e, StopAsked | Listens) or e.member != STORE_KEEPER]
         for rank, pipe in list(self._others.items()):
@@ -384,7 +386,7 @@ class Leader(TorchrunSession):
         self._tell_all({"do": "end", "outcome": outcome})
         until = time.monotonic() + LINGER_S  # a connection closed on unread bytes would take the outcome back
         while self._others and (left := until - time.monotonic()) > 0:
-            for pipe in select.select(list(self._others.values()), [], [], left)[0]:
+            for pipe in wait_ready(self._others.values(), left):
                 try:
                     pipe.read()
                 except Closed:
@@ -473,7 +475,7 @@ class Follower(TorchrunSession):
                 if command["do"] == "end":
                     return _outcome(command["outcome"])
                 self._obey(command, task)
-            ready = select.select([self._pipe, self._leader], [], [], WAKE_S)[0]
+            ready = wait_ready([self._pipe, self._leader], WAKE_S)
             try:
                 if stop_asked() and not told:
                     told = True

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import datetime
 import os
-import select
 import socket
 import ssl
 import time
@@ -17,6 +16,7 @@ from functools import cache
 from pathlib import Path
 
 from weft.errors import ConfigError
+from weft.machine.descriptors import wait_ready
 
 YEARS = 10
 RECORD_BYTES = 16 << 10  # of plain text, at most, in a record of TLS
@@ -142,8 +142,7 @@ class SecureSocket:
                 wait_s = until - time.monotonic()
                 if wait_s <= 0:
                     raise TimeoutError("the other side takes nothing") from None
-                to_read, to_write = ([self], []) if self.awaits_read else ([], [self])
-                select.select(to_read, to_write, [], wait_s)
+                wait_ready([self], wait_s, write=not self.awaits_read)
 
 
 Stream = socket.socket | SecureSocket

@@ -15,7 +15,6 @@ import faulthandler
 import gc
 import os
 import pickle
-import select
 import signal
 import threading
 import time
@@ -27,6 +26,7 @@ import torch
 
 from weft.comm.link import Link, Op
 from weft.errors import CommError, DeadlineExceeded, Mismatch, PeerLost
+from weft.machine.descriptors import wait_ready
 
 DEADLINE_S = 20.0
 SHORT_DEADLINE_S = 2.5  # on a starved machine a sign of life may be late by a part of it
@@ -152,7 +152,7 @@ class _Processes:
         pipes = {pipe: rank for rank, (_, pipe) in children.items()}
         data = dict.fromkeys(children, b"")
         while pipes and time.monotonic() < until:
-            for pipe in select.select(list(pipes), [], [], 0.05)[0]:
+            for pipe in wait_ready(pipes, 0.05):
                 if part := os.read(pipe, 1 << 20):
                     data[pipes[pipe]] += part
                 else:

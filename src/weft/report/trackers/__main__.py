@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import select
 import signal
 import sys
 import traceback
@@ -13,6 +12,7 @@ import msgspec
 
 from weft.config import RunFolder
 from weft.machine.child_processes import die_with_parent
+from weft.machine.descriptors import wait_ready
 from weft.report.history import History
 from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
@@ -31,7 +31,7 @@ def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
         os.write(notices, msgspec.json.encode([kind, text]) + b"\n")
 
     def wait_for_end(seconds: float) -> str:
-        if not select.select([sys.stdin], [], [], seconds)[0]:
+        if not wait_ready([sys.stdin], seconds):
             return ""
         return sys.stdin.readline().strip() or "failed"
 

@@ -1,0 +1,33 @@
+"""File descriptors in processes that have thousands of them."""
+
+from __future__ import annotations
+
+import resource
+import select
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from _typeshed import FileDescriptorLike
+
+File = TypeVar("File", bound="FileDescriptorLike")
+MAX_POLL_MS = 2**31 - 1  # poll() takes a C int
+
+
+def wait_ready(files: Iterable[File], timeout_s: float, write: bool = False) -> list[File]:
+    """Wait until some of ``files`` can be read (or written) or are disconnected, and return those.
+
+    Use this instead of ``select.select``, which rejects descriptors above 1023. Returns [] after the timeout.
+    """
+    by_number = {file if isinstance(file, int) else file.fileno(): file for file in files}
+    poll = select.poll()
+    for number in by_number:
+        poll.register(number, select.POLLOUT if write else select.POLLIN)
+    return [by_number[number] for number, _ in poll.poll(min(max(0.0, timeout_s) * 1000, MAX_POLL_MS))]
+
+
+def allow_open_files(count: int) -> None:
+    """Raise this process's soft limit on open files to ``count``, as far as the hard limit permits."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < count:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(count, hard), hard))
