@@ -43,14 +43,12 @@ def _source(task: TaskRef) -> Path | None:
 
 def _find(module: str) -> Path | None:
     """Without importing anything: packages may import torch, or the user's whole program."""
-    path, name = None, ""
-    spec = None
+    path, spec = None, None
     for part in module.split("."):
-        name = f"{name}.{part}" if name else part
-        spec = PathFinder.find_spec(name, path)
+        spec = PathFinder.find_spec(part, path)  # with its full name, a namespace package needs its parent imported
         if spec is None:
             return None
-        path = spec.submodule_search_locations
+        path = list(spec.submodule_search_locations or ())
     return Path(spec.origin) if spec and spec.origin else None
 
 
