@@ -87,6 +87,13 @@ class Sampler:
             self._drawn += len(joined)
         return draw
 
+    def companion(self, index: int) -> int:
+        """Return another example to batch with ``index``, from the same rank's partition if that has one."""
+        own = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
+        if len(own) < 2:
+            return opposite(index, 0, self.num_examples)
+        return int(own[opposite(int(np.searchsorted(own, index)), 0, len(own))])
+
     def cut(self, shares: Sequence[int]) -> None:
         """From the next draw on rank r takes ``shares[r]`` of a global batch (of a smaller one in proportion), in rank
         order. Which examples the batch holds stays the same. Not part of ``state_dict``.
@@ -163,6 +170,11 @@ def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:
 def part_of(count: int, bounds: Sequence[int], rank: int) -> tuple[int, int]:
     """Where the rank's part of ``count`` examples begins and ends, in proportion to ``bounds``."""
     return count * bounds[rank] // bounds[-1], count * bounds[rank + 1] // bounds[-1]
+
+
+def opposite(index: int, start: int, size: int) -> int:
+    """Return the index half a turn away in a ring of ``size`` from ``start``. Adjacent examples may be near copies."""
+    return start + (index - start + size // 2) % size
 
 
 def _merge(examples: Indices, owner: Indices | None) -> Indices:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from weft.data.partition import Indices
-from weft.data.sampler import Draw
+from weft.data.sampler import Draw, opposite
 from weft.data.seeding import keyed
 from weft.data.shards import GROUP, Index
 from weft.errors import ConfigError, DataError
@@ -67,6 +67,13 @@ class ShardSampler:
         if last:
             self._begin(epoch + 1, [])
         return Draw(own, total, epoch, last)
+
+    def companion(self, index: int) -> int:
+        """Return another record to batch with ``index``, from the same part if that has one."""
+        part = int(np.searchsorted(self._first, index, side="right")) - 1
+        if self._sizes[part] < 2:
+            return opposite(index, 0, self.num_examples)
+        return opposite(index, int(self._first[part]), self._sizes[part])
 
     def cut(self, shares: Sequence[int]) -> None:
         raise ConfigError("of a sharded set each rank draws its own shards, whose sizes set its share.")

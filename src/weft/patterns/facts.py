@@ -155,7 +155,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     about_loss: str = ""  # of these, why the loss of a batch is not the mean of its parts' losses
     owned: list[int] = []  # training examples of each worker, where shards make them unequal
     clients: list[int] = []  # training examples of each, under a pattern that has clients
-    least_examples: int = 1  # that a client needs; fewer, and it takes no part
+    least_examples: int = 1  # in a training batch: 2 if BatchNorm fails on a single example
     judged: int = 0  # clients that have held-out examples, too
     own: list[str] = []  # parameters that each client has for itself
     casting: Casting = Casting()

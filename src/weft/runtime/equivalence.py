@@ -30,9 +30,9 @@ from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.data_feed import make_feed
+from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import own_device
-from weft.patterns.training.loop import AS_IS, Exchange, Replica, trainable
+from weft.patterns.training.loop import AS_IS, Exchange, Replica, cut, trainable
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.rng_state import (
     drawing_for_step,
@@ -43,7 +43,7 @@ from weft.patterns.training.rng_state import (
     set_host_state,
 )
 from weft.runtime.first_steps import first_steps, joined, own_groups
-from weft.task import Parameters, Task, count_examples
+from weft.task import Parameters, Task
 from weft.task_loading import load_task
 from weft.update import Update
 
@@ -146,6 +146,8 @@ class OneProcess:
         self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
         self.world = registry.build(config.pattern, config.pattern_options).shares(config.workers)
         self.step = 0
+        self.least = order.facts.least_examples
+        self.least_in_piece = 2 if order.facts.running else self.least
         self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.step_draws
         # global batches depend on who owns what, where a worker draws from its own examples only
         fixed = isinstance(train, Shards) or parse_partitioner(config.partition).fixed
@@ -194,7 +196,7 @@ class OneProcess:
         losses, weights = 0.0, 0.0
         for rank, share in enumerate(self.shares):
             self._begin(rank)
-            for k, piece in enumerate(np.array_split(share, self.loop.accumulate)):
+            for k, piece in enumerate(cut(share, self.loop.accumulate, self.least_in_piece)):
                 if len(piece):
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
                     losses, weights = losses + loss * weight, weights + weight
@@ -238,8 +240,7 @@ class OneProcess:
         self, indices: Indices, weighted: bool, compute: Callable[[Callable[[], Tensor]], Tensor] = lambda loss: loss()
     ) -> tuple[float, float]:
         """Returns (loss, its weight)."""
-        batch = self.feeds[0].batch(indices)
-        weight = count_examples(self.task, batch)
+        batch, weight = weighted_batch(self.feeds[0], indices, self.task, self.least)
         if weighted and not weight:
             return 0.0, 0.0
         with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else AS_IS:

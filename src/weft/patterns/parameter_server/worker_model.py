@@ -117,6 +117,7 @@ class Located:
 
     def __init__(self, feed: Feed, draw: Draw) -> None:
         self.batch, self.missing, self._draw = feed.batch, feed.missing, draw
+        self.companion = feed.companion
 
     def next(self) -> Draw:
         return self._draw

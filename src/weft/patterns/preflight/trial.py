@@ -129,6 +129,13 @@ def preflight(
     if workers > 1:
         told.append(about_batch_memory(task, model, *some, step.remembered))
         told.append(about_joined_buffers(task, model, *some, running))
+    least = least or fewest_examples(task, model, some[0])
+    most = pattern.shares(max(config.workers, config.max_workers))
+    if pattern.deals is None and config.batch < least * most and least > 1:
+        told.append(
+            f"batch={config.batch} leaves some of {most} workers a single example, which BatchNorm cannot normalize. "
+            f"They compute it together with a second example. Use --batch {least * most} or more to avoid that."
+        )
     momentum = momentum_before(task, Parameters(params), pattern, optimizer, total_steps, bool(step.sparse))
     cores = max(1.0, usable_cores() / config.threads)
     beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
@@ -150,7 +157,7 @@ def preflight(
         owned=data.owned,
         clients=data.clients,
         judged=data.judged,
-        least_examples=max(1, least),
+        least_examples=least,
         samples=samples,
         plain_tensors=batches.tensors is not None,
         optimizer=type(optimizer).__name__,

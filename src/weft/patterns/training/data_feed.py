@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 
 from weft.data.partition import Indices, Random
 from weft.data.partition import parse as parse_partitioner
-from weft.data.sampler import Draw, Sampler, bounds_of, part_of
+from weft.data.sampler import Draw, Sampler, bounds_of, opposite, part_of
 from weft.data.seeding import key_int
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
@@ -22,9 +22,10 @@ from weft.errors import ConfigError, DataError
 from weft.patterns.context import Context
 from weft.patterns.training.batches import Batches, groups_of
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.task import Task, count_examples
 
 SPARE = 2  # examples: BatchNorm cannot normalise by one
-SPARES = 8  # times as many a stream keeps
+SPARES = 8  # spare batches that a stream offers
 
 
 class Feed(Protocol):
@@ -38,6 +39,9 @@ class Feed(Protocol):
 
     def missing(self, batch: Any) -> str:
         """Where the batch that was made last holds NaN, and what to do; "": nowhere."""
+
+    def companion(self, index: int) -> int:
+        """Return an example that ``batch`` can load together with ``index``, which is in the newest draw."""
 
     def spares(self) -> Iterator[Any]:
         """Small batches of training examples, for who has none left and must compute with others."""
@@ -63,13 +67,13 @@ class Indexed:
     def __init__(self, sampler: Sampler | ShardSampler, batches: Batches) -> None:
         # bound once: the loop calls these at every step
         self.next, self.batch, self.cut = sampler.next, batches.__call__, sampler.cut
-        self.missing = batches.missing
+        self.missing, self.companion = batches.missing, sampler.companion
         self.num_examples = len(batches.dataset)
         self.state_dict, self.load_state_dict = sampler.state_dict, sampler.load_state_dict
 
     def spares(self) -> Iterator[Any]:
         for start in range(0, self.num_examples, SPARE):
-            yield self.batch(np.arange(start, min(start + SPARE, self.num_examples)))
+            yield self.batch(np.arange(start, start + SPARE) % self.num_examples)
 
     def stream_state(self) -> None:
         return None
@@ -102,9 +106,8 @@ class Streamed:
         self.epoch, self.drawn = 0, 0
         self._bounds: Sequence[int] = range(world + 1)
         self._iterator: Iterator[Any] | None = None
-        self._own: list[Any] = []
-        self._own_first = 0  # place in the epoch of the first of these
-        self._some: list[Any] = []  # of the newest global batch
+        self._newest: list[Any] = []  # the global batch
+        self._first = 0  # its position in the epoch
         self._restored = False
 
     def next(self) -> Draw:
@@ -115,10 +118,9 @@ class Streamed:
         if not joined:
             raise DataError(f"{name_of(self.dataset)} has no examples: its epoch {self.epoch + 1} yielded nothing.")
         begin, end = part_of(len(joined), self._bounds, self.rank)
-        self._own, self._own_first = joined[begin:end], self.drawn + begin
-        self._some = joined[: SPARES * SPARE]
+        self._newest, self._first = joined, self.drawn
         draw = Draw(
-            np.arange(self._own_first, self._own_first + len(self._own)),
+            np.arange(self.drawn + begin, self.drawn + end),
             len(joined),
             self.epoch,
             len(joined) < self.size or self.drawn + len(joined) == self.num_examples,
@@ -131,14 +133,18 @@ class Streamed:
         return draw
 
     def batch(self, indices: Indices) -> Any:
-        return self.batches.of([self._own[i - self._own_first] for i in indices.tolist()])
+        return self.batches.of([self._newest[i - self._first] for i in indices.tolist()])
+
+    def companion(self, index: int) -> int:
+        return opposite(index, self._first, len(self._newest))
 
     def missing(self, batch: Any) -> str:
         return self.batches.missing(batch)
 
     def spares(self) -> Iterator[Any]:
-        for start in range(0, len(self._some), SPARE):
-            yield self.batches.of(self._some[start : start + SPARE])
+        count = len(self._newest)
+        for start in range(0, min(count, SPARES * SPARE), SPARE):
+            yield self.batch(self._first + np.arange(start, start + SPARE) % count)
 
     def cut(self, shares: Sequence[int]) -> None:
         self._bounds = bounds_of(shares, self.world, self.size)
@@ -222,6 +228,19 @@ class Streamed:
             "(its length, or what an earlier pass gave): a stream must give the same examples in every pass. Mend it, or "
             "give one without a length whose first pass is complete."
         )
+
+
+def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tuple[Any, float]:
+    """Return the batch of these examples and its weight in the global batch.
+
+    If the model needs ``least`` = 2 examples, a single one is loaded with a companion. The pair has the weight of the
+    single example, so the weights of all ranks still add up to that of the global batch.
+    """
+    batch = feed.batch(indices)
+    weight = count_examples(task, batch)
+    if len(indices) < least:
+        batch = feed.batch(np.append(indices, feed.companion(int(indices[0]))))
+    return batch, weight
 
 
 def length_of(dataset: Any) -> int | None:

@@ -36,7 +36,7 @@ from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, Saved
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import Batches, check_loss
 from weft.patterns.training.collected_gradients import collect, dense, put_back
-from weft.patterns.training.data_feed import SPARE, make_feed, readable
+from weft.patterns.training.data_feed import SPARE, make_feed, readable, weighted_batch
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.liars import Liars
 from weft.patterns.training.optimizers.metric_schedule import follow_scores, make_schedule
@@ -318,8 +318,8 @@ class Replica(WorkerModel):
     def weighed(self, indices: Indices) -> tuple[Any, float]:
         """A batch of these examples, and its weight. If it has none, the loss may be a mean over nothing, which is not a number: who computes with others takes
         examples that have one."""
-        batch = self.feed.batch(indices) if len(indices) else None
-        weight = count_examples(self.task, batch) if len(indices) else 0.0
+        least = self.ctx.facts.least_examples
+        batch, weight = weighted_batch(self.feed, indices, self.task, least) if len(indices) else (None, 0.0)
         if weight or not self.computes_jointly:
             return batch, weight
         for batch in self.feed.spares():
@@ -342,7 +342,7 @@ class Replica(WorkerModel):
             return self._loss(batch)
 
     def _pieces(self, draw: Draw) -> list[Indices]:
-        return cut(draw, self.pieces, least=2 if self.running else 1)  # a norm needs two
+        return cut(draw.indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
 
     def _loss(self, batch: Any) -> Tensor:
         return self.task.loss(self.model, batch)
@@ -402,14 +402,18 @@ class Replica(WorkerModel):
         ctx = self.ctx
         size = max(1, EVAL_SHARE * math.ceil(ctx.config.batch / self.shares / self.pieces))
         totals = Totals(self.task, ctx.facts.sums)
+        least = ctx.facts.least_examples  # BatchNorm without running statistics needs them in evaluation, too
+        shares = min(shares, max(1, self.num_test // least))
         mine = own_share(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)
+        mine = mine if share < shares else mine[:0]
         longest = math.ceil(self.num_test / shares) if self.computes_jointly else len(mine)
+        pieces = np.split(mine, range(size, len(mine) - least + 1, size))
+        pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
         spare = np.arange(min(SPARE, self.num_test))  # to compute with others who have examples left
         seed_torch(key_int(self.seed, "evaluate"))
         optimizer = self.optimizer if ctx.pattern.evaluates_optimizer else None
         with aside(self.buffers.running_places), evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer):
-            for start in range(0, longest, size):
-                indices = mine[start : start + size]
+            for indices in pieces if longest else ():
                 batch = self.test_batches(indices if len(indices) else spare)
                 with self.precision():
                     parts = self._evaluate(batch)
@@ -625,12 +629,12 @@ def take_host_state(state: Mapping[str, Any], ctx: Context) -> None:
         set_host_state(kept[ctx.rank])
 
 
-def cut(draw: Draw, pieces: int, least: int) -> list[Indices]:
-    """Its examples in so many pieces, as evenly as can be, of at least ``least``: the last ones may stay empty."""
+def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
+    """Split evenly into micro-batches of at least ``least`` examples. The last ones may be empty."""
     if pieces == 1:
-        return [draw.indices]
-    filled = min(pieces, max(1, len(draw.indices) // least))
-    return [*np.array_split(draw.indices, filled), *[draw.indices[:0]] * (pieces - filled)]
+        return [indices]
+    filled = min(pieces, max(1, len(indices) // least))
+    return [*np.array_split(indices, filled), *[indices[:0]] * (pieces - filled)]
 
 
 def draws(pattern: Pattern, world: int) -> list[int]:

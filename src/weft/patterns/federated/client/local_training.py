@@ -123,5 +123,6 @@ class LocalTraining:
             if replica.running and size > 2 and len(own) % size == 1 and len(own) > 1:
                 cuts[-2] -= 1  # BatchNorm needs two examples to normalise by
             batches = list(itertools.pairwise(cuts))[:left]
-            yield from (order[low:high] for low, high in batches)
+            least = min(replica.ctx.facts.least_examples, len(own))  # a single example reuses the one before it
+            yield from (order[min(low, high - least) : high] for low, high in batches)
             left -= len(batches)
