@@ -35,6 +35,7 @@ Kinds and their ``values``:
   resumed   path, step; pattern, world: what saved it
   open      address, most, key: others may join there, with that key file if any, until there are so many workers
   joined    member, host: a worker that came later
+  quorum    present, needed: the number of workers, and --min-workers; training waits while present < needed
   left      member, role, cause: the others go on without it
   back      of a server that was started anew in the place of one that was killed: it is there, and is to be given copies
   failed    cause, traceback

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -135,6 +136,82 @@ def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) ->
     result = weft.resume(tmp_path / "run", workers=3)
     assert result.steps == 600
     assert result.metrics["accuracy"] > 0.9
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(
+    "pattern", [Gossip(), Gossip(rule="adpsgd"), Gossip(rule="tracking", graph="ring"), Gossip(compress="int8")]
+)
+def test_the_last_peer_finishes_alone(tmp_path: Path, pattern: Gossip) -> None:
+    settings: dict[str, Any] = {"workers": 2, "max_workers": 8, "steps": 200, "restarts": 0, "run_dir": tmp_path}
+    result = weft.run("digits-mlp", pattern, faults=[kill(0, step=5)], **settings)
+    assert groups(tmp_path) == [[1]]
+    assert events_of(tmp_path, "saved")[-1].step == result.steps == 200
+    assert result.metrics["accuracy"] > 0.9
+
+
+@pytest.mark.multiprocess
+def test_a_peer_that_is_alone_lets_the_other_come_back(tmp_path: Path) -> None:
+    task = Paced(tmp_path, 2)
+    weft.run(
+        task, Gossip(), workers=2, steps=100, faults=[kill(1, step=2)], observer=Paces(task), run_dir=tmp_path / "run"
+    )
+    assert groups(tmp_path / "run")[-1] == [0, 1]
+
+
+@pytest.mark.multiprocess
+def test_a_peer_that_joined_carries_the_model_while_all_others_are_restarted(tmp_path: Path, helpers: Any) -> None:
+    """It cannot write checkpoints, so one of the others has to lead again."""
+    run_dir, task, pids = tmp_path / "run", Paced(tmp_path, 3), []
+
+    class Kills(Watcher):
+        def on_event(self, event: Event) -> None:
+            super().on_event(event)
+            if event.kind == "started" and event.member < 2:
+                pids.append(event.values["pid"])
+            if event.kind == "ticks" and event.member == 2 and len(pids) == 2:
+                for pid in pids:
+                    os.kill(pid, signal.SIGKILL)
+                pids.append(0)
+            if event.kind == "restarted" or len({back.member for back in events_of(run_dir, "back")}) == 2:
+                task.gate.touch()
+
+    joiners = Joiners(helpers, lambda: task)
+    weft.run(task, Gossip(), workers=2, max_workers=3, steps=300, run_dir=run_dir, observer=Kills(open=joiners))
+    assert joiners.ends()[0].ended
+    assert not events_of(run_dir, "restarted")
+    assert (run_dir / "checkpoints").samefile(Path(events_of(run_dir, "saved")[-1].values["path"]).parent)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=lambda number: number.name)
+def test_a_waiting_peer_ends_with_the_first_host(tmp_path: Path, number: int) -> None:
+    """The deadline is far longer than this test waits."""
+    weft_command, run_dir = [sys.executable, "-m", "weft"], tmp_path / "run"
+    begins = "run digits-mlp --pattern gossip --workers 2 --min-workers 4 --max-workers 4 --deadline 600"
+    with contextlib.ExitStack() as stack:
+
+        def start(*arguments: str) -> subprocess.Popen[bytes]:
+            process = stack.enter_context(subprocess.Popen([*weft_command, *arguments]))
+            stack.callback(process.kill)
+            return process
+
+        host = start(*begins.split(), "--run-dir", str(run_dir))
+        wait_for(lambda: (run_dir / "events.jsonl").exists() and bool(events_of(run_dir, "open")))
+        joiner = start("join", events_of(run_dir, "open")[0].values["address"])
+        wait_for(lambda: any(event.values == {"present": 3, "needed": 4} for event in events_of(run_dir, "quorum")))
+        host.send_signal(number)
+        host.wait(60)
+        joiner.wait(60)
+    assert len(events_of(run_dir, "saved")) == (number == signal.SIGINT)
+
+
+@pytest.mark.multiprocess
+def test_a_newcomer_may_leave_peers_fewer_examples_than_micro_batches(tmp_path: Path, helpers: Any) -> None:
+    settings: dict[str, Any] = {"workers": 2, "min_workers": 3, "max_workers": 3, "steps": 4, "batch": 8}
+    joiners = Joiners(helpers, Regression)
+    weft.run(Regression(), Gossip(accumulate=4), run_dir=tmp_path, observer=Watcher(open=joiners), **settings)
+    assert joiners.ends()[0].ended
 
 
 @pytest.mark.multiprocess

@@ -219,6 +219,18 @@ def test_a_plain_line_comes_every_few_seconds_only() -> None:
     assert lines[0].endswith("4 min 10 s left")  # 250 steps at 1 step a second, by the events' clock
 
 
+def test_a_run_below_min_workers_shows_that_it_waits() -> None:
+    view = LiveView(make_plan(), Console(file=io.StringIO()), interactive=False, clock=Clock())
+    for step in (1, 2):
+        view.on_event(ticks(0, step))
+    for present, waits in ((1, True), (3, False)):
+        view.on_event(Event(kind="quorum", values={"present": present, "needed": 3}))
+        for shown in (view._line(), text_of(view._picture())):
+            assert ("waiting for 2 more workers" in shown) == waits
+            assert ("examples/s" in shown) != waits
+            assert "left" not in shown
+
+
 def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
     clock = Clock()
     drawn: list[float] = []

@@ -72,6 +72,14 @@ def dial(address: Address, timeout_s: float) -> socket.socket:
         raise CommError(f"nobody answers at {address[0]}:{address[1]} ({error.strerror or error})") from error
 
 
+def keep_alive(sock: socket.socket) -> socket.socket:
+    """Make an idle connection fail about 40 s after the other host has vanished."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 6)):
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
+    return sock
+
+
 def _is_loopback(host: str) -> bool:
     if host == "localhost":
         return True

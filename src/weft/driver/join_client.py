@@ -16,7 +16,7 @@ import msgspec
 from weft.clusters import PRELOAD, pick_cluster
 from weft.clusters.base import Exited, MemberSpec, Message, Output, Session
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.comm.tcp import dial
+from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
 from weft.driver.request import refer
@@ -165,7 +165,7 @@ class Visit:
         if not port:
             raise ConfigError(f"{self.address!r} names no port: give HOST:PORT, as the run tells it.")
         try:
-            sock = secured(dial((host, port), CONNECT_S), self.key, server_side=False)
+            sock = secured(keep_alive(dial((host, port), CONNECT_S)), self.key, server_side=False)
             sock.settimeout(CONNECT_S)
             return Pipe(sock, MEMBER_BYTES)
         except CommError as error:

@@ -57,6 +57,14 @@ class Context:
         None  # with replica and exchange; sees each step's joined update before it is applied
     )
 
+    def report_quorum(self, present: int) -> None:
+        """Report how many workers a run that others may join has, and warn if it has to wait for more."""
+        needed = self.config.min_workers
+        if self.config.max_workers:
+            self.tell("quorum", present=present, needed=needed)
+        if present < needed:
+            self.tell("warning", text=f"{present} of at least {needed} workers are present: waiting for others to join")
+
 
 @dataclass(frozen=True)
 class Resume:

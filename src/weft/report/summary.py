@@ -166,6 +166,7 @@ class Summary:
         self.restarts: list[int] = []  # the steps it went back to
         self.failures: list[Event] = []  # of the current attempt, the culprit first
         self.warnings: dict[str, int] = {}  # text -> how often
+        self.missing_workers = 0  # training waits until so many more have joined
         self._loss_step = 0  # the last step whose loss is known
         self._last_loss = math.nan
         self._smooth_sum, self._smooth_weight = 0.0, 0.0
@@ -190,6 +191,10 @@ class Summary:
                 self.evals.append((event.step, {name: number(value) for name, value in values.items()}))
             case "agreed":
                 self.agreed = event
+            case "quorum":
+                if self.missing_workers:
+                    self._marks.clear()  # the wait must not count toward the time left
+                self.missing_workers = max(0, values["needed"] - values["present"])
             case "saved":
                 self.saves.append(event)
             case "balance":
@@ -200,6 +205,7 @@ class Summary:
                 step = values["from_step"]
                 self.restarts.append(step)
                 self.failures.clear()
+                self.missing_workers = 0
                 self._go_to(step)
             case "failed":
                 self.failures.append(event)

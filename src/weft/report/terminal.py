@@ -197,7 +197,7 @@ class LiveView:
         elif not self._live and waited >= LINE_EVERY_S:
             for member, line in self._lines.unfinished.items():
                 self._print_output(member, line)
-            if self.summary.members:
+            if self.summary.members or self.summary.missing_workers:
                 self._print_plain(self._line())
             self._shown = self._clock()
 
@@ -250,8 +250,11 @@ class LiveView:
 
     def _line(self) -> str:
         s = self.summary
+        progress = f"step {s.step}/{self.plan.steps} ({format_share(s.step / max(1, self.plan.steps))})"
+        if s.missing_workers:
+            return f"{progress}  {self._waiting()}"
         parts = [
-            f"step {s.step}/{self.plan.steps} ({format_share(s.step / max(1, self.plan.steps))})",
+            progress,
             f"loss {format_metric(s.loss)}",
             f"{format_count(s.examples_per_s)} examples/s",
             _shares_text(s.shares).plain,
@@ -259,6 +262,10 @@ class LiveView:
         if s.agreed is not None:
             parts.append(f"distance {format_metric(number(s.agreed.values['distance']))}")
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
+
+    def _waiting(self) -> str:
+        missing = self.summary.missing_workers
+        return f"waiting for {missing} more worker{'s' * (missing > 1)} to join (--min-workers)"
 
     def _left(self) -> str:
         speed = self.summary.steps_per_s
@@ -272,6 +279,9 @@ class LiveView:
     def _picture(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
         title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} so far", "dim"))
+        if s.missing_workers:
+            waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
+            return Group(title, waiting, self._saved, *self._unfinished())
         if not s.members:
             up = Text(f"starting: {len(s.started)} of {len(self.plan.members)} processes are up", "dim")
             return Group(title, up, *self._unfinished())

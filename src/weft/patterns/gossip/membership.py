@@ -8,6 +8,7 @@ another, and the model; it had no part in it. Two halves of a network that was c
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, cast
 
@@ -62,13 +63,14 @@ class Membership:
         while True:
             link = self.link
             try:
-                self._await_enough()
+                if not self._await_quorum():
+                    return
                 for point in self._train_in(link):
                     fruitless = 0
                     yield point
                     if self.asked_to_leave():
                         return
-                    if self.ctx.config.max_workers and not point.ended:
+                    if (self.ctx.config.max_workers or link.world == 1) and not point.ended:
                         self.endpoint.serve(0.0)  # a newcomer cannot wait until this peer next has a partner
                 if link.error is None:
                     return
@@ -83,18 +85,40 @@ class Membership:
                     raise
 
     def _regroup(self, last: PeerGroup | None) -> None:
-        self.group = regroup(self.endpoint, last, self.endpoint.deadline_s)
+        number, members = regroup(self.endpoint, last, self.endpoint.deadline_s)
+        # Rank 0 writes checkpoints, and a peer that joined cannot reach the run folder.
+        self.group = PeerGroup(number, tuple(sorted(members, key=self._has_joined)))
         self.endpoint.raise_if_failed()  # the others would save what the run is not resumed from
         self.link = self.form(self.group)
         self.silent.update(last.members if last is not None else ())
         self.silent &= {*self.endpoint.peers} - {*self.group.members}
-        self.speaks = size_and_first(self.group.members) >= size_and_first(self.silent)
+        is_larger = size_and_first(members) >= size_and_first(self.silent)
+        self.speaks = self._can_save(members) and (is_larger or not self._can_save(self.silent))
         self.ctx.scoreboard.is_cut_off = not self.speaks
 
-    def _await_enough(self) -> None:
-        """Wait, without training, until there are at least ``min_workers`` peers or the run is stopped."""
-        while len(self.group.members) < self.ctx.config.min_workers and not self.ctx.stop_requested():
+    def _has_joined(self, member: int) -> bool:
+        return member >= self.ctx.world
+
+    def _can_save(self, members: Collection[int]) -> bool:
+        return not all(map(self._has_joined, members))
+
+    def _await_quorum(self) -> bool:
+        """Wait for ``min_workers`` peers, one of which can save, or for a stop. Return False if this peer leaves."""
+        ctx, link = self.ctx, self.link
+        if link.rank == 0 and self.speaks:
+            ctx.report_quorum(link.world)
+        is_orphaned = not self._can_save({*self.group.members, *self.silent})
+        until = time.monotonic() + self.endpoint.deadline_s
+        # A collective, so that peers that joined learn of a stop, and a lost peer is noticed.
+        while (is_orphaned or link.world < ctx.config.min_workers) and not any(tell_all(link, ctx.stop_requested())):
+            if self.asked_to_leave():
+                return False
+            if is_orphaned:
+                if time.monotonic() > until:
+                    raise PeerFailed("no peer of the first host came back, and only those can save checkpoints", ())
+                self.endpoint.reach(range(ctx.world))  # a restarted peer does not know this one's address
             self.endpoint.serve(WAIT_S)
+        return True
 
     def _train_in(self, link: Link) -> Iterator[SafePoint]:
         """As one of a group, to the end of the run or of the group."""
@@ -124,6 +148,8 @@ class Membership:
         first = max(range(link.world), key=lambda rank: all_told[rank].step)
         step = all_told[first].step
         if step < 0:
+            if ctx.config.max_workers:  # a peer that joined may still have the model, and dial this one
+                self.endpoint.serve(WAIT_S)
             raise CommError("nobody of those that are there has trained: the run has to begin again", ())
         state = own_state(before) if before is not None else None
         if any(told.step < 0 for told in all_told):
@@ -136,7 +162,7 @@ class Membership:
         resume = Resume(
             step, link.world, {FIRST_PART: {**state, "exchange": {}}}, all_told[first].meta | {"step": step}
         )
-        ctx.pattern.check(ctx.facts, ctx.config)
+        cast(Gossip, ctx.pattern).check_group(ctx.config)
         replica, exchange = set_up(dataclasses.replace(ctx, resume=resume, data=data))
         if before is not None and replica.schedule is not None:
             for _ in range(before.step, step):

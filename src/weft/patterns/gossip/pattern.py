@@ -190,6 +190,15 @@ class Gossip(Pattern):
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
         check_accumulate(self.accumulate, config.batch, config.workers)
+        self.check_group(config)
+        if config.max_workers and self.roles(config.workers)[0].spared is False:
+            why = "one peer has no graph" if config.workers == 1 else f"graph={self.graph!r} says who there is"
+            raise ConfigError(
+                f"max-workers={config.max_workers}: nobody can join, for {why}: begin with 2 --workers or more, in another graph."
+            )
+
+    def check_group(self, config: Config) -> None:
+        """Check that ``config.workers`` peers can mix by this rule. Runs again whenever the membership changes."""
         if not self.graph_of(config.workers, config).keeps_mean and self.rule != "push-sum":
             raise Incompatible(
                 f"graph={self.graph!r} has edges that lead one way, and peers have different numbers of them, so that by rule={self.rule} some would count for more than "
@@ -207,11 +216,6 @@ class Gossip(Pattern):
                 f"graph={FIXED}, ring, torus, regular:K or complete."
             )
         self._check_liars(config)
-        if config.max_workers and self.roles(config.workers)[0].spared is False:
-            why = "one peer has no graph" if config.workers == 1 else f"graph={self.graph!r} says who there is"
-            raise ConfigError(
-                f"max-workers={config.max_workers}: nobody can join, for {why}: begin with 2 --workers or more, in another graph."
-            )
 
     def _check_liars(self, config: Config) -> None:
         """Whether each peer has so many neighbours that the rule says something of them."""

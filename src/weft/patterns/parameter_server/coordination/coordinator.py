@@ -159,10 +159,9 @@ class Coordinator:
 
     def count_workers(self) -> None:
         """Whether there are enough."""
-        if self.presence.count(time.monotonic()) and self.leads:
-            there, fewest = len(self.presence.workers), self.presence.fewest
-            text = f"{there} of at least {fewest} workers are there: the run waits for others to join"
-            self.ctx.tell("warning", text=text)
+        self.presence.count(time.monotonic())
+        if self.presence.is_open and self.leads:
+            self.ctx.report_quorum(len(self.presence.workers))
 
     def on_ask(self, peer: int, ask: m.Ask, payload: Sequence[memoryview]) -> None:
         if self.presence.ask(peer, time.monotonic()):

@@ -49,14 +49,12 @@ class WorkerPresence:
         """The seconds that idle workers still wait before they go ahead of the others."""
         return [left for worker in self.idle if (left := self.patience.left(worker, now))]
 
-    def count(self, now: float) -> bool:
-        """See whether there are enough. True if there have been too few from now on."""
+    def count(self, now: float) -> None:
+        """Update ``are_too_few``."""
         if len(self.workers) >= self.fewest:
             self._too_few_since = math.inf
         elif self.is_open and not self.are_too_few:
             self._too_few_since = now
-            return True
-        return False
 
     def check(self, silent: AbstractSet[int], now: float) -> None:
         """DeadlineExceeded if all workers have been silent, or too few have been there, for long."""
