@@ -226,6 +226,7 @@ def run_in_shell(script: str) -> None:
 @pytest.mark.multiprocess
 def test_the_batch_script_for_slurm(workplace: Path) -> None:
     (script,) = (block.text for block in blocks() if block.kind == "bash")
+    assert script.startswith("#!/bin/bash\n"), "sbatch rejects a script without it"
     run_in_shell(SLURM + script)
     assert (workplace / "shared" / "17" / "result.json").is_file()
 

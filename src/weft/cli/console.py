@@ -23,9 +23,10 @@ class PipedConsole(Console):
     def on_broken_pipe(self) -> None:
         self.quiet = True
         discard_output()
-        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        if not callable(signal.getsignal(signal.SIGTERM)):
             raise SystemExit(READER_GONE)
-        signal.raise_signal(signal.SIGINT)
+        # Not SIGINT: if a signal to the whole job killed the reader, a second one would skip the checkpoint.
+        signal.raise_signal(signal.SIGTERM)
 
 
 class Terminal(RunDisplay):

@@ -35,7 +35,7 @@ from weft.clusters.worker_output import Printed, output_pipe
 from weft.comm.flight_recorder import Board, LastCall
 from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
-from weft.machine.child_processes import die_with_parent
+from weft.machine.child_processes import die_with_parent, survive_sigterm
 from weft.machine.descriptors import wait_ready
 from weft.machine.resource_limits import memory_left
 from weft.options import load_validator
@@ -526,6 +526,7 @@ def main() -> None:
     fd, parent = int(sys.argv[1]), int(sys.argv[2])
     die_with_parent(parent)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher decides what Ctrl-C means
+    survive_sigterm()
     launcher = Pipe(socket.socket(fileno=fd))
     with importing():
         import torch

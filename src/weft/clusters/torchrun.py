@@ -193,7 +193,8 @@ class TorchrunSession(ProcessSession):
     """What leader and followers share: a fork server of their own, an address, torchrun's facts."""
 
     def __init__(self, place: Place, preload: Sequence[str]) -> None:
-        die_with_parent(os.getppid())  # torchrun killed outright takes us along
+        # The parent may be a wrapper script that dies of the job's SIGTERM at once, so save before exiting.
+        die_with_parent(os.getppid(), by=signal.SIGTERM)
         self.place = place
         self.host = place.address(os.environ)
         number = next(_opened)
@@ -547,13 +548,11 @@ def _unreachable(ended: Exited, place: Place) -> CommError:
 
 def _ready(sock: socket.socket, deadline_s: float) -> socket.socket:
     """No send or receive blocks for longer than the deadline; a host that is gone shows, though nothing is sent."""
+    from weft.comm.tcp import keep_alive
+
     sock.settimeout(deadline_s)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 6)):
-        if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-    return sock
+    return keep_alive(sock)
 
 
 def _is_loopback(host: str) -> bool:

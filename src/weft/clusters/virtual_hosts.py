@@ -177,7 +177,8 @@ def _enter(pid: int) -> list[str]:
 
 def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
     """A process that does nothing but to be in a network namespace of its own, which can be joined with those of ``others``."""
-    command = [*_new_namespace(others[0].pid if others else None), "sh", "-c", "echo; exec sleep infinity"]
+    idle = "trap '' TERM; echo; exec sleep infinity"  # after a SIGTERM to the whole job, saving needs the network
+    command = [*_new_namespace(others[0].pid if others else None), "sh", "-c", idle]
     keeper = subprocess.Popen(
         command,
         env=_marked(None),

@@ -14,12 +14,39 @@ PR_SET_PDEATHSIG = 1
 SETTLE_S = 0.1  # until those beside us compute
 
 
-def die_with_parent(parent: int) -> None:
-    """Linux: the kernel kills this process when the thread that made it ends. ``parent`` closes the race at the start."""
+def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
+    """Have Linux send ``by`` to this process when the thread that created it ends.
+
+    ``parent`` is the expected parent's pid, in case it has died already.
+    """
     if sys.platform == "linux":
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, by, 0, 0, 0)
     if os.getppid() != parent:
         os._exit(1)
+
+
+def survive_sigterm() -> None:
+    """Make this process, its forks and their ``multiprocessing`` children ignore SIGTERM.
+
+    Slurm and systemd signal every process of a job, and the launcher needs all of them to save a checkpoint.
+    Programs started through ``subprocess`` keep the default behavior, because exec resets a handler.
+    """
+    from multiprocessing.popen_fork import Popen
+    from multiprocessing.process import BaseProcess
+
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    start = BaseProcess.start
+
+    def start_with_sigterm_blocked(self: BaseProcess) -> None:
+        # A DataLoader worker replaces our handler with a fatal one, but it keeps the inherited mask.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        try:
+            start(self)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    BaseProcess.start = start_with_sigterm_blocked  # type: ignore[method-assign]
+    Popen.terminate = Popen.kill  # type: ignore[method-assign]  # otherwise closing a Pool would hang
 
 
 @contextlib.contextmanager

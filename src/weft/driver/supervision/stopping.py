@@ -27,6 +27,8 @@ class Interrupts:
     signal counts for nothing: torchrun passes on what the terminal has sent us already, and ends us itself in time.
     ``over``: the run has ended, and what is left is to say how: no signal cuts that short. ``pause_at``: the part of its steps
     after which the run stops without a signal.
+
+    SIGTERM counts only as the first signal. Schedulers and wrappers repeat it, and send SIGKILL when time is up.
     """
 
     def __init__(self, lasting: bool = False, pause_at: float | None = None) -> None:
@@ -35,6 +37,7 @@ class Interrupts:
         self.count = 0
         self.training = False
         self.over = False
+        self._signaled = False
         self._before: dict[int, Any] = {}
 
     def __enter__(self) -> Interrupts:
@@ -49,6 +52,9 @@ class Interrupts:
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if number == signal.SIGTERM and self._signaled:
+            return
+        self._signaled = True
         self.count = 1 if self.once else self.count + 1
         if not self.training and not self.over:
             raise Interrupted("stopped before training began: nothing was lost.")

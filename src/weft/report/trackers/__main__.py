@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import traceback
 
 import msgspec
 
 from weft.config import RunFolder
-from weft.machine.child_processes import die_with_parent
+from weft.machine.child_processes import die_with_parent, survive_sigterm
 from weft.machine.descriptors import wait_ready
 from weft.report.history import History
 from weft.report.html import events_of
@@ -23,7 +22,7 @@ from weft.report.trackers.upload_process import MODULE, in_one_line
 def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
     """The other end of ``UploadProcess``: notices go to stdout, and the run's status comes from stdin."""
     die_with_parent(launcher)
-    signal.signal(signal.SIGTERM, lambda *_: None)  # Slurm signals every process; the launcher says when to end
+    survive_sigterm()
     notices = os.dup(1)
     os.dup2(2, 1)  # what the tracker's library prints goes to the log
 
