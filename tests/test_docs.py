@@ -324,7 +324,7 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_links_lead_somewhere() -> None:
-    for page in [*PAGES, ROOT / "ARCHITECTURE.md"]:
+    for page in [*PAGES, ROOT / "ARCHITECTURE.md", ROOT / "SECURITY.md"]:
         for link in re.findall(r"\]\(([^)]+)\)", page.read_text()):
             name, _, anchor = link.partition("#")
             if not name.startswith("http"):

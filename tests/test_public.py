@@ -49,3 +49,13 @@ def test_python_and_the_command_line_have_the_same_settings() -> None:
         assert run[name].default == default, name
         assert (name in resume) == setting.resumes, name
     assert set(run_settings.SETTINGS) == set(SETTING_NAMES)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize(("platform", "system"), [("darwin", "macOS"), ("win32", "Windows")])
+@pytest.mark.parametrize("use", ["runpy.run_module('weft', run_name='__main__')", "weft.Task, weft.run"])
+def test_other_systems_are_told_that_linux_is_required(platform: str, system: str, use: str) -> None:
+    code = f"import runpy, sys; sys.platform = {platform!r}; sys.modules['fcntl'] = None; import weft; {use}"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert f"Weft requires Linux, but this system is {system}." in done.stderr.splitlines()[-1]
+    assert done.returncode == (2 if "runpy" in use else 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from weft.version import __version__ as __version__
@@ -85,9 +86,23 @@ _HOMES = {
 __all__ = ["__version__", *_HOMES]
 
 
+def _require_linux() -> None:
+    """Raise ConfigError on other systems, before an import such as ``fcntl`` fails with a less helpful error."""
+    if sys.platform != "linux":
+        from weft.errors import ConfigError
+
+        system = {"darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
+        raise ConfigError(
+            f"Weft requires Linux, but this system is {system}. Run it in a Linux container or virtual machine, "
+            "or in WSL 2 on Windows."
+        )
+
+
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'weft' has no attribute {name!r}")
+    if _HOMES[name] not in ("weft.errors", "weft.task"):  # a task can be defined, and an error caught, anywhere
+        _require_linux()
     value = getattr(importlib.import_module(_HOMES[name]), name)
     globals()[name] = value
     return value

@@ -2,10 +2,16 @@
 
 import sys
 
+from weft import ConfigError, _require_linux
+
 
 def main() -> None:
     try:
+        _require_linux()
         from weft import cli
+    except ConfigError as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(error.code)
     except KeyboardInterrupt:  # nothing has begun yet
         sys.exit(130)
     cli.main()

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from weft.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.cost import LinkSpeed
 from weft.errors import RunFolderError, cure_of
 from weft.run_origin import Origin
@@ -21,12 +22,16 @@ from weft.shell_commands import weft_command
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Where a task's class is found. ``target`` is "package.module:Class" or "path/to/file.py:Class"; a task given as a
-    live object travels pickled to our own child processes (never over a network) and cannot be resumed by name."""
+    live object travels pickled to our own child processes (never over a network) and cannot be resumed by name.
+
+    ``from_text``: the options were written as on the command line (see ``options.CommandLineOptions``).
+    """
 
     name: str
     target: str = ""
     options: dict[str, Any] = {}
     pickled: bytes = b""
+    from_text: bool = False
 
 
 class Settled(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -97,6 +102,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
     measured: Measured | None = None  # not asked for: found
+
+    def without_pickle(self) -> Config:
+        """Drop the pickled task. Unpickling runs code, so a pickle never goes to or comes from a file or a network."""
+        return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, pickled=b""))
 
     def steps_per_epoch(self, num_examples: int) -> int:
         """Global batches in a pass over the training set; the last may be smaller."""
@@ -245,6 +254,8 @@ class RunFolder:
     def write(self, name: str, value: Any) -> None:
         try:
             text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
+            if is_too_deep(text):
+                raise RunFolderError(f"cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
             write_whole(self.path / name, text + b"\n")
         except OSError as error:
             raise RunFolderError(
@@ -252,12 +263,11 @@ class RunFolder:
             ) from error
 
     def write_config(self, config: Config) -> None:
-        """All but a live task: it would have to be unpickled, and a folder may come from anywhere."""
-        self.write(CONFIG, msgspec.structs.replace(config, task=msgspec.structs.replace(config.task, pickled=b"")))
+        self.write(CONFIG, config.without_pickle())
 
     def config(self) -> Config:
         try:
-            return msgspec.json.decode((self.path / CONFIG).read_bytes(), type=Config)
+            return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
                 f"{str(self.path / CONFIG)!r} is damaged or of another version of Weft: {error}"
@@ -266,7 +276,7 @@ class RunFolder:
     def origin(self) -> Origin:
         """The run's recorded origin; an empty one if the run began before origins were recorded."""
         try:
-            return msgspec.json.decode((self.path / ORIGIN).read_bytes(), type=Origin)
+            return decode_json((self.path / ORIGIN).read_bytes(), Origin)
         except FileNotFoundError:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:
@@ -279,7 +289,7 @@ class RunFolder:
         if not path.is_file():
             return None
         try:
-            return dict(msgspec.json.decode(path.read_bytes()))
+            return dict(decode_json(path.read_bytes()))
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
             raise RunFolderError(f"{str(path)!r} is damaged: {error}. Remove it to resume the run.") from error
 

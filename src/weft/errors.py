@@ -30,14 +30,18 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from weft.safe_text import sanitize
+
 
 class WeftError(Exception):
+    """The base class. Messages often quote user input, so passwords are hidden and control characters escaped."""
+
     code = 1
     told = False  # another process of the run has told the user
 
     def __init__(self, message: str) -> None:
-        super().__init__(message)
-        self.message = message
+        self.message = sanitize(message)
+        super().__init__(self.message)
 
 
 class ConfigError(WeftError, ValueError):
@@ -131,7 +135,8 @@ class MemberFailed(WeftError):
 
     def __init__(self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "") -> None:
         super().__init__(message)
-        self.member, self.cause, self.traceback, self.page = member, cause, traceback, page
+        self.member = member
+        self.cause, self.traceback, self.page = map(sanitize, (cause, traceback, page))
 
 
 class Interrupted(WeftError):
@@ -173,7 +178,7 @@ def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:
     """An error as plain data, so that another process can raise it again."""
     kind = type(error).__name__
     ranks = list(getattr(error, "ranks", ()))
-    return {"kind": kind, "message": str(error), "traceback": traceback, "ranks": ranks}
+    return {"kind": kind, "message": sanitize(str(error)), "traceback": sanitize(traceback), "ranks": ranks}
 
 
 def from_wire(data: dict[str, Any]) -> WeftError:

@@ -57,6 +57,8 @@ from typing import Any
 
 import msgspec
 
+from weft.bounded_json import read_json_lines
+
 VERSION = 1
 
 
@@ -73,7 +75,6 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 _encoder = msgspec.json.Encoder()
-_decoder = msgspec.json.Decoder(Event)
 
 
 class EventLog:
@@ -116,11 +117,7 @@ def cut_torn_line(file: FileIO) -> None:
 
 def read_events(path: Path) -> Iterator[Event]:
     """Events in the order written; a torn last line (the writer was killed, or is still at it) is left out."""
-    with path.open("rb") as file:
-        for line in file:
-            if not line.endswith(b"\n"):
-                return  # its rest may come next, and is no event either
-            yield _decoder.decode(line)
+    return read_json_lines(path, Event)
 
 
 def losses_of(event: Event) -> Iterator[tuple[int, float]]:

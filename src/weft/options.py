@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import math
 import re
 import types
 import typing
@@ -14,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from weft.errors import ConfigError, UnknownName, WeftError
+from weft.safe_text import hide_option
 
 T = TypeVar("T")
 
@@ -23,6 +25,10 @@ class Option(NamedTuple):
     type: str
     default: str
     doc: str
+
+
+class CommandLineOptions(dict[str, Any]):
+    """Task options that were written as text. ``construct`` infers the types that the annotations leave open."""
 
 
 def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
@@ -45,9 +51,10 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
         if isinstance(place.get(last), dict) and "kind" not in place[last]:  # combine.f=2 came before combine=krum
             place, last = place[last], "kind"
         if last in place:
-            raise ConfigError(f"{what} option {key!r} is given twice, {place[last]!r} and {value!r}: leave one out.")
+            first, second = hide_option(key, str(place[last])), hide_option(key, value)
+            raise ConfigError(f"{what} option {key!r} is given twice, {first!r} and {second!r}: leave one out.")
         place[last] = value
-    return result
+    return CommandLineOptions(result) if what == "task" else result
 
 
 def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
@@ -62,6 +69,8 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
             if dot and outer in fields:
                 hint = f"In Python write {{{outer!r}: {{'kind': ..., {inner!r}: ...}}}}."
             raise UnknownName.of(f"option of {what}:", key, fields, hint)
+    if isinstance(raw, CommandLineOptions):
+        raw = {key: _infer_type(value, fields[key][0]) for key, value in raw.items()}
     raw = {key: _nested(fields[key][0], value, f"{key} of {what}") for key, value in raw.items()}
     definitions: dict[str, Any] = {
         name: (annotation, ... if default is inspect.Parameter.empty else default)
@@ -174,6 +183,45 @@ def _dataclass_default(cls: type, name: str, default: Any) -> Any:
 
 
 SEQUENCES = (list, tuple, set, frozenset)
+
+
+WORDS = {"none": None, "true": True, "false": False, "inf": math.inf, "-inf": -math.inf}
+
+
+def parse_literal(text: str, depth: int = 0) -> Any:
+    """Return the None, bool, number, list or quoted string that ``text`` spells, or else ``text`` itself."""
+    if text.lower() in WORDS:
+        return WORDS[text.lower()]
+    if re.fullmatch(r"-?(0|[1-9]\d{0,99})", text):  # "007" is a name
+        return int(text)
+    if re.fullmatch(r"-?(\d+\.\d*|\.\d+|\d+(?=e))(e[-+]?\d+)?", text):
+        return float(text)
+    if text[:1] + text[-1:] == "[]" and depth < 2:
+        return [parse_literal(item.strip(), depth + 1) for item in split_items(text[1:-1]) if item.strip()]
+    return text[1:-1] if len(text) > 1 and text[0] + text[-1] in ("''", '""') else text
+
+
+def split_items(text: str) -> list[str]:
+    """Split at the commas that are not inside brackets."""
+    return re.split(r",(?![^\[]*\])", text)
+
+
+def _infer_type(value: Any, annotation: Any) -> Any:
+    """Convert text that pydantic would accept unchanged: for ``Any``, a bare container, or a union with ``str``."""
+    kinds = typing.get_args(annotation) if _is_union(annotation) else (annotation,)
+    is_open = Any in kinds or object in kinds
+    if isinstance(value, Mapping) and (is_open or dict in kinds):
+        return {key: _infer_type(each, Any) for key, each in value.items()}
+    if not isinstance(value, str):
+        return value
+    literal = parse_literal(value)
+    if is_open or (str in kinds and not isinstance(literal, str) and type(literal) in kinds):
+        return literal
+    if str in kinds and float in kinds and type(literal) is int:
+        return float(literal)
+    if any(kind in SEQUENCES for kind in kinds) and isinstance(items := _from_text(value, annotation), list):
+        return literal if isinstance(literal, list) else [parse_literal(item) for item in items]
+    return value
 
 
 def _from_text(value: Any, annotation: Any) -> Any:

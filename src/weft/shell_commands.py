@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import shlex
 
+from weft.safe_text import hide_option, hide_passwords
+
 
 def weft_command(*words: str | os.PathLike[str]) -> str:
-    """("resume", "my runs/a") -> "weft resume 'my runs/a'": each word arrives as it stands here, whatever is in it."""
+    """("resume", "my runs/a") -> "weft resume 'my runs/a'": words are quoted, and passwords are hidden."""
     return shlex.join(["weft", *(as_argument(word) for word in words)])
 
 
@@ -17,6 +19,8 @@ def join_command(address: str, key: str) -> str:
 
 
 def as_argument(word: str | os.PathLike[str]) -> str:
-    """A path that begins with a dash would be taken for an option."""
-    text = os.fspath(word)
-    return f"./{text}" if isinstance(word, os.PathLike) and text.startswith("-") else text
+    if isinstance(word, str):
+        name, equals, value = word.partition("=")
+        return hide_passwords(word) if "/" in name else name + equals + hide_option(name, value)
+    path = os.fspath(word)
+    return f"./{path}" if path.startswith("-") else path  # it would be taken for an option

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from weft.clusters.base import Exited, MemberSpec, Output, Seat
+from weft.clusters.base import Call, Exited, MemberSpec, Output, Seat
 from weft.clusters.local import Local
 
 pytestmark = pytest.mark.multiprocess
@@ -25,6 +25,24 @@ def speak_and_die(seat: Seat) -> None:
     wait_for(lambda: Path(seat.spec.payload["turn"]).exists())
     print(f"last words of {seat.spec.member}", flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def send_gpu_variables(seat: Seat) -> None:
+    seat.send({name: os.environ.get(name) for name in ("PYTORCH_NVML_BASED_CUDA_CHECK", "CUDA_VISIBLE_DEVICES")})
+
+
+@pytest.mark.parametrize(
+    ("asked", "chosen", "hidden"),
+    [("auto", "", False), ("cpu", "", True), ("auto", "cpu", True), ("auto", "cuda", False)],
+)
+def test_workers_detect_gpus_as_plain_torch_does_unless_they_use_the_cpu(asked: str, chosen: str, hidden: bool) -> None:
+    """The NVML check reports GPUs that torch cannot use with an old driver, and then every Adam step fails."""
+    with Local().open([]) as session:
+        call = Call(session, print)
+        payload = {"config": {"device": asked}, "facts": {"device": chosen} if chosen else None}
+        assert not call(f"{__name__}:send_gpu_variables", payload).failed
+    expected = {name: os.environ.get(name) for name in call.reply}
+    assert call.reply == expected | ({"CUDA_VISIBLE_DEVICES": ""} if hidden else {})
 
 
 def wait_for(true) -> None:

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import socket
+import ssl
 import stat
 from pathlib import Path
 
 import pytest
 import torch
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 from tests.support.endpoints import Mesh, in_thread
 from tests.support.tiers import rest_full
 
 from weft.comm.collectives import RingLink
 from weft.comm.endpoint import Endpoint
 from weft.comm.tcp import TcpEndpoint, listen
-from weft.comm.tls import context_of, make_key
+from weft.comm.tls import SecureSocket, context_of, make_key
 from weft.errors import ConfigError, DeadlineExceeded
 
 
@@ -47,6 +52,44 @@ def test_nobody_else_gets_in(tmp_path: Path, key: str, holds: str) -> None:
     for wait in waits:
         with pytest.raises(DeadlineExceeded, match="no connection with member"):
             wait()
+
+
+def issue(path: Path, authority: Path) -> str:
+    """Write a bundle of a new key, its certificate and the certificate of the ``authority`` that signed it."""
+    signer = serialization.load_pem_private_key(authority.read_bytes(), None)
+    parent = x509.load_pem_x509_certificate(authority.read_bytes())
+    key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, path.name)])
+    validity = (parent.not_valid_before_utc, parent.not_valid_before_utc + datetime.timedelta(days=3))
+    own = x509.CertificateBuilder(parent.subject, name, key.public_key(), x509.random_serial_number(), *validity)
+    secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    path.write_bytes(secret + own.sign(signer, hashes.SHA256()).public_bytes(pem) + parent.public_bytes(pem))
+    return str(path)
+
+
+@pytest.mark.parametrize("side", ["server", "client"])
+@pytest.mark.parametrize(("own", "other"), [("a", "a"), ("a", "b"), ("a", "authority"), ("authority", "a")])
+def test_only_the_own_certificate_is_trusted(tmp_path: Path, key: str, side: str, own: str, other: str) -> None:
+    keys = {"authority": key, **{name: issue(tmp_path / name, Path(key)) for name in "ab"}}
+    accepts_anyone = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if side == "server" else ssl.PROTOCOL_TLS_SERVER)
+    accepts_anyone.check_hostname, accepts_anyone.verify_mode = False, ssl.CERT_NONE
+    accepts_anyone.load_cert_chain(keys[other])
+    ours, theirs = socket.socketpair()
+    theirs.settimeout(30)
+
+    def peer() -> bytes:
+        with contextlib.suppress(OSError), accepts_anyone.wrap_socket(theirs, server_side=side == "client") as sock:
+            return sock.recv(5)
+        return b""
+
+    received = in_thread(peer)
+    with contextlib.closing(SecureSocket(ours, keys[own], server_side=side == "server")) as secure:
+        secure.settimeout(30)
+        with contextlib.nullcontext() if own == other else pytest.raises(ssl.SSLCertVerificationError):
+            secure.sendall(b"model")
+        if own == other:
+            assert received() == b"model"
+    assert own == other or received() == b""
 
 
 def test_what_travels_cannot_be_read(key: str) -> None:

@@ -136,12 +136,7 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
         ({"to": "safetensor"}, UnknownName, "unknown format 'safetensor'. Did you mean 'safetensors'"),
         ({"output": "."}, ConfigError, "is a folder"),
         ({"output": "dangling/m.safetensors"}, CheckpointError, "cannot write dangling/m.safetensors"),
-        pytest.param(
-            {"output": "file/m.safetensors"},
-            CheckpointError,
-            "cannot write file/m.safetensors",
-            marks=pytest.mark.xfail(raises=NotADirectoryError, reason="removing the partial file hides the error"),
-        ),
+        ({"output": "file/m.safetensors"}, CheckpointError, "cannot write file/m.safetensors"),
     ],
 )
 def test_what_cannot_be_is_refused(

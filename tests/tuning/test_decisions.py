@@ -14,8 +14,10 @@ from tests.support.few_examples import few_examples
 import weft
 from weft.comparison.folder import code_of
 from weft.config import Config, TaskRef
+from weft.driver.request import refer
 from weft.errors import ConfigError
-from weft.tasks.digits import Digits
+from weft.task_loading import load_task
+from weft.tasks.digits import Digits, DigitsMLP
 from weft.tuning import halving
 from weft.tuning.definition import Definition, Request
 from weft.tuning.goals import Goal, pareto_front, parse_goals
@@ -24,7 +26,7 @@ from weft.tuning.request import name_task
 from weft.tuning.resources import Allocation, Resources, gpu_names
 from weft.tuning.results import Result, Trial
 from weft.tuning.sampling import propose
-from weft.tuning.space import Dimension, grid, parse_dimension, with_owner
+from weft.tuning.space import Dimension, grid, option_types, parse_dimension, with_owner
 
 LOSS = [Goal("loss", "min")]
 OF_TASK = {"lr": "float", "noise": "float", "width": "int", "widths": "int,...", "start": "int", "bias": "bool"}
@@ -46,6 +48,7 @@ def space_of(**given: Any) -> list[Dimension]:
         ("lr", "0.1", "leaves nothing to choose"),
         ("lr", [], "lacks a value"),
         ("lr", "1,1.0", "a value twice"),
+        ("lr", [abs, round], "cannot be a choice"),
         ("lr", (1, 2, 3), "give choices as a list"),
         ("width", "0.5..4", "takes whole numbers"),
         ("compress", "1..4", "has no range"),
@@ -65,6 +68,46 @@ def test_values_are_of_the_type_of_their_option() -> None:
     typed = space_of(bias=[True, False], clip_norm="none,0.5", every="5,epoch", compress="none,int8")
     assert [each.choices for each in typed] == [(True, False), (None, 0.5), (5, "epoch"), ("none", "int8")]
     assert widths.choices == parse_dimension("widths", [[64, 32], [8]]).choices == ("[64,32]", "[8]")
+
+
+class Loose(Digits):
+    def __init__(self, untyped=None, sizes=(1,), mixed: float | str = "auto", optional: str | None = "a", text="a"):
+        self.options = {"untyped": untyped, "sizes": sizes, "mixed": mixed, "optional": optional, "text": text}
+
+
+@pytest.mark.parametrize(
+    ("name", "choices"),
+    [
+        ("untyped", [None, 0.5, 1e-07, -3, True, "relu", "007", "1,2", math.inf]),
+        ("untyped", [[64, 32], [], [None, "a"]]),
+        ("sizes", [(64, 32), (0.5,)]),
+        ("mixed", [0.5, "auto"]),
+        ("optional", [None, "5"]),
+        ("text", ["none", "5"]),
+    ],
+)
+def test_trials_receive_the_choices_that_were_given(name: str, choices: list[Any]) -> None:
+    space = [with_owner(parse_dimension(name, choices), option_types(Loose), ["allreduce"])]
+    definition = Definition(request=Request(task=f"{__name__}:Loose"), space=space)
+    for point, choice in zip(grid(space, 20) or (), choices, strict=True):
+        for task_class in (Loose, None):
+            assert repr(load_task(definition.arguments(point).config(task_class).task).options[name]) == repr(choice)
+        assert (point[name] is None) == (choice is None)
+
+
+def test_a_string_from_python_stays_a_string() -> None:
+    assert load_task(refer(f"{__name__}:Loose", {"untyped": "5"})).options["untyped"] == "5"
+
+
+@pytest.mark.multiprocess
+def test_none_is_rejected_for_a_string_option(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="does not allow None"):
+        weft.tune(Named, {"label": [None, "b"]}, steps=1, study=tmp_path / "study")
+
+
+class Named(DigitsMLP):
+    def __init__(self, label="a"):
+        super().__init__()
 
 
 def test_an_option_is_searched_and_set_only_under_a_pattern_that_has_it() -> None:

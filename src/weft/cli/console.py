@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from rich.console import Console
-
 from weft.report.run_display import RunDisplay
+from weft.report.safe_console import SafeConsole
+from weft.safe_text import escape_controls
 
 READER_GONE = 141  # exit status, as shells tell of SIGPIPE
 
 
-class PipedConsole(Console):
+class PipedConsole(SafeConsole):
     """Where the reader goes away (`weft run ... | head`), the command ends; a run stops as after Ctrl-C, and saves."""
 
     def on_broken_pipe(self) -> None:
@@ -66,6 +66,11 @@ def open_terminal(as_json: bool, quiet: bool) -> Iterator[Terminal]:
     except BaseException as error:
         terminal.leave(error)
         raise
+
+
+def echo(text: object, stderr: bool = False) -> None:
+    """Print plain text, with control characters escaped."""
+    print(escape_controls(str(text)), file=sys.stderr if stderr else sys.stdout)
 
 
 def print_json(value: dict[str, Any]) -> None:

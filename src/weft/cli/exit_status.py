@@ -12,6 +12,7 @@ import typer
 
 from weft.cli.console import READER_GONE, PipedConsole, discard_output, print_json
 from weft.errors import ConfigError, RunFolderError, WeftError, cure_of
+from weft.safe_text import sanitize
 from weft.shell_commands import weft_command
 
 FIRST_WORD_S = 5.0  # rank 0's, before another rank tells of an error
@@ -68,7 +69,7 @@ def _refuse(error: typer.TyperException) -> int:
         command, context = [context.info_name, *command], context.parent
     text += "" if text.endswith("?") else "."
     _tell(ConfigError(f"{text} All that is possible: {weft_command(*command, '--help')}"))
-    _print_error(text, "UsageError")
+    _print_error(sanitize(text), "UsageError")
     return error.exit_code
 
 

@@ -12,7 +12,7 @@ from weft.cli.arguments import (
     Json,
     RunArgument,
 )
-from weft.cli.console import print_json
+from weft.cli.console import echo, print_json
 from weft.config import RunFolder
 
 
@@ -28,9 +28,9 @@ def diff(
     if json_:
         print_json({"max_abs": found.max_abs, "name": found.name, "relative_to_norm": found.relative_to_norm})
     elif not found.name:
-        print("largest difference 0: all parameters are equal")
+        echo("largest difference 0: all parameters are equal")
     else:
-        print(
+        echo(
             f"largest difference {found.max_abs:.3g} (in {found.name}), {found.relative_to_norm:.3g} of the global norm of {run_a}"
         )
 
@@ -52,11 +52,11 @@ def export(
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
-        print(f"warning: skipped a damaged checkpoint: {why}", file=sys.stderr)
+        echo(f"warning: skipped a damaged checkpoint: {why}", stderr=True)
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:
-        print(f"{done.path}  step {done.step}  {done.num_tensors} tensors  {done.bytes / 1e6:.2f} MB")
+        echo(f"{done.path}  step {done.step}  {done.num_tensors} tensors  {done.bytes / 1e6:.2f} MB")
 
 
 def suggest(
@@ -68,12 +68,12 @@ def suggest(
 
     ask = suggester(run_dir)
     if text is not None:
-        print("  ".join(ask(text)))
+        echo("  ".join(ask(text)))
         return
     typed = sys.stdin.isatty()
     print("> " * typed, end="", flush=True)
     for line in sys.stdin:
-        print("  ".join(ask(line)))
+        echo("  ".join(ask(line)))
         print("> " * typed, end="", flush=True)
 
 
@@ -86,7 +86,7 @@ def report(
     """Write a page that explains a run. Curves, where time went, what travelled, what happened; it opens offline."""
     from weft.report.html import write_report
 
-    print(write_report(run_dir, out))
+    echo(write_report(run_dir, out))
 
 
 def trace(
@@ -101,7 +101,7 @@ def trace(
     from weft.report.trace import merge
 
     folder = RunFolder.open(run_dir)
-    print(merge(folder.path / SPANS, out or folder.path / TRACE, read_events(folder.events)))
+    echo(merge(folder.path / SPANS, out or folder.path / TRACE, read_events(folder.events)))
 
 
 def ckpt_list(run_dir: RunArgument) -> None:
@@ -109,7 +109,7 @@ def ckpt_list(run_dir: RunArgument) -> None:
     folder = RunFolder.open(run_dir)
     from weft.finished_run.checkpoint_list import describe_checkpoints
 
-    print("\n".join(describe_checkpoints(folder)) or "no checkpoints yet")
+    echo("\n".join(describe_checkpoints(folder)) or "no checkpoints yet")
 
 
 def ckpt_verify(run_dir: RunArgument) -> None:
@@ -121,8 +121,8 @@ def ckpt_verify(run_dir: RunArgument) -> None:
     for path in paths:
         problems = checkpoint.verify(path)
         bad += bool(problems)
-        print(f"{path}  {'good' if not problems else 'DAMAGED: ' + '; '.join(problems)}")
+        echo(f"{path}  {'good' if not problems else 'DAMAGED: ' + '; '.join(problems)}")
     if not paths:
-        print("no checkpoints yet")
+        echo("no checkpoints yet")
     if bad:
         raise typer.Exit(1)

@@ -83,6 +83,12 @@ class MemberSpec:
     incarnation: int = 0  # how many were in its place before
     imports: tuple[str, ...] = ()  # modules that it will need: best imported once, before members are forked
 
+    @property
+    def device(self) -> str:
+        """The device type that the preflight chose, or before that the one that the config asks for."""
+        source = self.payload.get("facts") or self.payload.get("config") or {}
+        return str(source.get("device", "auto"))
+
 
 class Seat(ABC):
     """What a member sees of its cluster."""

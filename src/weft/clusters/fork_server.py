@@ -48,6 +48,7 @@ STOP = signal.SIGUSR1
 ASK = signal.SIGUSR2  # a member answers with its stack, also from within a call that never returns
 ASK_S = 0.5  # until those that have not answered count as silent
 QUIET_S = 0.05  # of silence: what was written is whole
+NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 class GroupTransport:
@@ -473,11 +474,19 @@ class ForkServer:
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
     """Modules live for ever, so no garbage is looked for among them: not while they are made, which would take a fifth longer, and not by members
-    later, so that they stay shared memory."""
+    later, so that they stay shared memory.
+
+    A module may look for GPUs when it is imported, which must not initialize CUDA before a fork. The NVML check avoids
+    that, but it also counts GPUs whose driver torch cannot use, so workers must not inherit it.
+    """
     gc.disable()
+    was_set = NVML_CHECK in os.environ
+    os.environ.setdefault(NVML_CHECK, "1")
     try:
         yield
     finally:
+        if not was_set:
+            os.environ.pop(NVML_CHECK, None)
         gc.freeze()
         gc.enable()
 
@@ -506,6 +515,8 @@ def run_child(
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+        if spec.device == "cpu":  # otherwise torch's optimizers create a CUDA context in every CPU worker
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
         if standing is not None:
             standing.enter()
         resolve(spec.entry)(ForkedSeat(spec, pipe, transports, board, kept, answers))

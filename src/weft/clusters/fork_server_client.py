@@ -42,7 +42,6 @@ class ProcessSession(Session):
         # BLAS and OpenMP make their threads when first loaded; the fork server must have none
         own = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
         own[HASH_SEED] = str(hash_seed)
-        own["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # asking for GPUs must not start CUDA before a fork
         if "OMP_WAIT_POLICY" not in os.environ:
             # else a thread looks for more work for 3 ms, on a core that another member needs
             own["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")

@@ -56,7 +56,7 @@ class Pipe:
                 break
             try:
                 messages.append(self._decode(bytes(self._buffer[4 : 4 + length])))
-            except msgspec.DecodeError as error:
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise Closed(f"it sent garbage: {error}") from error
             del self._buffer[: 4 + length]
         return messages

@@ -49,6 +49,7 @@ from weft.cost import HIERARCHICAL
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Incompatible, MemberFailed, from_wire, to_wire
 from weft.machine.child_processes import die_with_parent
 from weft.run_origin import Surroundings
+from weft.safe_text import escape_controls
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 NEEDED = (*NUMBERS, "MASTER_ADDR", MARK)
@@ -505,7 +506,7 @@ class Follower(TorchrunSession):
             if command["here"] != here():  # its own place on this host: whoever chose it goes on doing so
                 wanted = msgspec.structs.replace(wanted, folder="")
             for note in self.surround(wanted):
-                print(f"rank {self.place.rank}: {note}", file=sys.stderr)
+                print(f"rank {self.place.rank}: {escape_controls(note)}", file=sys.stderr)
             return
         else:
             assert command["do"] in ("signal", "ask"), command["do"]

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 
+from weft.bounded_json import decode_json
 from weft.comm import framing
 from weft.comm.framing import Head, Kind, Meta
 from weft.comm.link import DEADLINE_S, late_error, name_ranks
@@ -455,7 +456,7 @@ def error_in(goodbye: Head) -> CommError | None:
     if not goodbye.meta:
         return None
     try:
-        data = msgspec.json.decode(framing.decode_meta(goodbye.meta).tag)
+        data = decode_json(framing.decode_meta(goodbye.meta).tag.encode())
         error = from_wire(data)
     except (msgspec.MsgspecError, KeyError, TypeError, AttributeError) as reason:
         raise CommError(f"a goodbye that cannot be read: {reason}") from reason

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime
 import os
+import re
 import select
 import socket
 import ssl
@@ -15,11 +16,13 @@ import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
+from typing import cast
 
 from weft.errors import ConfigError
 
 YEARS = 10
 RECORD_BYTES = 16 << 10  # of plain text, at most, in a record of TLS
+CERTIFICATE = re.compile(r"^-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL | re.MULTILINE)
 
 
 def make_key(path: Path) -> None:
@@ -56,18 +59,39 @@ def make_key(path: Path) -> None:
         raise ConfigError(f"{path} cannot be written: {error.strerror}.") from error
 
 
+class _PinnedContext(ssl.SSLContext):
+    certificate: bytes  # DER
+
+
+class _PinnedSocket(ssl.SSLSocket):
+    """A socket whose handshake fails unless the peer presents the same certificate as this side."""
+
+    def do_handshake(self, block: bool = False) -> None:
+        super().do_handshake(block)
+        # OpenSSL also accepts certificates that ours has signed.
+        if self.getpeercert(binary_form=True) != cast(_PinnedContext, self.context).certificate:
+            raise ssl.SSLCertVerificationError("the peer has a different key file")
+
+
 @cache
 def context_of(path: str, server_side: bool) -> ssl.SSLContext:
-    """Raises ConfigError if the file cannot be used."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
+    """Return a context that trusts only the first certificate in the key file, and no authority that follows it.
+
+    Raises ConfigError if the file cannot be used.
+    """
+    context = _PinnedContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the certificate need not be self-signed
+    context.sslsocket_class = _PinnedSocket
     try:
         context.load_cert_chain(path)
-        context.load_verify_locations(path)
-    except (OSError, ssl.SSLError) as error:
-        why = "is no key file" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
+        own, *_ = CERTIFICATE.findall(Path(path).read_text("latin-1"))
+        context.certificate = ssl.PEM_cert_to_DER_cert(own)
+        context.load_verify_locations(cadata=context.certificate)
+    except (OSError, ValueError) as error:
+        why = "is no key file" if isinstance(error, ssl.SSLError | ValueError) else f"cannot be read: {error.strerror}"
         raise ConfigError(f"key={path!r} {why}. `weft key FILE` makes one.") from error
     return context
 
@@ -78,6 +102,7 @@ class SecureSocket:
     def __init__(self, sock: socket.socket, key: str, server_side: bool) -> None:
         sock.setblocking(False)
         self._timeout_s = 0.0
+        self._verified = False
         self._ssl = context_of(key, server_side).wrap_socket(
             sock, server_side=server_side, do_handshake_on_connect=False
         )
@@ -97,14 +122,22 @@ class SecureSocket:
         """Set the timeout of ``sendall``."""
         self._timeout_s = seconds
 
+    def _verify(self) -> None:
+        """Continue the handshake. Reads and writes would do so implicitly, but without comparing the certificates."""
+        if not self._verified:
+            self._ssl.do_handshake()
+            self._verified = True
+
     def recv_into(self, buffer: memoryview | bytearray) -> int:
         try:
+            self._verify()
             return self._ssl.recv_into(buffer)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
 
     def recv(self, most: int) -> bytes:
         try:
+            self._verify()
             return self._ssl.recv(most)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
@@ -126,6 +159,7 @@ class SecureSocket:
     def _send(self, view: memoryview) -> int:
         self.awaits_read = False
         try:
+            self._verify()
             return self._ssl.send(view)
         except ssl.SSLWantReadError:
             self.awaits_read = True

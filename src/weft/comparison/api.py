@@ -85,7 +85,7 @@ def compare(
     race = parse_target(target) if target is not None else None
     entries = parse_entries(patterns, workers)
     name = task if isinstance(task, str) else type(task).__name__
-    options = dict(task_options or {})
+    options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
     place = place_for(network, task, options, workers)
     code = code_of(task)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from weft.bounded_json import decode_json
 from weft.comparison.results import Comparison
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
@@ -123,6 +124,6 @@ def read(folder: Path) -> Comparison | None:
     if not path.is_file():
         return None
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Comparison)
+        return decode_json(path.read_bytes(), Comparison)
     except msgspec.MsgspecError as error:
         raise RunFolderError(f"{str(path)!r} is damaged or of another version of Weft: {error}") from error

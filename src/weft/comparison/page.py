@@ -26,6 +26,7 @@ from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
 from weft.report.html_elements import html_table, note
 from weft.run_settings import SETTINGS
+from weft.safe_text import hide_options
 from weft.shell_commands import weft_command
 from weft.version import __version__
 
@@ -203,7 +204,7 @@ def settings(found: Comparison) -> Markup:
     parts = list[Markup]()
     if command := repeat(found, configs):
         parts.append(Markup("<p>The same again:</p><pre>{}</pre>").format(command))
-    given = {"task": found.task, **{f"task: {name}": value for name, value in found.task_options.items()}}
+    given = {"task": found.task, **{f"task: {name}": value for name, value in hide_options(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
         better, source = (
@@ -219,6 +220,7 @@ def settings(found: Comparison) -> Markup:
     parts.append(html_table(["entry", "pattern", "its options", "runs"], own))
     if configs:
         first = next(iter(configs.values()))
+        first = {**first, "task": first["task"] | {"options": hide_options(first["task"]["options"])}}
         rows = [(name, _text(value)) for name, value in first.items() if name not in OWN]
         parts.append(
             Markup("<details><summary>All settings of the runs</summary>{}</details>").format(

@@ -9,6 +9,8 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from weft.safe_text import hide_options
+
 Direction = Literal["min", "max"]
 NOT_REACHED = math.inf
 
@@ -194,7 +196,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def as_json(self) -> dict[str, Any]:
         """All that is known, with the figures of the table for each row."""
-        whole: dict[str, Any] = msgspec.to_builtins(self)
+        whole: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
         for row, plain in zip(self.rows, whole["rows"], strict=True):
             plain.update(figures(row, self.goal))
         return whole

@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from weft.bounded_json import TOO_DEEP, is_too_deep
 from weft.data.column_types import REASON, ColumnTypes, TextColumns
 from weft.data.columns import Columns, Lazy
 from weft.data.encodings import AUTO, is_valid, not_utf8
@@ -248,7 +249,8 @@ class JsonLines(Lines):
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
         super().check(data, part, text, path)
         try:
-            return len(JSON_LINES.decode_lines(data))
+            if not is_too_deep(data):
+                return len(JSON_LINES.decode_lines(data))
         except msgspec.DecodeError:
             pass
         count, before = 0, lines_before(text, part.begin)
@@ -260,6 +262,8 @@ class JsonLines(Lines):
 
     @staticmethod
     def _check_line(line: bytes, number: int, path: str) -> None:
+        if is_too_deep(line):
+            raise DataError(f"{path}, line {number}: {TOO_DEEP}. Flatten the record, or remove the line.")
         try:
             json.loads(line)  # takes NaN, which others write too
         except ValueError as error:

@@ -226,7 +226,7 @@ class Visit:
 
     def own(self, config: Config) -> Config:
         """With what is ours. Nothing that came over the network is unpickled."""
-        task = refer(self.task, {}) if self.task is not None else msgspec.structs.replace(config.task, pickled=b"")
+        task = refer(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
             raise ConfigError(f"cannot join the run at {self.address}: it does not say where its task is found.")
         changed: dict[str, Any] = {"task": task}

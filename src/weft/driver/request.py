@@ -16,6 +16,7 @@ from weft.config import Config, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.task_pickling import pickled
 from weft.errors import ConfigError, TaskError, UnknownName
+from weft.options import CommandLineOptions
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
@@ -113,9 +114,10 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
 
         check_task(task)
         return TaskRef(name=type(task).__name__, pickled=pickled(task))
+    from_text = isinstance(options, CommandLineOptions)
     if task in tasks.TASKS:
         tasks.check_file(task, options)
-        return TaskRef(name=task, target=tasks.TASKS[task].target, options=dict(options))
+        return TaskRef(name=task, target=tasks.TASKS[task].target, options=dict(options), from_text=from_text)
     from weft.task_loading import check_file, find_class
 
     if task.endswith(":") or ":" not in task:
@@ -129,7 +131,7 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         )
     if place.endswith(".py"):
         place = str(check_file(place).resolve())  # a resume may start elsewhere
-    return TaskRef(name=name, target=f"{place}:{name}", options=dict(options))
+    return TaskRef(name=name, target=f"{place}:{name}", options=dict(options), from_text=from_text)
 
 
 def unknown_task(name: str) -> NoReturn:

@@ -46,7 +46,8 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) ->
 
 def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
     """As a worker makes it: ``model()`` may need what ``data()`` has found. The caller's random numbers go on as they were."""
-    with contextlib.ExitStack() as at_end, host_state_kept(), torch.random.fork_rng(range(torch.cuda.device_count())):
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)  # an old driver counts unusable GPUs
+    with contextlib.ExitStack() as at_end, host_state_kept(), torch.random.fork_rng(gpus):
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
                 raise RunFolderError(

@@ -7,6 +7,7 @@ model.load_state_dict(safetensors.torch.load_file(path)) does too. torch keeps a
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -86,7 +87,8 @@ def export(
     except (SafetensorError, RuntimeError) as error:  # as the two libraries tell of a disk that refuses
         raise CheckpointError(f"cannot write {path}: {error}. Free space, or choose another output.") from error
     finally:
-        partial.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # its folder may be what could not be created
+            partial.unlink()
     return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
 
 

@@ -8,14 +8,13 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, Self
 
-from rich.console import Console
-
 from weft.errors import ConfigError
 from weft.events import Event
 from weft.plan import Plan
 from weft.report.exporters import Observer, OnlyWarnings
 from weft.report.notebook import cell_console, in_notebook
 from weft.report.run_display import RunDisplay, is_terminal
+from weft.report.safe_console import SafeConsole
 
 METHODS = ("on_plan", "on_event", "on_output", "on_idle")
 
@@ -74,4 +73,4 @@ def _open_display() -> RunDisplay | None:
         return None
     if in_notebook():
         return RunDisplay(cell_console(), notebook=True)
-    return RunDisplay(Console(stderr=True)) if is_terminal(sys.stderr) else None
+    return RunDisplay(SafeConsole(stderr=True)) if is_terminal(sys.stderr) else None

@@ -15,6 +15,7 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers import UPLOADED, check_trackers, trackers_of
 from weft.report.trackers.upload_process import Uploads
+from weft.safe_text import sanitize
 from weft.tracebacks import PACKAGE
 
 
@@ -51,7 +52,7 @@ class OnlyWarnings(Silent):
 
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":
-            warnings.warn(event.values["text"], stacklevel=_to_the_caller())
+            warnings.warn(sanitize(event.values["text"]), stacklevel=_to_the_caller())
 
 
 def _to_the_caller() -> int:

@@ -12,6 +12,7 @@ import jinja2
 import msgspec
 from markupsafe import Markup, escape
 
+from weft.bounded_json import decode_json
 from weft.config import PLAN, REPORT, Config, RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
@@ -26,7 +27,8 @@ from weft.report.page.resource_usage import resource_usage
 from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
-from weft.report.redaction import HIDDEN, Redaction
+from weft.report.redaction import Redaction
+from weft.safe_text import HIDDEN
 from weft.shell_commands import weft_command
 from weft.version import __version__
 
@@ -75,7 +77,7 @@ def render(folder: RunFolder, ended: bool = False) -> str:
 def read_plan(folder: RunFolder) -> Plan | None:
     path = folder.path / PLAN
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Plan)
+        return decode_json(path.read_bytes(), Plan)
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:

@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.live import Live
 
 from weft.plan import Plan
+from weft.report.safe_console import SafeConsole
 from weft.report.terminal import LiveView
 
 WIDTH = 100
@@ -27,7 +28,7 @@ def in_notebook() -> bool:
 
 def cell_console() -> Console:
     """Prints to stdout, where a notebook shows colours; stderr would have the look of an error."""
-    return Console(force_jupyter=False, force_terminal=False, color_system="standard", width=WIDTH)
+    return SafeConsole(force_jupyter=False, force_terminal=False, color_system="standard", width=WIDTH)
 
 
 class CellOutput(Live):
@@ -40,7 +41,7 @@ class CellOutput(Live):
 
     def refresh(self) -> None:
         if self._handle is not None:
-            page = Console(file=io.StringIO(), record=True, force_jupyter=False, width=WIDTH)
+            page = SafeConsole(file=io.StringIO(), record=True, force_jupyter=False, width=WIDTH)
             page.print(self.get_renderable())
             html = page.export_html(clear=False, code_format=HTML, inline_styles=True)
             self._handle.update({"text/plain": page.export_text(), "text/html": html}, raw=True)

@@ -6,7 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-HIDDEN = "***"
+from weft.safe_text import HIDDEN, URL_PASSWORD
+
 #: By whole words, so that "hf_token" is a secret and "tokenizer" and "max_tokens" are not.
 SECRET_NAME = re.compile(
     r"(^|_)((secrets?|credentials?|auth|authorization)(_|$)|(pwd|pass|key)$)|passw|passphrase|(token|apikey)$"
@@ -41,6 +42,7 @@ class Redaction:
         if not isinstance(value, str):
             return value
         if "://" in value:
+            value = URL_PASSWORD.sub(lambda m: m[1] + self._hide(m[2]), value)
             value = IN_URL.sub(lambda m: (m[1] or m[3]) + self._hide(m[2] or m[4]), value)
         return ASSIGNED.sub(lambda m: m[1] + self._hide(m[2]) if is_secret(m[1]) else m[0], value)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from weft.bounded_json import read_json_lines
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
@@ -35,8 +36,6 @@ MARKED = {"failed", "restarted", "resumed", "saved", "warning", "stopped", "fini
 COUNTERS = {"cpu_percent", "rss_bytes", "gpu_bytes", "gpu_percent"}
 
 _encode = msgspec.json.Encoder().encode
-_decode_header = msgspec.json.Decoder(Header).decode
-_decode_spans = msgspec.json.Decoder(list[Span]).decode
 
 
 class TraceWriter:
@@ -61,19 +60,12 @@ class TraceWriter:
 
 def read_header(path: Path) -> Header | None:
     """The header of a process's span file; None if its writer was killed before it finished the first line."""
-    with path.open("rb") as file:
-        line = file.readline()
-    return _decode_header(line) if line.endswith(b"\n") else None
+    return next(read_json_lines(path, Header), None)
 
 
 def read_spans(path: Path) -> Iterator[list[Span]]:
     """In the order they ended, some at a time; a torn last line (the writer was killed) is left out."""
-    with path.open("rb") as file:
-        file.readline()
-        for line in file:
-            if not line.endswith(b"\n"):
-                return  # its rest may come next
-            yield _decode_spans(line)
+    return read_json_lines(path, list[Span], skip=1)
 
 
 def shifts(clocks: Iterable[Clock]) -> dict[str, float]:

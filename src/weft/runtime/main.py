@@ -16,6 +16,7 @@ import msgspec
 import torch
 
 from weft import events, validation
+from weft.bounded_json import decode_json
 from weft.clusters.base import Seat, resolve
 from weft.comm.endpoint import Endpoint
 from weft.comm.fault_injection import Fault, FaultyLink, strike
@@ -87,7 +88,7 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
     if not run_dir or not path.is_file():
         return {}
     try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, Index])
+        return decode_json(path.read_bytes(), dict[str, Index])
     except (msgspec.MsgspecError, OSError) as error:
         raise RunFolderError(f"{path} cannot be read: {error}. Remove it: the data is then counted again.") from error
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName, WeftError
-from weft.options import construct
+from weft.options import CommandLineOptions, construct
 from weft.shell_commands import weft_command
 from weft.task import Task
 from weft.task_loading.task_source import REQUIRED, source_of, task_names
@@ -44,13 +44,15 @@ def load_task(ref: TaskRef) -> Task:
         with _importing():
             task = cloudpickle.loads(ref.pickled)
     else:
-        task = construct(load_class(ref.target), ref.options, f"task {ref.name!r}")
+        options = CommandLineOptions(ref.options) if ref.from_text else ref.options
+        task = construct(load_class(ref.target), options, f"task {ref.name!r}")
     check_task(task)
     assert isinstance(task, Task)
     return task
 
 
 def load_class(target: str) -> type:
+    """Import the class that ``target`` names. Raises TaskError unless it derives from ``Task``."""
     place, colon, name = target.rpartition(":")
     if not colon:
         raise TaskError(f"task {target!r} names no class: write path/to/file.py:MyTask or package.module:MyTask.")
@@ -62,6 +64,8 @@ def load_class(target: str) -> type:
         tasks = [k for k, v in classes.items() if issubclass(v, Task)]
         hint = "" if classes else f"It defines no class: write one, class {name or 'Mine'}(weft.Task)."
         raise UnknownName.of(f"task class in {place}:", name, tasks or classes, hint)
+    if not issubclass(found, Task):  # the name may come from a run folder, and a constructor can do anything
+        raise _not_a_task(found)
     return found
 
 
@@ -112,10 +116,12 @@ def check_task(task: Any) -> None:
     if missing:
         raise TaskError(f"{type(task).__name__} is no task: it has no method {', '.join(missing)}. See weft.Task.")
     if not isinstance(task, Task):
-        raise TaskError(
-            f"{type(task).__name__} does not derive from weft.Task: write class {type(task).__name__}(weft.Task)."
-        )
+        raise _not_a_task(type(task))
     check_arguments(task)
+
+
+def _not_a_task(cls: type) -> TaskError:
+    return TaskError(f"{cls.__name__} does not derive from weft.Task: write class {cls.__name__}(weft.Task).")
 
 
 #: By method, what it is called with.

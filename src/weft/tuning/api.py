@@ -22,6 +22,7 @@ from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderErr
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
 from weft.shell_commands import weft_command
+from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import Definition, Request
 from weft.tuning.importance import importance
 from weft.tuning.preflight import count_gpus, define
@@ -30,7 +31,7 @@ from weft.tuning.resources import Resources, gpu_names
 from weft.tuning.results import Study
 from weft.tuning.runner import Runner
 from weft.tuning.search import Search, common_failure
-from weft.tuning.space import parse_dimension
+from weft.tuning.space import check_none_accepted, parse_dimension
 from weft.tuning.storage import JOURNAL, LOCKS, Storage, is_url
 from weft.tuning.watcher import Watcher
 
@@ -100,6 +101,7 @@ def tune(
         storage, definition = _open(request, str(study or ""), run_dir, show)
         if definition is None:
             definition = runners[0].submit(partial(define, request, dimensions, task_class)).result()
+            check_none_accepted(definition.space, space or {})
         if not show:
             definition = _join(storage, definition, request, counts)
             with contextlib.chdir(definition.cwd if os.path.isdir(definition.cwd) else "."):
@@ -134,7 +136,8 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
 def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) -> tuple[Storage, Definition | None]:
     """Nothing is written yet. None: the study is new."""
     if is_url(study):
-        own = Path("runs") / f"tune-{hashlib.blake2b(study.encode(), digest_size=4).hexdigest()}"
+        url = DatabaseURL(study)  # a digest of the password would let others test guesses
+        own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
         storage = Storage(Path(run_dir or own).absolute(), study)
     elif study and run_dir:
         raise ConfigError(f"--study {study} is the folder of its trials, too: --run-dir goes with a database URL.")

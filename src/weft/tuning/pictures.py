@@ -14,7 +14,7 @@ from weft.report.formatting import format_metric, format_share
 from weft.report_data import Chart, Line
 from weft.tuning.goals import BYTES, SECONDS, Goal
 from weft.tuning.results import Study, Trial
-from weft.tuning.space import Dimension, as_text
+from weft.tuning.space import Dimension, shown_value
 from weft.tuning.table import format_goal, format_params
 
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 1000, 340, 110, 60, 40, 30  # of parallel coordinates
@@ -35,7 +35,7 @@ def _of_dimension(dimension: Dimension) -> Coordinate:
         places = {choice: k / (len(dimension.choices) - 1) for k, choice in enumerate(dimension.choices)}
         return Coordinate(
             name,
-            [(at, as_text(choice)) for choice, at in places.items()],
+            [(at, shown_value(dimension.name, choice)) for choice, at in places.items()],
             lambda t: places[t.params[name]] if name in t.params else UNSET,
         )
     axis: Axis = make_axis([low, high], format_tick, may_log=dimension.log)

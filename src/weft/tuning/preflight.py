@@ -19,7 +19,7 @@ from weft.task_loading import load_class, load_task
 from weft.tuning.definition import DEFAULT_PATTERN, Definition, Request
 from weft.tuning.goals import BYTES, parse_goals
 from weft.tuning.halving import BRACKET
-from weft.tuning.space import Dimension, Params, Value, grid, option_types, with_owner
+from weft.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
 
 TRIES = 8  # combinations with other settings, before a value counts as impossible
 
@@ -63,7 +63,7 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
     fixed = {"task": request.task_options or {}, "pattern": request.pattern_options, "run": request.settings}
     for each in space:
         if each.option in fixed[each.owner]:
-            value = fixed[each.owner][each.option]
+            value = shown_value(each.option, fixed[each.owner][each.option])
             raise ConfigError(f"{each.option} is both searched and set to {value}: leave one out.")
         if each.owner == "run" and each.option in ("batch", "workers") and str in map(type, each.choices):
             raise ConfigError(f"--space {each.name}={each} is not possible: give whole numbers.")

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from weft.safe_text import hide_options
 from weft.tuning.definition import Definition
 from weft.tuning.goals import pareto_front, ranked
 from weft.tuning.space import Params
@@ -120,7 +121,13 @@ class Study:
 
     def as_json(self) -> dict[str, Any]:
         trials = [
-            msgspec.to_builtins(t) | {"metrics": t.metrics, "command": self.command(t), "run_dir": str(self.run_dir(t))}
+            msgspec.to_builtins(t)
+            | {
+                "params": hide_options(t.params),
+                "metrics": t.metrics,
+                "command": self.command(t),
+                "run_dir": str(self.run_dir(t)),
+            }
             for t in self.trials
         ]
         return {

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
+from weft.bounded_json import decode_json
 from weft.clusters import PRELOAD
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import ProcessSession
@@ -85,7 +86,7 @@ def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts
     measured, curve = read_trial(events, str(path)), Curve(CURVE_POINTS)
     for loss in dict(pair for event in events for pair in losses_of(event)).values():  # a repeated step counts once
         curve.add(loss)
-    last, total = measured.evaluations[-1], msgspec.json.decode((path / PLAN).read_bytes(), type=Plan).steps
+    last, total = measured.evaluations[-1], decode_json((path / PLAN).read_bytes(), Plan).steps
     metrics = {SECONDS: measured.seconds, BYTES: measured.bytes_per_worker} | last.metrics
     points = [float(f"{loss:.4g}") for loss in curve.points if abs(loss) < float("inf")]
     return Outcome(Result(last.step, metrics, last.step / total), points, folder.result() is not None)

@@ -13,8 +13,9 @@ from typing import Any, Literal
 import msgspec
 
 from weft.errors import ConfigError, UnknownName
-from weft.options import describe
+from weft.options import describe, parse_literal, split_items
 from weft.patterns.registry import PATTERNS
+from weft.safe_text import hide_option
 
 Value = Any  # text, a number, a bool or None
 Params = dict[str, Value]
@@ -61,6 +62,11 @@ def as_text(value: Any) -> str:
     return str(value).lower() if value is None or isinstance(value, bool) else str(value)
 
 
+def shown_value(name: str, value: Any) -> str:
+    """Return the value of the setting ``name`` as text, without passwords."""
+    return hide_option(name, as_text(value))
+
+
 def split_assignments(texts: Iterable[str]) -> dict[str, str]:
     """["lr=0.1..1"] -> {"lr": "0.1..1"}."""
     space: dict[str, str] = {}
@@ -80,11 +86,17 @@ def parse_dimension(name: str, values: Any) -> Dimension:
             )
         return _parse_range(name, f"{values[0]}..{values[1]}{':log' * len(values[2:])}")
     if isinstance(values, list | range):
+        for value in values:
+            if callable(value) or isinstance(value, Mapping):
+                raise ConfigError(
+                    f"space {name}: {value!r} cannot be a choice, because a study stores its choices as text. "
+                    "Search over names, and look the name up in the task."
+                )
         choices = [as_text(value) for value in values]
     elif ".." in (text := str(values)) and "," not in text:
         return _parse_range(name, text)
     else:
-        choices = [choice.strip() for choice in re.split(r",(?![^\[]*\])", text)]
+        choices = [choice.strip() for choice in split_items(text)]
     said = f"--space {name}={','.join(choices)}"
     if not choices or not all(choices):
         raise ConfigError(f"{said} lacks a value: {FORMS}.")
@@ -146,16 +158,30 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
 
 def _typed(text: str, kinds: Collection[str]) -> Value:
     """A choice as a number, a bool or None, where its option takes such. Whether it is possible is for its owner to say."""
+    if text.lower() == "none" and "none" in kinds:
+        return None
+    if "Any" in kinds or "object" in kinds:
+        value = parse_literal(text)
+        return text if isinstance(value, str | list) or value in (math.inf, -math.inf) else value
     if "bool" in kinds and text.lower() in ("true", "false"):
         return text.lower() == "true"
     for kind in (int, float):
         if kind.__name__ in kinds:
             with contextlib.suppress(ValueError):
-                if text.lower() == "none" and "none" in kinds:
-                    return None
                 if math.isfinite(number := kind(text)):
                     return number
     return text
+
+
+def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a task would receive the string "none" where ``given`` has the choice None."""
+    for each in space:
+        values = given[each.name]
+        if each.owner == "task" and isinstance(values, list) and None in values and None not in each.choices:
+            raise ConfigError(
+                f"space {each.name}={values!r}: the option's type does not allow None. Annotate it as optional, "
+                f"as in `{each.option}: str | None`."
+            )
 
 
 def _is_integer(dimension: Dimension, kind: str) -> bool:

@@ -6,12 +6,11 @@ A lock goes with its process. So a trial that is marked as running and is not lo
 from __future__ import annotations
 
 import fcntl
-import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 import msgspec
 import optuna
@@ -19,11 +18,15 @@ from optuna.exceptions import DuplicatedStudyError, OptunaError
 from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, JournalStorage
 from optuna.trial import TrialState
 
+from weft.bounded_json import TOO_DEEP, is_too_deep
 from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, cure_of
 from weft.events import cut_torn_line
+from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import FORMAT, Definition
 from weft.tuning.results import Trial, trial_folder
 from weft.tuning.sampling import directions, frozen
+
+T = TypeVar("T")
 
 JOURNAL, LOCKS = "study.journal", ".locks"
 KEY = "weft"  # of our attributes in Optuna's study and trials, and the study's name unless a URL gives one
@@ -33,6 +36,12 @@ STATES = {"finished": TrialState.COMPLETE, "pruned": TrialState.PRUNED, "failed"
 
 def is_url(study: str) -> bool:
     return "://" in study
+
+
+def _convert(saved: Any, kind: type[T]) -> T:
+    if is_too_deep(msgspec.json.encode(saved)):
+        raise ValueError(TOO_DEEP)
+    return msgspec.convert(saved, kind)
 
 
 class _JournalGuard(JournalFileOpenLock):
@@ -55,8 +64,9 @@ class Storage:
 
     def __init__(self, folder: Path, url: str = "") -> None:
         self.folder, self.url = folder, url
-        self.shown = re.sub(r"(://[^:/@]*):.*@", r"\1:PASSWORD@", url) if url else str(folder)
-        self._name = url.partition("#")[2] or KEY
+        self._database = DatabaseURL(url)
+        self.shown = self._database.shown or str(folder)
+        self._name = self._database.name or KEY
         self._backend: optuna.storages.BaseStorage | None = None
 
     # -- reading
@@ -77,11 +87,11 @@ class Storage:
                 raise RunFolderError(
                     f"the study {self.shown} was written by {by}: open it with that, or choose another --study."
                 )
-            return msgspec.convert(saved, Definition)
+            return _convert(saved, Definition)
 
     def trials(self) -> list[Trial]:
         with self._explained():
-            return [msgspec.convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
+            return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
     def untold(self) -> set[int]:
         """The trials that can still change: Optuna has not been told of their end."""
@@ -156,13 +166,16 @@ class Storage:
 
     def _connect(self) -> optuna.storages.BaseStorage:
         if self._backend is None and self.url:
-            self._backend = optuna.storages.get_storage(self.url.partition("#")[0])
+            self._backend = optuna.storages.get_storage(self._database.address)
         elif self._backend is None:
             path = self.folder / JOURNAL
-            self._backend = JournalStorage(JournalFileBackend(str(path), _JournalGuard(path)))
+            journal = JournalFileBackend(str(path), _JournalGuard(path))
             with path.open("rb") as file:  # Optuna passes over a last line that it cannot read, also the only one
-                if file.read(1) not in (b"", b"{"):
+                if file.peek(1)[:1] not in (b"", b"{"):
                     raise ValueError("it is no journal")
+                if any(map(is_too_deep, file)):
+                    raise ValueError(TOO_DEEP)
+            self._backend = JournalStorage(journal)
         return self._backend
 
     @contextmanager
@@ -176,11 +189,14 @@ class Storage:
             raise RunFolderError(f"cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
         except Exception as error:  # each database driver has errors of its own, and a damaged journal may cause any
             cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
-            why = f"{type(cause).__name__}: {cause}".splitlines()[0]
+            why = self._database.redact(f"{type(cause).__name__}: {cause}").splitlines()[0]
+            if isinstance(error, RecursionError):  # Optuna decodes what a database holds before Weft can check it
+                why = TOO_DEEP
             if self.url:
                 raise ConfigError(
                     f"cannot use the database {self.shown} ({why}): check the URL, and that its driver is installed."
-                ) from error
+                    + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
+                ) from None  # the driver's error may quote the password
             raise RunFolderError(
                 f"{str(self.folder / JOURNAL)!r} is damaged, or no study of Weft's ({why}): restore it, or choose another --study. The runs in its folder stay as they are."
             ) from error

@@ -9,7 +9,7 @@ from weft.errors import kind_of
 from weft.report.formatting import format_bytes, format_metric, format_seconds
 from weft.tuning.goals import BYTES, SECONDS
 from weft.tuning.results import Study, Trial
-from weft.tuning.space import as_text
+from weft.tuning.space import shown_value
 
 
 def format_goal(metric: str, value: float) -> str:
@@ -19,7 +19,7 @@ def format_goal(metric: str, value: float) -> str:
 
 
 def format_params(trial: Trial) -> str:
-    return " ".join(f"{name}={as_text(value)}" for name, value in trial.params.items())
+    return " ".join(f"{name}={shown_value(name, value)}" for name, value in trial.params.items())
 
 
 def title(study: Study) -> str:
@@ -39,7 +39,7 @@ def rows(study: Study) -> list[list[str]]:
     return [
         [
             str(trial.number),
-            *(as_text(trial.params.get(each.name, "-")) for each in study.definition.space),
+            *(shown_value(each.name, trial.params.get(each.name, "-")) for each in study.definition.space),
             *(_with_spread(study, trial, goal.metric) for goal in goals),
             str(trial.steps) if trial.results else "",
             (("front" if len(goals) > 1 else "best") if trial.number in front else trial.state)

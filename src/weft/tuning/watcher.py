@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping, Sequence
 
+from weft.safe_text import sanitize
 from weft.tuning.definition import Definition
 from weft.tuning.results import Trial
 
@@ -24,7 +25,7 @@ class Watcher:
             self.on_warning(text)
 
     def on_warning(self, text: str) -> None:
-        warnings.warn(text, stacklevel=2)
+        warnings.warn(sanitize(text), stacklevel=2)
 
     def on_end(self, trial: Trial) -> None:
         """It has finished, was pruned, or has failed."""

@@ -207,7 +207,7 @@ def offer_of(
     role = members[0].role
     others = {m.member for m in members if m.role != role}
     meets = others or {m.member for m in members}
-    config = msgspec.structs.replace(job.config, task=msgspec.structs.replace(job.config.task, pickled=b""), faults=[])
+    config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
     begun = Begun(step=found.step, sampler=found.sampler) if found else Begun()
     around = folder.origin().surroundings
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=around)

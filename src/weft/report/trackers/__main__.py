@@ -18,6 +18,7 @@ from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
 from weft.report.trackers.upload import Upload
 from weft.report.trackers.upload_process import MODULE, in_one_line
+from weft.safe_text import sanitize
 
 
 def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
@@ -38,7 +39,7 @@ def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
     try:
         Upload(tracker, RunFolder.open(run_dir), tell).follow(wait_for_end)
     except Exception as error:
-        traceback.print_exc()
+        print(sanitize(traceback.format_exc()), file=sys.stderr, flush=True)
         tell("error", in_one_line(error))
         return 1
     return 0
@@ -49,9 +50,9 @@ def after_a_run(tracker: str, run_dir: str) -> int:
         folder = RunFolder.open(run_dir)
         with folder.locked():
             status = History(events_of(folder)).last or "failed"
-            Upload(tracker, folder, lambda _, text: print(text)).follow(lambda _: status)
+            Upload(tracker, folder, lambda _, text: print(sanitize(text))).follow(lambda _: status)
     except Exception as error:
-        print(f"error: {in_one_line(error)}.", file=sys.stderr)
+        print(f"error: {sanitize(in_one_line(error))}.", file=sys.stderr)
         return 1
     return 0
 

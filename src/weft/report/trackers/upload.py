@@ -9,12 +9,14 @@ from typing import Protocol
 
 import msgspec
 
+from weft.bounded_json import decode_json
 from weft.config import REPORT, RunFolder, write_whole
 from weft.events import Event
 from weft.report.html import read_plan, render_for_upload
 from weft.report.trackers.scalars import Row, Scalars
 from weft.report.trackers.settings import settings_of
 from weft.report.trackers.upload_process import in_one_line, tracker_folder
+from weft.safe_text import hide_passwords
 
 BATCH_EVENTS = 200
 POLL_S = 2.0
@@ -59,14 +61,14 @@ class Upload:
     def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[str, str], None]) -> None:
         self._tracker, self._folder, self._tell = tracker, folder, tell
         self._path = tracker_folder(folder, tracker) / "bookmark.json"
-        before = msgspec.json.decode(self._path.read_bytes(), type=Bookmark) if self._path.exists() else Bookmark()
+        before = decode_json(self._path.read_bytes(), Bookmark) if self._path.exists() else Bookmark()
         self._run = open_run(tracker, folder, before.identity)
         self._sent = before.sent if self._run.identity.get("id") == before.identity.get("id") else 0
         self._read = 0
         self._rows: list[Row] = []  # read, and not yet sent
         self._scalars = Scalars()
         self._save_bookmark()
-        tell("tracker", f"{tracker}: {self._run.address}")
+        tell("tracker", f"{tracker}: {hide_passwords(self._run.address)}")
 
     def follow(self, wait_for_end: Callable[[float], str]) -> None:
         """Send events as they come. ``wait_for_end(seconds)`` returns the run's status, or "" if it still goes on by then."""
@@ -101,7 +103,7 @@ class Upload:
             file.seek(self._read)
             lines = list(itertools.takewhile(lambda line: line.endswith(b"\n"), itertools.islice(file, BATCH_EVENTS)))
         for line in lines:
-            rows = self._scalars.rows(msgspec.json.decode(line, type=Event))
+            rows = self._scalars.rows(decode_json(line, Event))
             self._read += len(line)
             if self._read > self._sent:
                 self._rows += rows

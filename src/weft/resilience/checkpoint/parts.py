@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from weft.bounded_json import decode_json
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint.disk import writing
 from weft.resilience.checkpoint.state import DTYPE_OF, NAME_OF, Json
@@ -71,7 +72,7 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
             header = file.read(part.header_bytes)
             if zlib.crc32(header) != part.header_crc32:
                 return {}, [f"the header of {part.file} is not as it was saved"]
-            table = msgspec.json.decode(header[8:])
+            table = decode_json(header[8:])
             for name, crc32 in part.crc32.items():
                 tensors[name] = torch.empty(table[name]["shape"], dtype=DTYPE_OF[table[name]["dtype"]])
                 data = _bytes_of(tensors[name])
@@ -79,6 +80,8 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
                     problems.append(f"tensor {name!r} of {part.file} is not as it was saved")
     except OSError as error:
         problems.append(f"{part.file} cannot be read ({error.strerror})")
+    except msgspec.DecodeError as error:
+        problems.append(f"the header of {part.file} cannot be read ({error})")
     return tensors, problems
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from weft.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint
 from weft.resilience.checkpoint.disk import fsync_directory, writing
 from weft.resilience.checkpoint.parts import Part, check_name, read_tensors, write_tensors
@@ -135,6 +136,8 @@ def commit(
     _check([part.name for part in parts], meta, keep)
     manifest = Manifest(step=step, world=world, meta=encode_meta(meta), parts=list(parts))
     data = _seal(msgspec.json.format(msgspec.json.encode(manifest), indent=1)[1:])
+    if is_too_deep(data):
+        raise CheckpointError(f"cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
     root, path = staging.parent, _free_name(staging.parent, step)
     with writing(path, len(data)):
         with (staging / MANIFEST).open("wb") as file:
@@ -248,7 +251,10 @@ def read_manifest(path: Path) -> Manifest:
             f"checkpoint {path} has format {int(head[1])}, and this Weft reads format {VERSION}: use the version of "
             "Weft that saved it"
         )
-    manifest = msgspec.json.decode(b"{" + data[head.end() :], type=Manifest)
+    try:
+        manifest = decode_json(b"{" + data[head.end() :], Manifest)
+    except msgspec.DecodeError as error:
+        raise _damaged(path, f"{MANIFEST} cannot be read ({error})") from error
     return msgspec.structs.replace(manifest, meta=decode(manifest.meta, {}))
 
 
