@@ -218,7 +218,7 @@ def test_control_characters_are_escaped(task: Path, run: Path, command: str) -> 
         "run": ("run", task, "-t", f"metric={CONTROLS}", *IN_THREADS, 2, "--run-dir", run.with_name(CONTROLS)),
         "ckpt": ("ckpt", "list", run),
         "suggest": ("suggest", run, "a"),
-        "error": ("run", "digits", "--data", CONTROLS),
+        "error": ("run", task, "-t", f"{CONTROLS}.py"),
     }
     assert_no_controls(output_of(*arguments[command]))
 

@@ -18,6 +18,7 @@ TOO_DEEP = f"JSON is nested more than {MAX_DEPTH} levels deep, which is Weft's l
 
 _DEPTH_CHANGE = {**dict.fromkeys(b"[{", 1), **dict.fromkeys(b"]}", -1)}
 _OTHER_BYTES = bytes(set(range(256)) - set(b'[]{}"'))
+_NOT_OPENINGS = bytes(set(range(256)) - set(b"[{\n"))
 
 
 def is_too_deep(data: bytes) -> bool:
@@ -30,6 +31,12 @@ def is_too_deep(data: bytes) -> bool:
     skeleton = data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _OTHER_BYTES).replace(b'""', b"")
     outside_strings = b"".join(skeleton.split(b'"')[::2])
     return MAX_DEPTH + 1 in accumulate(map(_DEPTH_CHANGE.__getitem__, outside_strings))
+
+
+def has_too_deep_line(data: bytes) -> bool:
+    """Check JSON lines faster than ``is_too_deep`` does, by first counting the opening brackets of each line."""
+    openings = data.translate(bytes.maketrans(b"{", b"["), _NOT_OPENINGS)
+    return b"[" * (MAX_DEPTH + 1) in openings and is_too_deep(data)
 
 
 @overload

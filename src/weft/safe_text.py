@@ -11,7 +11,8 @@ HIDDEN = "***"
 # C0 and C1 control characters except tab and newline, and the overrides of the text direction.
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 # A password may contain any character, so it extends to the last "@". Path normalization turns "://" into ":/".
-URL_PASSWORD = re.compile(r"(://?[^:/\s\[]*:)(\S*|(?!\d)[^@\n]*)(?=@)")
+# The bounds keep the search linear in the length of the text.
+URL_PASSWORD = re.compile(r"(://?[^:/\s\[]*:)(\S{0,2048}|(?!\d)[^@\n]{0,128})(?=@)")
 _PASSWORD_NAME = re.compile(
     r"passw|passphrase|secret|credential|(api|access)[_-]?key$|(\b|_)(pwd|pass)$"
     r"|(?<!(pad|bos|eos|unk|sep|cls|ask)_)token$",  # a tokenizer's special tokens are not secret
@@ -19,7 +20,7 @@ _PASSWORD_NAME = re.compile(
 )
 # The start of `name=value` or `'name': value`.
 _NAME = re.compile(r"""(?<![\w.-])([\w.-]+)(?:=|['"]: )""")
-_VALUE = re.compile(r"""'[^'\n]*'|"[^"\n]*"|\S+?(?=[&;]\w+=|['"),.:;`]*(?:\s|$))""")
+_VALUE = re.compile(r"""'[^'\n]*'|"[^"\n]*"|\S+?(?=[&;]\w+=|['"),.:;`]{0,4}(?:\s|$))""")
 
 
 def escape_controls(text: str) -> str:

@@ -19,7 +19,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from weft.bounded_json import TOO_DEEP, is_too_deep
+from weft.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
 from weft.data.column_types import REASON, ColumnTypes, TextColumns
 from weft.data.columns import Columns, Lazy
 from weft.data.encodings import AUTO, is_valid, not_utf8
@@ -249,9 +249,9 @@ class JsonLines(Lines):
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
         super().check(data, part, text, path)
         try:
-            if not is_too_deep(data):
+            if not has_too_deep_line(data):
                 return len(JSON_LINES.decode_lines(data))
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, RecursionError):  # a value may span lines
             pass
         count, before = 0, lines_before(text, part.begin)
         for number, line in enumerate(data.split(b"\n"), before + 1):

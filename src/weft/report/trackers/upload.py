@@ -68,7 +68,7 @@ class Upload:
         self._rows: list[Row] = []  # read, and not yet sent
         self._scalars = Scalars()
         self._save_bookmark()
-        tell("tracker", f"{tracker}: {hide_passwords(self._run.address)}")
+        tell("tracker", hide_passwords(f"{tracker}: {self._run.address}"))
 
     def follow(self, wait_for_end: Callable[[float], str]) -> None:
         """Send events as they come. ``wait_for_end(seconds)`` returns the run's status, or "" if it still goes on by then."""
