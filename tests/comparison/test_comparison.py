@@ -10,7 +10,8 @@ from tests.support.comparisons import evaluation, row, trial
 
 from weft.comparison.advice import advise
 from weft.comparison.entries import parse_entries, parse_entry
-from weft.comparison.goal import asked_goal, implied_goal, parse_target
+from weft.comparison.forecast import examples_needed
+from weft.comparison.goal import asked_goal, goal_warnings, implied_goal, parse_target
 from weft.comparison.length import steps_of, steps_within
 from weft.comparison.measure import read_trial
 from weft.comparison.results import Goal, Trial
@@ -96,6 +97,27 @@ def test_without_a_target_the_goal_is_nearly_the_best_end() -> None:
     assert (goal.metric, goal.asked) == ("accuracy", False)
     assert goal.value == pytest.approx(1.0 - 0.1 * (1.0 - 0.5))
     assert implied_goal([row("a")], {"loss": "min"}) is None
+
+
+def losses(*values: float) -> Trial:
+    return trial(*(evaluation(k, loss=value) for k, value in enumerate(values, 1)))
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "value", "winner", "warnings"),
+    [
+        ((1, 2, 3), (1.1, 2, 4), 1, "", ["loss got worse", "times say nothing"]),
+        ((1, 1, 1), (1, 1, 1), 1, "", ["times say nothing"]),
+        ((2, 1, 3), (2, 1.5, 3), 1.1, "a", ["loss got worse"]),
+        ((2, 1.5, 1), (1e6, 1e7, 1e8), 1.1, "a", []),
+    ],
+    ids=["only gets worse", "flat", "overfits later", "one diverges"],
+)
+def test_the_default_goal_requires_progress(a, b, value: float, winner: str, warnings: list[str]) -> None:
+    rows = [row("a", losses(*a)), row("b", losses(*b))]
+    goal = implied_goal(rows, {"loss": "min"})
+    assert (goal.value, advise(rows, goal).winner) == (pytest.approx(value), winner)
+    assert all(part in text for part, text in zip(warnings, goal_warnings(rows, goal), strict=True))
 
 
 def ticks(member: int, first: int, last: int, seconds: float, sent: int, role: str = "worker", **more: float) -> Event:
@@ -187,3 +209,20 @@ def test_a_goal_that_nobody_reaches_says_who_came_nearest() -> None:
     found = advise([row("a", rising(2.0, 0.6)), row("b", rising(1.0, 0.7))], GOAL)
     assert found.winner == ""
     assert "b came nearest, to 0.7000" in found.text
+
+
+@pytest.mark.parametrize(
+    ("curves", "expected"),
+    [
+        ({"exact": (3, 2, 1), "other exact": (3,), "lossy": (3,)}, {"exact": 300, "other exact": 300}),
+        ({"exact": (3,), "lossy": (3, 1)}, {"exact": 200, "lossy": 200}),
+        ({"exact": (3, 2, 1), "other exact": (3,), "lossy": (3, 1)}, {"exact": 300, "other exact": 300, "lossy": 200}),
+        ({"exact": (3, 2, 2), "lossy": (3, 1)}, {}),
+        ({"exact": (3, 1), "lossy": (3,)}, {}),
+        ({"exact": (3, 1)}, {"exact": 200}),
+    ],
+)
+def test_patterns_that_missed_the_goal_are_predicted_only_if_exact(curves: dict, expected: dict) -> None:
+    rows = [row(entry, losses(*curve)) for entry, curve in curves.items()]
+    goal = Goal(metric="loss", direction="min", value=1, asked=True)
+    assert examples_needed(rows, ["exact", "other exact"], goal) == expected

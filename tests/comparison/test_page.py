@@ -14,12 +14,14 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rich.console import Console
 from tests.support.browser import CHROMIUM, browser
 from tests.support.command_line import weft_command
 from tests.support.comparisons import evaluation, row, trial
 from tests.support.reference import Regression
 
 import weft
+from weft.comparison import table
 from weft.comparison.advice import advise
 from weft.comparison.page import render, repeat, write_page
 from weft.comparison.pictures import FAR, how_far_off
@@ -107,6 +109,27 @@ def test_the_page_says_what_to_take_and_on_what_grounds() -> None:
         "weft compare digits --patterns allreduce,localsgd,ps,mesh --workers 2 --epochs 3 --target accuracy:max=0.9 --rounds 2",
     ):
         assert words in text
+
+
+def printed(found: Comparison) -> str:
+    console = Console(record=True, width=500)
+    console.print(table.render(found))
+    return console.export_text()
+
+
+def test_a_tie_has_no_winner() -> None:
+    found = comparison(row("a", learning(1.0)), row("b", learning(1.01)))
+    assert "Too close to call" in printed(found)
+    assert "winner" not in printed(found)
+    assert re.search(r"^tied  a: .*; b: ", printed(found), re.MULTILINE)
+    assert render(found).count('<tr class="first">') == 2
+
+
+@pytest.mark.parametrize("predicted", [[], predictions()])
+def test_a_pattern_without_a_prediction_is_named(predicted: list[Prediction]) -> None:
+    found = usual(predictions=predicted)
+    assert "No prediction for ps," in printed(found)
+    assert "No prediction for ps," in render(found)
 
 
 def test_figures_stand_in_the_order_of_arrival_also_without_scripts() -> None:

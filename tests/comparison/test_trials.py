@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import signal
 import subprocess
@@ -22,8 +21,11 @@ import weft
 from weft.comparison.folder import SAVED, read
 from weft.comparison.results import Comparison
 from weft.comparison.trials import Watcher
+from weft.config import RunFolder
 from weft.errors import ConfigError, RunFolderError, TaskError
 from weft.finished_run.difference import diff_runs
+from weft.report.formatting import format_bytes, format_seconds
+from weft.report.html import render
 from weft.tasks.digits import DigitsMLP
 
 pytestmark = pytest.mark.multiprocess
@@ -51,6 +53,9 @@ def test_each_row_trains_what_a_run_does(tmp_path: Path) -> None:
         weft.run(Regression(), row.pattern, dtype="float64", run_dir=alone, **SETTINGS)
         for trial in row.trials:
             assert diff_runs(alone, Path(trial.run_dir)).relative_to_norm < 1e-9
+            report = render(RunFolder.open(trial.run_dir))
+            assert f"<dt>training time</dt><dd>{format_seconds(trial.seconds)}<" in report
+            assert not trial.peak_memory or f"<dt>step memory</dt><dd>{format_bytes(trial.peak_memory)}<" in report
 
 
 class Refuses(Regression):
@@ -188,10 +193,17 @@ def test_a_race_that_shows_nothing_is_told(tmp_path: Path) -> None:
 
 
 def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    limits_s = iter([math.inf, 0.0, math.inf, math.inf, math.inf])
-    monkeypatch.setattr("weft.comparison.trials.time_limit_s", lambda *_: next(limits_s))
+    class Current(Watcher):
+        entry = ""
+
+        def on_begin(self, entry: str, number: int, of: int) -> None:
+            self.entry = entry
+
+    watcher = Current()
+    monkeypatch.setattr("weft.comparison.trials.is_far_behind", lambda trial, *_: watcher.entry == "ps")
     settings = SETTINGS | {"steps": 60, "rounds": 2, "checks": False, "max_slowdown": 3, "target": "loss=1e-9"}
-    found = weft.compare(Slow(), "allreduce,ps,localsgd", run_dir=tmp_path, **settings)
+    settings |= {"run_dir": tmp_path, "watcher": watcher}
+    found = weft.compare(Slow(), "allreduce,ps,localsgd", **settings)
     assert [[trial.stopped for trial in row.trials] for row in found] == [[False, False], [True], [False, False]]
     assert found["ps"].trials[0].steps < 60 == found["localsgd"].trials[0].steps
     assert [text for text in found.warnings if "top" in text] == [
@@ -199,3 +211,4 @@ def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: py
     ]
     assert "ps (stopped early)" in (tmp_path / "comparison.html").read_text()
     assert read(tmp_path) == found
+    assert weft.compare(Slow(), "allreduce,ps,localsgd", **settings) == found, "the stopped run was repeated"

@@ -6,6 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
+
+from weft.comparison.goal import is_meaningless
 from weft.comparison.results import Advice, Goal, Row, Spread
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
 
@@ -31,10 +34,35 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     measured = [row for row in rows if row.trials]
     if goal is None or not measured:
         return Advice(winner="", text="Nothing was measured, so nothing can be recommended.")
+    if is_meaningless(measured, goal):
+        return Advice(
+            winner="",
+            text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
+            "Train for fewer steps, change the learning rate, or set --target on another metric.",
+        )
     racers = [Racer(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
     arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)
     if not arrived:
         return Advice(winner="", text=about_failure(measured, goal))
+    advice = _rank(arrived, measured, goal)
+    # The default goal can get harder after a pattern was stopped, and the winner then needs longer than that one had.
+    cut_short = [
+        racer.row.entry
+        for racer in racers
+        if racer.row.stopped
+        and math.isinf(racer.seconds.middle)
+        and racer.row.trials[-1].evaluations[-1].seconds < arrived[0].seconds.middle
+    ]
+    if not cut_short:
+        return advice
+    caveat = (
+        f"{', '.join(cut_short)} might be faster, having been stopped before then. Raise --max-slowdown to find out."
+    )
+    return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
+
+
+def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advice:
+    """Compare the first two of ``arrived``, the patterns that reached the goal in order of their times."""
     first, *others = arrived
     text = f"Take {first.row.entry}: it comes to {goal} in {format_seconds(first.seconds.middle)}"
     if not others:

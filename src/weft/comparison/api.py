@@ -61,7 +61,7 @@ def compare(
     ``examples``, ``steps`` or ``epochs``, by default the task's own length. ``target``, "accuracy=0.95" or "rmse:min=0.2": what they race for; by default
     nearly the best that one of them comes to. ``network``: what each worker can send to the others and receive, "100mbit" or "1gbit"; by default they share
     this machine's memory. ``rounds``: how often each is run (0: again as long as that takes less than a minute).
-    ``max_slowdown``: stop a pattern once it has trained this many times as long as the fastest one that reached the goal.
+    ``max_slowdown``: stop a pattern that is behind once it has trained this many times as long as the fastest one.
     ``checks``: also compare what is predicted of
     other links with some steps over one of 100 Mbit/s, where this machine can have it. What is done stays in
     ``run_dir``: after an interruption the same call goes on there.
@@ -84,6 +84,8 @@ def compare(
         raise ConfigError(f"workers={workers} is not possible: give 1 or more.")
     race = parse_target(target) if target is not None else None
     entries = parse_entries(patterns, workers)
+    if max_slowdown is not None and len(entries) == 1:
+        raise ConfigError("max_slowdown has no effect with a single pattern. Add patterns, or remove it.")
     name = task if isinstance(task, str) else type(task).__name__
     options = dict(task_options or {})
     place = place_for(network, task, options, workers)
@@ -103,8 +105,8 @@ def compare(
         save(trials.result(), folder)
         try:
             trials.run()
-            found = with_own(trials.result(), network)
-            if checks and network is None and workers > 1 and not why_not():
+            found = with_own(trials.result(), trials, network)
+            if checks and found.predictions and network is None and workers > 1 and not why_not():
                 with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
                     found = with_checks(found, trials, slower)
         except Interrupted as error:

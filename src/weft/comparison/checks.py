@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import msgspec
 
 from weft.clusters.virtual_hosts import bits_per_s
-from weft.comparison.forecast import Forecast
+from weft.comparison.forecast import Forecast, forecasts
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Comparison
 from weft.comparison.shaped_network import parse_rate
@@ -23,27 +23,26 @@ def with_checks(found: Comparison, trials: Trials, place: ThisMachine) -> Compar
     """The predictions for as many workers over ``MBIT``, which ``place`` has, beside what was measured there."""
     assert found.goal is not None
     measured = dict[str, float]()
-    for row in found:
-        if not row.trials or not math.isfinite(row.examples_to(found.goal).middle):
-            continue
-        trials.watcher.on_check(row.entry)
-        forecast = Forecast(row, trials.prepared[row.entry], found.goal)
+    for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
+        trials.watcher.on_check(entry)
         try:
-            trial = trials.try_out(trials.entry(row.entry), steps_of(forecast), place)
+            trial = trials.try_out(trials.entry(entry), steps_of(forecast), place)
         except Interrupted:
             raise
         except WeftError:  # then it stays a prediction
             continue
-        measured[row.entry] = trial.seconds / trial.examples * forecast.examples
+        measured[entry] = trial.seconds / trial.examples * forecast.examples
     return _beside(found, MBIT, measured)
 
 
-def with_own(found: Comparison, network: str | None) -> Comparison:
+def with_own(found: Comparison, trials: Trials, network: str | None) -> Comparison:
     """Where the comparison itself was made over one of the links of its predictions, these are known there."""
     if network is None or found.goal is None:
         return found
-    goal = found.goal
-    measured = {row.entry: row.seconds_to(goal).middle for row in found if row.trials}
+    measured = dict[str, float]()
+    for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
+        seconds, throughput = forecast.row.seconds_to(found.goal).middle, forecast.row.spread("examples_per_s").middle
+        measured[entry] = seconds if math.isfinite(seconds) else forecast.examples / throughput
     return _beside(found, bits_per_s(parse_rate(network)) / 1e6, measured)
 
 

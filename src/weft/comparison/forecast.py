@@ -7,12 +7,13 @@ goal after as many examples is exact for those that make the steps of one proces
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median
 
 import msgspec
 
-from weft.comparison.results import Goal, Prediction, Row
+from weft.comparison.goal import is_meaningless
+from weft.comparison.results import Goal, Prediction, Row, Spread
 from weft.cost import GIGABIT, LinkSpeed, all_reduce_bytes, transport_of_frames
 from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError
@@ -28,13 +29,13 @@ BYTES_PER_MBIT = 1e6 / 8
 class Forecast:
     """Predicts one entry's time to the goal for other link speeds and worker counts.
 
-    ``prepared`` describes how the entry's trials ran.
+    ``prepared`` describes how the entry's trials ran, and ``examples`` is how many it needs to reach the goal.
     """
 
-    def __init__(self, row: Row, prepared: Prepared, goal: Goal) -> None:
+    def __init__(self, row: Row, prepared: Prepared, examples: float) -> None:
         self.row, self.prepared = row, prepared
         self.pattern, self.facts, self.config = prepared.pattern, prepared.facts, prepared.config
-        self.examples = row.examples_to(goal).middle
+        self.examples = examples
         here = self.config.workers
         comes_and_goes = any(group.frames for group in self.pattern.groups(self.facts, here))
         #: That joins workers on several hosts.
@@ -49,8 +50,8 @@ class Forecast:
         self.unplanned = 1.0 if self.pattern.splits else max(1.0, sent / max(1.0, self.bytes_of_busiest(here, GIGABIT)))
 
     def seconds(self, workers: int, mbit: float) -> float:
-        """To the goal; infinite where it was not reached here, or where the pattern cannot take so many workers."""
-        if not math.isfinite(self.examples) or not self.takes(workers):
+        """Return the time to the goal, or infinity if the pattern cannot run on that many workers."""
+        if not self.takes(workers):
             return math.inf
         config = msgspec.structs.replace(self.config, workers=workers)
         of_update = self.pattern.examples_per_update(self.facts, config)
@@ -98,9 +99,34 @@ def computing(time: dict[str, float]) -> float:
     return time.get("compute", 0.0) + time.get("data", 0.0)
 
 
-def forecast(rows: Iterable[Row], prepared: dict[str, Prepared], goal: Goal) -> list[Prediction]:
-    """For each link and number of workers, of those that come to the goal there."""
-    each = {row.entry: Forecast(row, prepared[row.entry], goal) for row in rows if row.trials}
+def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> dict[str, float]:
+    """Return how many examples each predictable entry needs to reach the goal.
+
+    The entries in ``exact`` take the same steps as a single process. If one of them ran out of time, it gets the count
+    of the others or, failing that, the lowest count of any entry. A single predictable entry among several would win
+    everywhere by default, so the result is then empty.
+    """
+    if is_meaningless(rows, goal):
+        return {}
+    needed = {row.entry: n for row in rows if math.isfinite(n := row.examples_to(goal).middle)}
+    assumed = min([n for entry, n in needed.items() if entry in exact] or needed.values(), default=0.0)
+    for row in rows:
+        if row.entry in exact and Spread.of(t.evaluations[-1].examples for t in row.trials).middle < assumed:
+            needed.setdefault(row.entry, assumed)
+    return {} if len(needed) == 1 < len(rows) else needed
+
+
+def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, Forecast]:
+    """Return a forecast for each entry that can be predicted."""
+    rows = [row for row in rows if row.trials]
+    exact = [entry for entry, run in prepared.items() if not run.pattern.differs(run.facts, run.total_steps)]
+    needed = examples_needed(rows, exact, goal)
+    return {row.entry: Forecast(row, prepared[row.entry], needed[row.entry]) for row in rows if row.entry in needed}
+
+
+def predict(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> list[Prediction]:
+    """Predict the time to the goal for each link speed and number of workers."""
+    each = forecasts(rows, prepared, goal)
     return [
         Prediction(entry=entry, workers=workers, mbit=mbit, seconds=seconds)
         for mbit in MBIT

@@ -6,10 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-from weft.comparison.results import Direction, Goal, Row
+from weft.comparison.results import Direction, Goal, Row, Spread
 from weft.errors import ConfigError
 
-NEAR = 0.1  # of the way from the worst of first evaluations to the best end, where the goal lies if nobody sets it
+NEAR = 0.1  # the default goal is this fraction of the best pattern's progress short of its best value
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
@@ -49,26 +49,51 @@ def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal
 
 
 def implied_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
-    """Nearly the best end that any of them came to, by the metric that matters most; None: nothing was measured."""
+    """Return a goal close to the best value of the task's main metric, or None if that was never finite.
+
+    Only the best pattern sets the goal, so a pattern that diverges cannot make it easier.
+    """
     metric = next((name for name, direction in known.items() if direction), "loss")
     direction = cast(Direction, known.get(metric) or "min")
-    ends = [end for row in rows if math.isfinite(end := row.at_end(metric).middle)]
-    begins = [
-        t.evaluations[0].metrics[metric] for row in rows for t in row.trials if metric in t.evaluations[0].metrics
-    ]
-    if not ends or not begins:
+    goal = Goal(metric=metric, direction=direction, value=math.nan, asked=False)
+    if not (measured := [row for row in rows if math.isfinite(row.best(goal).middle)]):
         return None
-    best, worst = (max(ends), min(begins)) if direction == "max" else (min(ends), max(begins))
-    return Goal(metric=metric, direction=direction, value=best - NEAR * (best - worst), asked=False)
+    leader = max(measured, key=lambda row: goal.sign * row.best(goal).middle)
+    best = leader.best(goal).middle
+    first = Spread.of(curve[0] for curve in leader.curves(metric)).middle
+    return Goal(metric=metric, direction=direction, value=best - NEAR * (best - first), asked=False)
 
 
-def about_easy_goal(rows: Sequence[Row], goal: Goal | None) -> list[str]:
-    """A warning if every run had reached what was asked for when it was first evaluated."""
-    firsts = [trial.evaluations[0].metrics for row in rows for trial in row.trials]
-    if goal is None or not goal.asked or not firsts:
+def _gains(rows: Sequence[Row], goal: Goal) -> list[list[float]]:
+    """Return, for each trial with several evaluations, how much better the later ones are than the first."""
+    curves = (curve for row in rows for curve in row.curves(goal.metric) if len(curve) > 1)
+    return [[goal.sign * (value - first) for value in later] for first, *later in curves]
+
+
+def is_meaningless(rows: Sequence[Row], goal: Goal) -> bool:
+    """Return True if the goal was derived from trials that never improved on their first evaluation."""
+    gains = _gains(rows, goal)
+    return not goal.asked and bool(gains) and all(max(each) <= 0 for each in gains)
+
+
+def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
+    """Return warnings if the metric got worse, or if the times to the goal do not measure learning."""
+    if goal is None:
         return []
-    if not all(goal.is_reached(metrics.get(goal.metric, math.nan)) for metrics in firsts):
-        return []
-    return [
-        f"All had come to {goal} at their first evaluation, so the times say nothing of how well they learn: set a harder --target."
-    ]
+    warnings, gains = [], _gains(rows, goal)
+    if gains and all(each[-1] < 0 for each in gains):
+        warnings.append(
+            f"The held-out {goal.metric} got worse: every pattern ended worse than at its first evaluation. "
+            "The model may be overfitting or diverging. Train for fewer steps or lower the learning rate."
+        )
+    firsts = [curve[0] for row in rows for curve in row.curves(goal.metric)]
+    if is_meaningless(rows, goal):
+        warnings.append(
+            f"No pattern improved {goal.metric} after its first evaluation, so the times say nothing about learning."
+        )
+    elif firsts and all(map(goal.is_reached, firsts)):
+        remedy = "set a harder --target" if goal.asked else "train for more steps"
+        warnings.append(
+            f"Every pattern reached {goal} at its first evaluation, so the times say nothing about learning: {remedy}."
+        )
+    return warnings

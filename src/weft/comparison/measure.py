@@ -58,35 +58,54 @@ def trial_of(folder: RunFolder) -> Trial:
 
 
 def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
-    summary, courses, evaluations = Summary(), dict[tuple[str, int], Course](), list[Event]()
+    reader = TrialReader()
     for event in events:
-        summary.add(event)
+        reader.add(event)
+    return reader.trial(run_dir)
+
+
+class TrialReader:
+    """Accumulates the events of a run, which may still be in progress."""
+
+    def __init__(self) -> None:
+        self.summary, self.courses, self.evaluations = Summary(), dict[tuple[str, int], Course](), list[Event]()
+
+    def add(self, event: Event) -> None:
+        self.summary.add(event)
         if event.kind == "ticks":
-            courses.setdefault((event.role, event.member), Course()).add(event)
-        elif event.kind == "started" and (event.role, event.member) in courses:
-            courses[event.role, event.member].go_back(event.step)
+            self.courses.setdefault((event.role, event.member), Course()).add(event)
+        elif event.kind == "started" and (event.role, event.member) in self.courses:
+            self.courses[event.role, event.member].go_back(event.step)
         elif event.kind == "eval":
-            evaluations.append(event)
-    workers = [course for (role, _), course in courses.items() if role == "worker"]
-    teller = max(courses.values(), key=lambda course: course.examples[-1])
-    seconds = max(course.seconds[-1] for course in workers)
-    return Trial(
-        run_dir=run_dir,
-        steps=summary.step,
-        examples=round(teller.examples[-1]),
-        seconds=seconds,
-        examples_per_s=teller.examples[-1] / seconds,
-        bytes_per_worker=sum(course.sent[-1] for course in workers) / len(workers),
-        peak_memory=max(summary.memory.values(), default=0),
-        time=summary.shares,
-        evaluations=[
-            Evaluation(
-                step=event.step,
-                examples=round(teller.at(event.step, teller.examples)),
-                seconds=max(course.at(event.step, course.seconds) for course in workers),
-                bytes=round(sum(course.at(event.step, course.sent) for course in courses.values())),
-                metrics={n: v for n, v in event.values.items() if v is not None and math.isfinite(v)},
-            )
-            for event in evaluations
-        ],
-    )
+            self.evaluations.append(event)
+
+    @property
+    def workers(self) -> list[Course]:
+        """The progress of the workers that have reported any training time."""
+        return [course for (role, _), course in self.courses.items() if role == "worker" and course.seconds[-1]]
+
+    def trial(self, run_dir: str = "") -> Trial:
+        """Return the trial so far. ``workers`` must not be empty."""
+        summary, courses, workers = self.summary, self.courses.values(), self.workers
+        teller = max(courses, key=lambda course: course.examples[-1])
+        seconds = max(course.seconds[-1] for course in workers)
+        return Trial(
+            run_dir=run_dir,
+            steps=summary.step,
+            examples=round(teller.examples[-1]),
+            seconds=seconds,
+            examples_per_s=teller.examples[-1] / seconds,
+            bytes_per_worker=sum(course.sent[-1] for course in workers) / len(workers),
+            peak_memory=max(summary.memory.values(), default=0),
+            time=summary.shares,
+            evaluations=[
+                Evaluation(
+                    step=event.step,
+                    examples=round(teller.at(event.step, teller.examples)),
+                    seconds=max(course.at(event.step, course.seconds) for course in workers),
+                    bytes=round(sum(course.at(event.step, course.sent) for course in courses)),
+                    metrics={n: v for n, v in event.values.items() if v is not None and math.isfinite(v)},
+                )
+                for event in self.evaluations
+            ],
+        )

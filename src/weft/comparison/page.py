@@ -17,9 +17,10 @@ import msgspec
 from markupsafe import Markup
 
 from weft.comparison.folder import PAGE
+from weft.comparison.goal import is_meaningless
 from weft.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.comparison.results import Comparison, Goal, Row
-from weft.comparison.table import STOPPED, time_to_goal
+from weft.comparison.table import MEASURED, STOPPED, time_to_goal
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
@@ -100,6 +101,8 @@ class Page:
     def headline(self) -> str:
         """Over the main picture, which people show without the rest of the page."""
         advice, goal = self.found.advice, self.found.goal
+        if goal and is_meaningless(self.measured, goal):
+            return f"No pattern improves {goal.metric}"
         if not advice.winner:
             return f"No pattern comes to {goal}"
         if advice.is_close:
@@ -122,15 +125,17 @@ class Page:
     def parts(self) -> list[Part]:
         found, goal, parts = self.found, self.found.goal, list[Part]()
         if self.measured:
-            parts.append(Part("table", "In figures", figures_table(self.measured, goal, found.advice.winner)))
+            table = figures_table(self.measured, goal, found.advice.leaders)
+            parts.append(Part("table", "In figures", table + note(MEASURED)))
         if self.measured and goal:
             sent = any(each.bytes for row in self.measured for trial in row.trials for each in trial.evaluations)
             parts.append(Part("bytes", "What was sent", metric_over_bytes(found, goal) if sent else note("Nothing.")))
         if self.measured:
             parts.append(Part("time", "Where time went", time_split(self.measured)))
-        if found.predictions:
-            entries = [row.entry for row in self.measured]
-            parts.append(Part("map", "Over other links", map_of_winners(found.predictions, entries)))
+        entries = [row.entry for row in self.measured]
+        winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
+        if predicted := [*winners, *map(note, found.prediction_notes())]:
+            parts.append(Part("map", "Over other links", Markup("").join(predicted)))
         if self.measured:
             fates = [(", ".join(entries), fate) for fate, entries in found.fates()]
             parts.append(Part("failures", "If a process dies", html_table(["patterns", "what happens"], fates)))
@@ -139,12 +144,12 @@ class Page:
         return [*parts, Part("settings", "Settings", settings(found))]
 
 
-def figures_table(rows: list[Row], goal: Goal | None, winner: str) -> Markup:
+def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Markup:
     """In the order in which they come to the goal. ``data-value``: what a column is sorted by."""
     if goal:
         rows = sorted(rows, key=lambda row: row.seconds_to(goal).middle)
     metric = goal.metric if goal else "loss"
-    heads = ["pattern", f"to {goal}" if goal else "", metric, "examples/s", "sent by a worker", "memory of a worker"]
+    heads = ["pattern", f"to {goal}" if goal else "", metric, "examples/s", "sent by a worker", "step memory"]
     body = []
     for row in rows:
         end = row.at_end(metric).middle
@@ -161,7 +166,7 @@ def figures_table(rows: list[Row], goal: Goal | None, winner: str) -> Markup:
         ]
         body.append(
             Markup("<tr{}>{}</tr>").format(
-                Markup(' class="first"') if row.entry == winner else "", Markup("").join(_cells(cells))
+                Markup(' class="first"') if row.entry in leaders else "", Markup("").join(_cells(cells))
             )
         )
     sorted_by = Markup(' aria-sort="ascending"')

@@ -47,14 +47,13 @@ def _picture(
     rows = [row for row in found if row.trials]
     lines = [_median_line(row, goal.metric, x_of) for row in rows]
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
-    advice, flags = found.advice, list[Flag]()
-    best = (advice.winner, advice.runner_up) if advice.is_close else (advice.winner,)
+    flags = list[Flag]()
     for n, (row, line) in enumerate(zip(rows, lines)):
         x, y, text = arrivals[row.entry], goal.value, x_text(arrivals[row.entry])
         if not math.isfinite(x):
             x, y = next(((x, y) for x, y in zip(line.xs[::-1], line.ys[::-1]) if math.isfinite(y)), (0.0, goal.value))
             text = "stopped early" if row.stopped else "not reached"
-        flags.append(Flag(n, x, y, text, strong=row.entry in best))
+        flags.append(Flag(n, x, y, text, strong=row.entry in found.advice.leaders))
     flags.sort(key=lambda flag: arrivals[rows[flag.line].entry])
     return line_chart(
         key,

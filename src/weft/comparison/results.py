@@ -34,6 +34,11 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     value: float
     asked: bool  # by the user; else it was set from what the patterns came to
 
+    @property
+    def sign(self) -> int:
+        """1 if higher values are better, -1 if lower values are."""
+        return 1 if self.direction == "max" else -1
+
     def is_reached(self, value: float) -> bool:
         return value >= self.value if self.direction == "max" else value <= self.value
 
@@ -108,11 +113,14 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     def at_end(self, metric: str) -> Spread:
         return Spread.of(trial.at_end(metric) for trial in self.trials)
 
+    def curves(self, metric: str) -> list[list[float]]:
+        """Return the finite values of ``metric`` in each trial that has any."""
+        values = ([e.metrics[metric] for e in t.evaluations if metric in e.metrics] for t in self.trials)
+        return [curve for curve in values if curve]
+
     def best(self, goal: Goal) -> Spread:
         """How near its runs ever came to the goal."""
-        best = max if goal.direction == "max" else min
-        seen = [[e.metrics[goal.metric] for e in t.evaluations if goal.metric in e.metrics] for t in self.trials]
-        return Spread.of(best(values) for values in seen if values)
+        return Spread.of(map(max if goal.direction == "max" else min, self.curves(goal.metric)))
 
     def seconds_to(self, goal: Goal) -> Spread:
         return Spread.of(trial.seconds_to(goal) for trial in self.trials)
@@ -138,6 +146,11 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     text: str
     runner_up: str = ""
     is_close: bool = False
+
+    @property
+    def leaders(self) -> list[str]:
+        """The winner, or both entries of a tie."""
+        return [entry for entry in (self.winner, self.runner_up * self.is_close) if entry]
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -191,6 +204,24 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             if row.trials:
                 alike.setdefault(row.if_one_dies, []).append(row.entry)
         return list(alike.items())
+
+    def prediction_notes(self) -> list[str]:
+        """Explain what the predictions do about the patterns that did not reach the goal."""
+        if (goal := self.goal) is None or not self.advice.winner:
+            return []
+        missed = [row.entry for row in self.rows if row.trials and math.isinf(row.examples_to(goal).middle)]
+        predicted, notes = {each.entry for each in self.predictions}, []
+        if assumed := [entry for entry in missed if entry in predicted]:
+            notes.append(
+                f"Predicted without having reached the goal: {', '.join(assumed)}. A pattern that equals a single "
+                "process is assumed to need as many examples as the patterns that did reach it."
+            )
+        if unknown := [entry for entry in missed if entry not in predicted]:
+            notes.append(
+                f"No prediction for {', '.join(unknown)}, which did not reach the goal and might win on another link. "
+                "Train for longer or set an easier --target."
+            )
+        return notes
 
     def as_json(self) -> dict[str, Any]:
         """All that is known, with the figures of the table for each row."""

@@ -17,7 +17,14 @@ from weft.comparison.results import Comparison, Goal, Row, Spread, Trial, errors
 from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 
-EXPLAINED = "ex/s: examples a second, of all workers. sent, memory: of one worker, without Python's and torch's own memory. c/e/w: parts of its time spent computing, exchanging, waiting."
+MEASURED = (
+    "Times and throughput cover training only, without startup, evaluations and checkpoints. Memory is the peak of a "
+    "step in one worker, without Python and torch. A run's report calls them training time and step memory."
+)
+EXPLAINED = (
+    "ex/s: examples per second of all workers. sent: by one worker. c/e/w: time spent computing, exchanging and "
+    f"waiting. {MEASURED}"
+)
 STOPPED = " (stopped early)"
 ENTRY_WIDTH = 26  # what 80 columns leave: longer entries have their options in a line of their own
 
@@ -45,7 +52,8 @@ class Live(Watcher):
         self.status.update(f"{self.doing}: {format_share(min(1.0, part))}")
 
     def on_trial(self, entry: str, trial: Trial) -> None:
-        self._say(f"{entry}: {last_metrics(trial)} in {format_seconds(trial.seconds)}{STOPPED * trial.stopped}")
+        trained = f"{format_seconds(trial.seconds)} of training{STOPPED * trial.stopped}"
+        self._say(f"{entry}: {last_metrics(trial)} after {trained}")
 
     def on_failure(self, entry: str, why: str) -> None:
         self._say(f"{entry}: left out: {why}")
@@ -69,7 +77,7 @@ def render(found: Comparison) -> RenderableType:
         table.add_column(name, justify="right", no_wrap=True)
     for row in found:
         if row.trials:
-            style = "bold green" if row.entry == found.advice.winner else ""
+            style = "bold green" if row.entry in found.advice.leaders else ""
             entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
             table.add_row(entry + f"\n{STOPPED}" * row.stopped, *cells(row, goal), style=style)
     parts: list[RenderableType] = [title, table, Text(EXPLAINED), Text(fates(found))]
@@ -90,19 +98,17 @@ def elsewhere(found: Comparison) -> Iterator[str]:
         yield f"Predicted over {format_link(mbit)}: " + ", ".join(
             f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )
+    yield from found.prediction_notes()
     if off := errors_of(predictions):
         over = f"with some steps over {MBIT} Mbit/s" if not found.asked_network else "with the runs above"
         yield f"Checked {over}: {len(off)} predictions were off by {format_share(median(off))} (median)."
 
 
 def about_winner(found: Comparison) -> list[RenderableType]:
-    """What its model is worth on held-out data."""
-    if not found.advice.winner:
-        return []
-    ahead = " (by a little)" * found.advice.is_close
-    return [
-        Text(f"\nwinner  {found.advice.winner}{ahead}: held-out {last_metrics(found[found.advice.winner].trials[-1])}")
-    ]
+    """Return a line with the held-out metrics of the winner, or of both patterns in a tie."""
+    results = [f"{entry}: held-out {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
+    label = "tied" if found.advice.is_close else "winner"
+    return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
 
 
 def last_metrics(trial: Trial) -> str:
@@ -129,7 +135,7 @@ def cells(row: Row, goal: Goal | None) -> list[str]:
 def time_to_goal(row: Row, goal: Goal) -> str:
     """Format the row's time to the goal, or a lower bound if it was stopped before it got there."""
     if row.stopped and not math.isfinite(row.seconds_to(goal).middle):
-        return f"> {format_seconds(row.trials[-1].seconds)}"
+        return f"> {format_seconds(row.trials[-1].evaluations[-1].seconds)}"
     return with_spread(row.seconds_to(goal))
 
 

@@ -3,46 +3,70 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Sequence
+from pathlib import Path
 
+from weft.comparison.goal import is_meaningless
 from weft.comparison.local import Progress
-from weft.comparison.measure import training_seconds
-from weft.comparison.results import Goal, Row
+from weft.comparison.measure import TrialReader
+from weft.comparison.results import Goal, Row, Trial
+from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.errors import Interrupted
-from weft.events import Event
+from weft.events import Event, read_events
 
 
-def time_limit_s(rows: Sequence[Row], goal: Goal | None, max_slowdown: float | None) -> float:
-    """Return how long the next trial may train: a multiple of the shortest complete trial that reached the goal."""
-    if goal is None or max_slowdown is None:
-        return math.inf
-    complete = (trial for row in rows for trial in row.trials if not trial.stopped)
-    return max_slowdown * min((t.seconds for t in complete if math.isfinite(t.seconds_to(goal))), default=math.inf)
+def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
+    """Return True if ``trial`` has lost the race and has trained too long.
+
+    The limit is ``max_slowdown`` times the shortest complete trial that reached the goal. It applies to the time of the
+    last evaluation, because nothing is known about the model after that.
+    """
+    if goal is None or is_meaningless(rows, goal):
+        return False
+    reached = [t for row in rows for t in row.trials if not t.stopped and math.isfinite(t.seconds_to(goal))]
+    return (
+        bool(reached)
+        and trial.evaluations[-1].seconds > max_slowdown * min(t.seconds for t in reached)
+        and trial.seconds_to(goal) > min(t.seconds_to(goal) for t in reached)
+    )
+
+
+def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
+    """Return True if ``path`` holds a run that got far enough for ``should_stop``, and need not be repeated."""
+    if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
+        return False
+    reader = TrialReader()
+    for event in read_events(events):
+        reader.add(event)
+    return bool(reader.evaluations and reader.workers) and should_stop(reader.trial())
 
 
 class TimeLimit(Progress):
-    """Stops a run as Ctrl-C would, once it has trained for ``limit_s`` and has been evaluated at least once."""
+    """Stops a run as Ctrl-C would, at the first evaluation for which ``should_stop`` returns True."""
 
     def __init__(
-        self, limit_s: float, interrupts: Interrupts, say: Callable[[float], None], warnings: list[str]
+        self,
+        should_stop: Callable[[Trial], bool] | None,
+        interrupts: Interrupts,
+        say: Callable[[float], None],
+        warnings: list[str],
     ) -> None:
         super().__init__(say, warnings)
-        self.limit_s, self.interrupts = limit_s, interrupts
-        self.is_exceeded = self._is_evaluated = False
-        self._trained_s = defaultdict[int, float](float)  # by worker
+        self.should_stop, self.interrupts = should_stop, interrupts
+        self.is_exceeded = False
+        self._reader = TrialReader()
 
     def on_event(self, event: Event) -> None:
         if self.is_exceeded:  # the run's notice that it is stopping is not a warning for the user
             return
         super().on_event(event)
-        self._is_evaluated |= event.kind == "eval"
-        if event.kind == "ticks" and event.role == "worker":
-            self._trained_s[event.member] += training_seconds(event)
-            if self._is_evaluated and self._trained_s[event.member] > self.limit_s:
-                self.is_exceeded = True
-                self.interrupts.count += 1
+        if self.should_stop is None:
+            return
+        self._reader.add(event)
+        if event.kind == "eval" and self._reader.workers and self.should_stop(self._reader.trial()):
+            self.is_exceeded = True
+            self.interrupts.count += 1
 
     def __enter__(self) -> TimeLimit:
         return self

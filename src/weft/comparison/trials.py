@@ -10,16 +10,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from weft.comparison.advice import advise
 from weft.comparison.entries import Entry
 from weft.comparison.folder import is_done, save
-from weft.comparison.forecast import forecast
-from weft.comparison.goal import about_easy_goal, asked_goal, implied_goal
+from weft.comparison.forecast import predict
+from weft.comparison.goal import asked_goal, goal_warnings, implied_goal
 from weft.comparison.length import corrected, misses, steps_of, steps_within
 from weft.comparison.local import Progress, ThisMachine
 from weft.comparison.measure import trial_of
 from weft.comparison.results import Comparison, Goal, Row, Trial
-from weft.comparison.time_limit import TimeLimit, time_limit_s
+from weft.comparison.time_limit import TimeLimit, is_far_behind, was_stopped
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
@@ -144,7 +146,18 @@ class Trials:
 
     def is_out(self, entry: Entry) -> bool:
         """Whether the entry takes no part in further rounds, because it failed or was far behind."""
-        return entry.text in self.failures or any(trial.stopped for trial in self.trials[entry.text])
+        trials = self.trials[entry.text]
+        is_behind = bool(trials) and all(t.stopped or self._is_far_behind(t, self._rows()) for t in trials)
+        return entry.text in self.failures or is_behind
+
+    def _is_far_behind(self, trial: Trial, rows: Sequence[Row]) -> bool:
+        factor = self.asked.max_slowdown
+        return factor is not None and is_far_behind(trial, rows, self._goal(rows), factor)
+
+    def _should_stop(self, trial: Trial) -> bool:
+        """Decide on a trial in progress. Its evaluations count for the default goal, as they will in the result."""
+        running = Row(entry="", pattern="", trials=[msgspec.structs.replace(trial, stopped=True)])
+        return self._is_far_behind(trial, [*self._rows(), running])
 
     @property
     def trained_s(self) -> float:
@@ -210,12 +223,12 @@ class Trials:
 
     def train(self, entry: Entry, path: Path) -> Trial:
         """Unless that has been done."""
-        if not is_done(path):
+        # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
+        should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
+        if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
             every = eval_every(self.prepared[entry.text].plan)
             settings = {**self.settings_of(entry), "save_every": 0, "eval_every": every}
-            rows = self._rows()
-            limit_s = time_limit_s(rows, self._goal(rows), self.asked.max_slowdown)
-            with TimeLimit(limit_s, self.interrupts, self.watcher.on_progress, self.warnings) as watch:
+            with TimeLimit(should_stop, self.interrupts, self.watcher.on_progress, self.warnings) as watch:
                 self.place.run(entry.pattern, entry.options, settings, path, watch, self.interrupts)
         return trial_of(RunFolder.open(path))
 
@@ -249,8 +262,8 @@ class Trials:
             rows=rows,
             advice=advise(rows, goal),
             folder=str(self.folder),
-            predictions=forecast(rows, self.prepared, goal) if goal is not None else [],
-            warnings=[*self.warnings, *self._missed(rows), *self._stopped(rows), *about_easy_goal(rows, goal)],
+            predictions=predict(rows, self.prepared, goal) if goal is not None else [],
+            warnings=[*self.warnings, *self._missed(rows), *self._stopped(rows), *goal_warnings(rows, goal)],
             asked_network=self.asked.network,
             code=self.asked.code,
             max_slowdown=self.asked.max_slowdown,

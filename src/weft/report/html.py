@@ -27,6 +27,7 @@ from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import HIDDEN, Redaction
+from weft.report.summary import SHARES
 from weft.shell_commands import weft_command
 from weft.version import __version__
 
@@ -161,8 +162,11 @@ class Page:
         rows = [
             ("workers", str(self.config.workers)),
             ("steps", f"{h.step:,}{self._of_steps}"),
-            ("time", format_seconds(h.seconds)),
+            ("total time", format_seconds(h.seconds)),
         ]
+        workers = [member for (role, _), member in self.members.items() if role == "worker"]
+        if training_s := max((sum(map(member.total, SHARES)) for member in workers), default=0.0):
+            rows.append(("training time", format_seconds(training_s)))
         for name, stretch in h.evals.items():
             if stretch.values:
                 rows.append((f"held-out {name}", format_metric(stretch.values[-1])))
@@ -172,10 +176,12 @@ class Page:
         if late:
             rows.append(("training loss", format_metric(sum(late) / len(late))))
         if self.result.get("examples_per_s"):
-            rows.append(("speed", f"{format_count(self.result['examples_per_s'])} examples/s"))
+            rows.append(("overall speed", f"{format_count(self.result['examples_per_s'])} examples/s"))
         rows.append(("sent in all", format_bytes(sum(m.num_bytes for m in self.members.values()))))
         if peak := max((m.peak("peak_rss_bytes") for m in self.members.values()), default=0.0):
             rows.append(("peak memory", f"{format_bytes(peak)} a process"))
+        if step_bytes := max((m.memory.get("peak_bytes", 0) for m in self.members.values()), default=0):
+            rows.append(("step memory", format_bytes(step_bytes)))
         if h.started_at is not None:
             rows.append(("started", f"{datetime.datetime.fromtimestamp(h.started_at).astimezone():%Y-%m-%d %H:%M:%S}"))
         if equivalence := self.result.get("equivalence"):
