@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rich.console import Console
 from tests.support.few_examples import few_examples
 
 import weft
@@ -16,15 +17,16 @@ from weft.comparison.folder import code_of
 from weft.config import Config, TaskRef
 from weft.errors import ConfigError
 from weft.tasks.digits import Digits
-from weft.tuning import halving
+from weft.tuning import halving, pictures
 from weft.tuning.definition import Definition, Request
 from weft.tuning.goals import Goal, pareto_front, parse_goals
 from weft.tuning.importance import importance
 from weft.tuning.request import name_task
 from weft.tuning.resources import Allocation, Resources, gpu_names
-from weft.tuning.results import Result, Trial
+from weft.tuning.results import Result, Study, Trial
 from weft.tuning.sampling import propose
 from weft.tuning.space import Dimension, grid, parse_dimension, with_owner
+from weft.tuning.terminal import Live
 
 LOSS = [Goal("loss", "min")]
 OF_TASK = {"lr": "float", "noise": "float", "width": "int", "widths": "int,...", "start": "int", "bias": "bool"}
@@ -199,3 +201,20 @@ def test_a_script_may_change_its_call_and_not_its_task(tmp_path: Path) -> None:
         return code_of(f"{tmp_path}/s.py:T")
 
     assert digest(1, 2) == digest(1, 4) != digest(2, 4)
+
+
+@pytest.mark.parametrize(("low", "high"), [(8, 64), (0.6, 0.9), (1e-5, 1)])
+def test_a_log_range_is_drawn_on_a_log_axis(low: float, high: float) -> None:
+    axis = pictures._of_dimension(Dimension(name="x", low=low, high=high, log=True))
+    assert axis.place(Trial(number=0, params={"x": math.sqrt(low * high)})) == pytest.approx(0.5)
+    assert len(axis.ticks) >= 2
+
+
+@pytest.mark.parametrize(("count", "has_caveat"), [(8, True), (50, False)])
+def test_importances_from_few_trials_have_a_caveat(count: int, has_caveat: bool, tmp_path: Path) -> None:
+    definition = Definition(request=Request(), space=space_of(lr="0..1", noise="0..1"), goals=LOSS, trials=count)
+    trials = [Trial(number=k, params={"lr": 0.1, "noise": 0.1}, state="failed") for k in range(count)]
+    study, console = Study(definition, trials, {"lr": 1.0}, tmp_path), Console(record=True)
+    Live(console).show(study, whole=False)
+    for shown in (pictures.importances(study), console.export_text()):
+        assert (f"only {count} trials are unreliable" in shown) == has_caveat

@@ -15,6 +15,7 @@ from weft.tuning.results import Trial
 from weft.tuning.space import Dimension
 
 LEAST_TRIALS = 8
+RELIABLE_TRIALS = 50
 
 
 def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str, float]:
@@ -25,6 +26,16 @@ def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str
     explained = {each.name: _explained(_groups(each, ended)) for each in space}
     total = sum(explained.values())
     return {name: x / total for name, x in sorted(explained.items(), key=lambda item: -item[1])} if total else {}
+
+
+def importance_caveat(ranking: Sequence[Trial]) -> str:
+    """Return a note to show with importances that rest on few trials, or an empty string."""
+    if (ended := sum(trial.ended for trial in ranking)) >= RELIABLE_TRIALS:
+        return ""
+    return (
+        f"Importances from only {ended} trials are unreliable and may change with the seed. "
+        f"Use --trials {RELIABLE_TRIALS} or more before you drop a setting from the search."
+    )
 
 
 def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:

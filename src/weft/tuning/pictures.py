@@ -11,8 +11,10 @@ from markupsafe import Markup
 
 from weft.report.charts import NUM_COLOURS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import format_metric, format_share
+from weft.report.html_elements import note
 from weft.report_data import Chart, Line
 from weft.tuning.goals import BYTES, SECONDS, Goal
+from weft.tuning.importance import importance_caveat
 from weft.tuning.results import Study, Trial
 from weft.tuning.space import Dimension, as_text
 from weft.tuning.table import format_goal, format_params
@@ -38,8 +40,9 @@ def _of_dimension(dimension: Dimension) -> Coordinate:
             [(at, as_text(choice)) for choice, at in places.items()],
             lambda t: places[t.params[name]] if name in t.params else UNSET,
         )
-    axis: Axis = make_axis([low, high], format_tick, may_log=dimension.log)
-    return Coordinate(name, axis.ticks, lambda t: axis.place(float(t.params[name])) if name in t.params else UNSET)
+    axis: Axis = make_axis([low, high], format_tick, may_log=dimension.log, log_from=1.0)
+    ticks = axis.ticks if len(axis.ticks) > 1 else [(axis.place(end), format_tick(end)) for end in (low, high)]
+    return Coordinate(name, ticks, lambda t: axis.place(float(t.params[name])) if name in t.params else UNSET)
 
 
 def _tick_text(metric: str) -> Callable[[float], str]:
@@ -125,4 +128,5 @@ def curves(study: Study) -> Markup:
 
 
 def importances(study: Study) -> Markup:
-    return share_bars([(f"{name} {format_share(x)}", {"importance": x}) for name, x in study.importance.items()])
+    bars = share_bars([(f"{name} {format_share(x)}", {"importance": x}) for name, x in study.importance.items()])
+    return bars + note(caveat) if (caveat := importance_caveat(study.ranking)) else bars

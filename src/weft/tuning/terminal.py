@@ -14,6 +14,7 @@ from weft.report.formatting import format_share
 from weft.report.widgets import braille_curve
 from weft.tuning import table
 from weft.tuning.definition import Definition
+from weft.tuning.importance import importance_caveat
 from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.watcher import Watcher
 
@@ -69,6 +70,8 @@ class Live(Watcher):
             self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
         if study.importance:
             self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
+            if caveat := importance_caveat(study.ranking):
+                self._say(caveat)
         for line in table.remarks(study):
             self._say(line)
         if (study.folder / PAGE).exists():
