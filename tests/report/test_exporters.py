@@ -54,20 +54,32 @@ def test_tensorboard_reads_what_the_run_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-def test_tensorboard_forgets_what_a_restart_took_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("launches", "expected"),
+    [
+        ([[event("restarted", 2.0, attempt=1, from_step=3), tick(3.0, 0, 4, [40.0, 50.0])]], [1, 2, 3, 40, 50]),
+        ([[], [event("resumed", 2.0, step=3), tick(3.0, 0, 4, [40.0])]], [1, 2, 3, 40]),
+        ([[], [tick(3.0, 0, 1, [10.0, 20.0])]], [10, 20]),
+    ],
+    ids=["restart", "resume", "resume without a checkpoint"],
+)
+def test_tensorboard_drops_repeated_steps(launches: list[list[Event]], expected: list[float], tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
+
     from weft.report.trackers.tensorboard import TensorBoardWriter
 
-    writer = TensorBoardWriter(tmp_path, Config(task=TaskRef(name="made"), pattern="allreduce"))
-    writer.on_plan(make_plan(1, 40))
-    told = [
-        tick(1.0, 0, 1, [1.0, 2.0, 3.0, 4.0, None, 6.0]),
-        event("restarted", 2.0, attempt=1, from_step=3),
-        tick(3.0, 0, 4, [40.0, 50.0]),
-    ]
-    for each in told:
-        writer.on_event(each)
-    writer.close()
-    assert scalars(tmp_path, "train/loss") == {1: 1.0, 2: 2.0, 3: 3.0, 4: 40.0, 5: 50.0}
+    first = tick(1.0, 0, 1, [1.0, 2.0, 3.0, 4.0, None, 6.0])
+    for number, events in enumerate([[first, *launches[0]], *launches[1:]]):
+        writer = TensorBoardWriter(tmp_path, Config(task=TaskRef(name="made"), pattern="allreduce"))
+        writer.on_plan(make_plan(1, 40))
+        for each in [event("plan", 0.0), *events]:
+            writer.on_event(each)
+        writer.close()
+        (written,) = tmp_path.glob("events.*")
+        written.rename(tmp_path / f"{number}.tfevents")  # files of the same second have no reliable order
+    loaded = EventAccumulator(str(tmp_path), tensor_size_guidance={"scalars": 0}).Reload().Tensors("train/loss")
+    assert [(each.step, each.tensor_proto.float_val[0]) for each in loaded] == list(enumerate(expected, 1))
+    assert scalars(tmp_path, "train/loss") == dict(enumerate(expected, 1))
 
 
 def scrape(address: str) -> dict[tuple[str, ...], float]:

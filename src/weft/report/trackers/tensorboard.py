@@ -38,6 +38,7 @@ class TensorBoardWriter:
         self._folder, self._config = folder, config
         self._writer: EventFileWriter | None = None
         self._scalars = Scalars()
+        self._starts_over = False  # a launch repeats all steps, unless it turns out to resume
 
     def on_plan(self, plan: Plan) -> None:
         self._writer = EventFileWriter(str(self._folder))
@@ -50,11 +51,20 @@ class TensorBoardWriter:
         self._add(Record(wall_time=time.time(), summary=Summary(value=[value])))
 
     def on_event(self, event: Event) -> None:
-        if event.kind != "plan" and (step := goes_back_to(event)) is not None:
-            self._add(Record(wall_time=event.time, step=step + 1, session_log=SessionLog(status=SessionLog.START)))
+        if (step := goes_back_to(event)) is not None:
+            self._starts_over = event.kind == "plan"
+            if not self._starts_over:
+                self._purge_after(step, event.time)
         for row in self._scalars.rows(event):
+            if self._starts_over and row.step > 0:
+                self._starts_over = False
+                self._purge_after(0, row.time)
             shown = [Summary.Value(tag=tag, simple_value=v) for tag, v in row.values.items() if not math.isnan(v)]
             self._add(Record(wall_time=row.time, step=row.step, summary=Summary(value=shown)))
+
+    def _purge_after(self, step: int, wall_time: float) -> None:
+        for _ in range(2):  # TensorBoard ignores the first START in a folder, and purging twice is harmless
+            self._add(Record(wall_time=wall_time, step=step + 1, session_log=SessionLog(status=SessionLog.START)))
 
     def _add(self, record: Record) -> None:
         if self._writer is not None:
