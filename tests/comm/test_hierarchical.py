@@ -23,7 +23,6 @@ from weft.testing import conformance
 from weft.testing.conformance import Make, in_processes
 
 pytestmark = [
-    pytest.mark.usefixtures("accumulator_per_thread"),
     pytest.mark.skipif(supported() is not None, reason=f"{supported()}"),
 ]
 

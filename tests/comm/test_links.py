@@ -62,7 +62,6 @@ def case(transport: str, law: Law, tier: str) -> Any:
         for law in THREAD_LAWS
     ],
 )
-@pytest.mark.usefixtures("accumulator_per_thread")
 def test_transport_conforms_in_threads(transport: str, law: Law) -> None:
     law(IN_THREADS[transport], 3)
     if law is conformance.messages_go_one_way:  # only a link of two ranks carries messages

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -32,7 +33,6 @@ from weft.testing.conformance import (
 )
 
 pytestmark = [
-    pytest.mark.usefixtures("accumulator_per_thread"),
     pytest.mark.skipif(supported() is not None, reason=f"{supported()}"),
 ]
 
@@ -500,3 +500,31 @@ def test_what_cannot_be_mapped_is_refused(monkeypatch: pytest.MonkeyPatch) -> No
         Region.create(2, 10)
     monkeypatch.setattr(sys, "platform", "darwin")
     assert "darwin" in str(supported())
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize(("op", "expected"), [("sum", 6), ("max", 3)])
+def test_threads_do_not_share_an_accumulator(dtype: torch.dtype, op: str, expected: int) -> None:
+    arrays = arrays_of(dtype)
+
+    def filled(*values: int) -> list[Any]:
+        return [arrays.flat(torch.full((4,), value, dtype=dtype)) for value in values]
+
+    def combine_in_another_thread() -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(arrays.combine(op), filled(50, 60, 70), *filled(0)).result(DEADLINE_S)
+
+    class InterruptedParts(list):
+        def __getitem__(self, index: Any) -> Any:
+            found = super().__getitem__(index)
+            return self.each(found) if isinstance(index, slice) else found
+
+        def each(self, parts: list[Any]) -> Iterator[Any]:
+            for part in parts:
+                yield part
+                combine_in_another_thread()
+
+    (result,) = filled(0)
+    arrays.combine(op)(InterruptedParts(filled(1, 2, 3)), result)
+    assert result.tolist() == [expected] * 4

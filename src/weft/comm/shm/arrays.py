@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import mmap
+import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -28,6 +29,13 @@ class Arrays(NamedTuple):
     add_two: Callable[
         [str], Callable[[Array, Array, Array], Any] | None
     ]  # of an op: the third becomes the first two, combined
+
+
+class _Scratch(threading.local):
+    """An accumulator for each thread, because workers can be threads of one process."""
+
+    def __init__(self, make: Callable[[], Array]) -> None:
+        self.array = make()
 
 
 @functools.cache
@@ -52,13 +60,13 @@ def _numpy_arrays(dtype: torch.dtype) -> Arrays:
         if op == "max" and dtype.is_complex:
             raise ValueError(f"{name_of(dtype)} numbers have no order, so no maximum: use op 'sum'")
         plus = np.add if op == "sum" else np.maximum
-        held = np.empty(BLOCK // dtype.itemsize, kind)
+        held = _Scratch(lambda: np.empty(BLOCK // dtype.itemsize, kind))
 
         def combined(parts: Sequence[Array], into: Array) -> None:
             total = parts[0]
             for part in parts[1:-1]:
-                total = plus(total, part, held[: len(into)])
-            plus(total, parts[-1], into)
+                total = plus(total, part, out=held.array[: len(into)])
+            plus(total, parts[-1], out=into)
 
         return combined
 
@@ -68,7 +76,7 @@ def _numpy_arrays(dtype: torch.dtype) -> Arrays:
         empty=lambda numel: np.empty(numel, kind),
         copy=np.copyto,
         combine=combine,
-        add_two=lambda op: np.add if op == "sum" else np.maximum,
+        add_two=lambda op: np.add if op == "sum" else None,  # np.maximum deprecates a positional `out`
     )
 
 
@@ -80,13 +88,14 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
         if dtype not in (torch.bfloat16, torch.float16):
             raise ValueError(f"{name_of(dtype)} cannot be combined: use float16, bfloat16, or a wider dtype")
         plus = torch.add if op == "sum" else torch.maximum
-        held = torch.empty(BLOCK // dtype.itemsize)  # float32: a sum is rounded once, whatever the number of ranks
+        # float32: a sum is rounded once, whatever the number of ranks
+        held = _Scratch(lambda: torch.empty(BLOCK // dtype.itemsize, dtype=torch.float32))
 
         def combined(parts: Sequence[Array], into: Array) -> None:
             if len(parts) == 2:  # torch itself adds in float32
                 plus(*parts, out=into)
                 return
-            total = held[: len(into)].copy_(parts[0])
+            total = held.array[: len(into)].copy_(parts[0])
             for part in parts[1:]:
                 plus(total, part, out=total)
             into.copy_(total)
