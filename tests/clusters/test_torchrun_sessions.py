@@ -134,3 +134,9 @@ def test_other_ranks_let_rank_0_report_an_error_first(
     monkeypatch.setattr(exit_status, "_let_speak", lambda: print("waited: ", end="", file=sys.stderr))
     exit_status._tell(ConfigError("bad value"))
     assert capsys.readouterr().err.strip().split(": ") == [*expected, "bad value"]
+
+
+def test_the_fingerprint_covers_the_whole_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before, read = request(tmp_path / "0"), Path.read_bytes
+    monkeypatch.setattr(Path, "read_bytes", lambda path: read(path) + b"#" * (path.name == "gradient_mean.py"))
+    assert request(tmp_path / "1")["weft"] != before["weft"]

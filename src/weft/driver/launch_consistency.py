@@ -26,7 +26,7 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
         "task": config.task.name,
         "task options": repr(config.task.options),
         "task source": _digest([path] if (path := _source(config.task)) else []),
-        "weft": f"{__version__}, code {_digest(sorted(Path(__file__).parent.rglob('*.py')))}",
+        "weft": f"{__version__}, code {_digest(sorted(Path(__file__).parents[1].rglob('*.py')))}",
         "torch": version("torch"),
         "python": platform.python_version(),
     }
