@@ -119,14 +119,7 @@ def test_gradients_and_metrics_add_up_over_uneven_shards(name: str) -> None:
         pytest.param("fraud", {"sparse": True}, marks=pytest.mark.smoke),
         *(("recommend", {"rule": rule}) for rule in ("sgd", "adagrad", "adam")),
         *(("wordvec", {"rule": rule}) for rule in ("sgd", "adam")),
-        *((name, {}) for name in SMALL if name not in ("field", "recommend", "wordvec")),
-        pytest.param(
-            "field",
-            {},
-            marks=pytest.mark.xfail(
-                raises=weft.MemberFailed, reason="Field.picture passes float32 inputs to a float64 model"
-            ),
-        ),
+        *((name, {}) for name in SMALL if name not in ("recommend", "wordvec")),
     ],
     ids=str,
 )

@@ -121,5 +121,5 @@ class Field(Task):
         return metrics | {"psnr": -10 * math.log10(max(float(metrics["loss"]), 1e-10))}
 
     def picture(self, model: nn.Module) -> Tensor:
-        colours: Tensor = model(places().view(-1, 2))
+        colours: Tensor = model(places().view(-1, 2).to(next(model.parameters())))
         return colours.view(HEIGHT, WIDTH, 3)
