@@ -346,7 +346,7 @@ def test_a_record_that_the_buffer_cannot_hold(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.zeros((3, 1000)))
     refused(Shards(tmp_path / "a.npy", buffer_mb=TINY), "a row takes 8000 bytes", "buffer_mb")
     write(tmp_path / "a.parquet", np.arange(700), "parquet")
-    refused(Shards(tmp_path / "a.parquet", buffer_mb=50 * GROUP / MB), "a row takes", "buffer_mb")
+    refused(Shards(tmp_path / "a.parquet", buffer_mb=20 * GROUP / MB), "a row takes", "buffer_mb")
 
 
 def test_files_that_changed_since_they_were_counted(tmp_path: Path) -> None:

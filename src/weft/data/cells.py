@@ -57,6 +57,11 @@ def rough_value(number: str, *, grouped: bool = False) -> float:
     return float("".join(groups) + "." + last if groups else last)
 
 
+def rough_int(digits: str) -> int:
+    """Return the value of at most the last 100 digits, for format detection. ``int`` rejects very long strings."""
+    return int(digits[-100:])
+
+
 def is_word(cell: str) -> bool:
     return cell not in MISSING and not is_number(cell) and not DATE.fullmatch(cell)
 

@@ -29,6 +29,7 @@ from weft.data.records import Part
 from weft.data.tables import (
     Parsed,
     TableFormat,
+    allow_long_cells,
     lines_before,
     matches,
     parse,
@@ -300,16 +301,20 @@ def _parse_text(data: bytes, part: Part, table: TableFormat, file: BinaryIO, onl
         raise not_utf8(table.path, data, lines_before(file, part.begin) + 1) from error
 
 
-def line_of(data: bytes, table: TableFormat, name: str, value: str) -> int:
-    """The first line, from 1, whose cell is that: any other is as bad."""
-    reader = csv.reader(io.StringIO(decoded(data), newline=""), delimiter=table.separator, skipinitialspace=True)
-    at, before = table.columns.index(name), 0
+def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, list[str]]]:
+    """Yield the first line (from 1) and the cells of each record in ``data``."""
+    lines = io.StringIO(allow_long_cells(decoded(data)), newline="")
+    reader, before = csv.reader(lines, delimiter=table.separator, skipinitialspace=True), 0
     for cells in reader:
-        is_record = len(table.columns) == 1 or any(map(str.strip, cells))
-        if is_record and at < len(cells) and cells[at].strip() == value.strip():
-            break
+        if len(table.columns) == 1 or any(map(str.strip, cells)):
+            yield before + 1, cells
         before = reader.line_num
-    return before + 1
+
+
+def line_of(data: bytes, table: TableFormat, name: str, value: str) -> int:
+    """Return the first line (from 1) that has ``value`` in column ``name``."""
+    at, records = table.columns.index(name), numbered_records(data, table)
+    return next((line for line, cells in records if at < len(cells) and cells[at].strip() == value.strip()), 1)
 
 
 class TextColumns:

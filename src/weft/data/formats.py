@@ -11,7 +11,7 @@ import json
 import math
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, BinaryIO, ClassVar, Protocol
 
@@ -36,7 +36,7 @@ from weft.data.files import (
 )
 from weft.data.foreign_tables import uncalculated
 from weft.data.partition import Indices
-from weft.data.records import NEWLINE, Part, check_length, pieces, record_ends
+from weft.data.records import MAX_LINE_BYTES, NEWLINE, Part, check_length, pieces, record_ends
 from weft.data.tables import TableFormat, TableOptions, lines_before, open_table
 from weft.errors import ConfigError, DataError
 
@@ -249,7 +249,7 @@ class JsonLines(Lines):
         super().check(data, part, text, path)
         try:
             return len(JSON_LINES.decode_lines(data))
-        except msgspec.DecodeError:
+        except (msgspec.DecodeError, RecursionError):
             pass
         count, before = 0, lines_before(text, part.begin)
         for number, line in enumerate(data.split(b"\n"), before + 1):
@@ -262,6 +262,8 @@ class JsonLines(Lines):
     def _check_line(line: bytes, number: int, path: str) -> None:
         try:
             json.loads(line)  # takes NaN, which others write too
+        except RecursionError:
+            raise DataError(f"{path}, line {number} is nested too deeply for Python to parse. Flatten it.") from None
         except ValueError as error:
             why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else str(error)
             cure = "Mend the line."
@@ -340,7 +342,7 @@ class Csv(_Table):
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
         for kind in self.types.values():
             _arrow_type(kind)
-        content, text, table = open_table(file, path, self.stated)
+        content, text, table = open_table(file, path, self.stated, max(most, MAX_LINE_BYTES))
         names = table.names
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
@@ -385,8 +387,10 @@ class Csv(_Table):
 
 @dataclass(frozen=True)
 class Parquet(_Table):
-    """A part is a row group. Where one is larger than a part may be, the rows are written anew, in batches that can be read by
-    themselves, to a temporary file: a row group can only be read from its beginning."""
+    """A part is a row group, unless one is too large once decoded.
+
+    The rows are then rewritten to a temporary file in smaller batches, because a row group has no random access.
+    """
 
     name = "parquet"
 
@@ -404,24 +408,27 @@ class Parquet(_Table):
                 f.name: f"{f.type}?" if f.name in missing and _knows_no_missing(f.type) else str(f.type)
                 for f in opened.schema_arrow
             }
-        if any(group.total_byte_size > most for group in groups):
-            return self._in_batches(groups, schema, path, part_bytes, most)
         filled = [k for k, group in enumerate(groups) if group.num_rows]
-        return Scan(schema, [*filled, len(groups)], [groups[k].num_rows for k in filled])
-
-    @staticmethod
-    def _in_batches(groups: list[Any], schema: dict[str, Any], path: str, part_bytes: int, most: int) -> Scan:
-        total, num = sum(g.total_byte_size for g in groups), sum(g.num_rows for g in groups)
-        check_length(max(g.total_byte_size // max(g.num_rows, 1) for g in groups), most, path, "a row")
-        rows = max(1, part_bytes * num // total)
-        counts = [min(rows, num - begin) for begin in range(0, num, rows)]
-        return Scan(schema, list(range(len(counts) + 1)), counts, table={"rows": rows})
+        sizes = []
+        for k in filled:
+            with _parquet_errors(f"{path}, row group {k}"):
+                sizes.append(_decoded_sizes(opened, k, most))
+        if all(sum(nbytes for _, nbytes in group) <= most for group in sizes):
+            return Scan(schema, [*filled, len(groups)], [groups[k].num_rows for k in filled])
+        rows, nbytes = np.array([stretch for group in sizes for stretch in group]).T
+        row_bytes = math.ceil((nbytes / rows).max())
+        check_length(row_bytes, most, path, "a row")
+        expansion = max(1.0, nbytes.sum() / os.fstat(file.fileno()).st_size)  # part_bytes refers to the file's size
+        part_bytes = max(1, min(most, int(part_bytes * expansion)))
+        ends = np.interp(np.arange(0, nbytes.sum(), part_bytes), np.cumsum([0, *nbytes]), np.cumsum([0, *rows]))
+        counts = np.diff(np.unique(np.append(ends, rows.sum()).astype(np.int64))).tolist()
+        return Scan(schema, list(range(len(counts) + 1)), counts, table={"rows": max(1, part_bytes // row_bytes)})
 
     def plain(self, file: BinaryIO, entry: FileIndex) -> BinaryIO:
         if not entry.table:
             return file
         with _parquet_errors(entry.path):
-            return temporary(entry.path, lambda out: _write_batches(_parquet(file), out, entry.table["rows"]))
+            return temporary(entry.path, lambda out: _write_batches(_parquet(file), out, entry))
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
         with _parquet_errors(f"{entry.path}, row group {entry.cuts[part]}"):
@@ -434,21 +441,61 @@ class Parquet(_Table):
         return ArrowRows(table, schema, entry.path, sum(entry.counts[:part]))
 
 
-def _write_batches(parquet: Any, out: BinaryIO, rows: int) -> None:
-    """All rows in order, so many in each batch."""
+#: Bytes per value of Parquet's fixed-width types.
+WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 12}
+#: Encodings that store a repeated string or prefix once, so the metadata does not bound the decoded size.
+SHARED_STRINGS = {"PLAIN_DICTIONARY", "RLE_DICTIONARY", "DELTA_BYTE_ARRAY"}
+SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # per batch while strings are measured: at first, and at most
+
+
+def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
+    """Return the rows and decoded bytes of consecutive stretches of a row group.
+
+    Parquet states only the encoded size, which can be thousands of times smaller. The size of numbers follows from
+    their count, but dictionary-encoded strings have to be read.
+    """
+    group, known, strings = parquet.metadata.row_group(index), 0, list[str]()
+    for k in range(group.num_columns):
+        column = group.column(k)
+        if column.physical_type == "BYTE_ARRAY" and SHARED_STRINGS & set(column.encodings):
+            strings.append(column.path_in_schema)
+        else:
+            width = WIDTHS.get(column.physical_type) or max(4, parquet.schema.column(k).length)
+            known += max(column.total_uncompressed_size, column.num_values * width)
+    if not strings:
+        return [(group.num_rows, known)]
+    sample = next(_tables(parquet, SAMPLED_ROWS, row_groups=[index], columns=strings))
+    row_bytes = max(1, sample.nbytes // sample.num_rows, group.total_byte_size // group.num_rows)
+    tables = _tables(parquet, max(1, min(MEASURED_ROWS, most // row_bytes)), row_groups=[index], columns=strings)
+    return [(t.num_rows, t.nbytes + known * t.num_rows / group.num_rows) for t in tables if t.num_rows]
+
+
+def _without_dictionaries(schema: Any) -> Any:
     pa = arrow()
-    fields = [f.with_type(f.type.value_type) if pa.types.is_dictionary(f.type) else f for f in parquet.schema_arrow]
-    schema, waiting, num = pa.schema(fields), [], 0
-    with pa.ipc.new_file(pa.PythonFile(out, "w"), schema) as writer:
-        for batch in parquet.iter_batches(batch_size=rows, use_threads=False):
-            waiting.append(pa.Table.from_batches([batch]).cast(schema))
-            num += batch.num_rows
-            while num >= rows:
-                table = pa.concat_tables(waiting)
-                writer.write_batch(table.slice(0, rows).combine_chunks().to_batches()[0])
-                waiting, num = [table.slice(rows)], num - rows
-        if num:
-            writer.write_batch(pa.concat_tables(waiting).combine_chunks().to_batches()[0])
+    return pa.schema([f.with_type(f.type.value_type) if pa.types.is_dictionary(f.type) else f for f in schema])
+
+
+def _tables(parquet: Any, rows: int, **selection: Any) -> Iterator[Any]:
+    """Yield fully decoded tables of at most ``rows`` rows."""
+    for batch in parquet.iter_batches(batch_size=rows, use_threads=False, **selection):
+        table, schema = arrow().Table.from_batches([batch]), _without_dictionaries(batch.schema)
+        yield table if schema.equals(batch.schema) else table.cast(schema)
+
+
+def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
+    """Write one Arrow batch for each part of ``entry``."""
+    pa = arrow()
+    tables, waiting, num = _tables(parquet, entry.table["rows"]), [], 0
+    with pa.ipc.new_file(pa.PythonFile(out, "w"), _without_dictionaries(parquet.schema_arrow)) as writer:
+        for count in entry.counts:
+            while num < count:
+                if (table := next(tables, None)) is None:
+                    raise _shorter(entry)
+                waiting.append(table)
+                num += table.num_rows
+            table = pa.concat_tables(waiting)
+            writer.write_batch(table.slice(0, count).combine_chunks().to_batches()[0])
+            waiting, num = [table.slice(count)], num - count
 
 
 class ArrowRows:

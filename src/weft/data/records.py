@@ -13,6 +13,7 @@ from weft.data.partition import Indices
 from weft.errors import DataError
 
 NEWLINE, RETURN, QUOTE = b'\n\r"'
+MAX_LINE_BYTES = 4 << 20  # of a table; the default buffer of Shards allows as much
 
 
 class Part(NamedTuple):
@@ -64,13 +65,22 @@ def record_ends(
         yield np.array([base])
 
 
-def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> Iterator[Part]:
-    """Parts of at least ``part_bytes`` (the last may be shorter) that end where a record does, each as soon as it is found."""
+def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | None, path: str) -> Iterator[Part]:
+    """Yield parts of at least ``part_bytes`` (the last may be shorter) that end at a record boundary.
+
+    A record may be ``most`` bytes long if the parts go into a shuffle buffer, and otherwise ``MAX_LINE_BYTES``.
+    """
     last, count = begin, 0
     for some in ends:
         if not len(some):
             continue
-        check_length(int(np.diff(some, prepend=last).max()), most, path, f"a record after byte {last}")
+        lengths = np.diff(some, prepend=last)
+        longest = int(lengths.max())
+        where = f"a record after byte {some[lengths.argmax()] - longest}"
+        if most is not None:
+            check_length(longest, most, path, where)
+        elif longest > MAX_LINE_BYTES:
+            raise line_too_long(f"{path}: {where}", MAX_LINE_BYTES)
         last = int(some[-1])
         while len(some):
             k = int(np.searchsorted(some, begin + part_bytes))
@@ -87,6 +97,13 @@ def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: s
     """(where the parts begin, and the end; their records)."""
     parts = list(pieces(ends, begin, part_bytes, most, path))
     return [begin, *(part.end for part in parts)], [part.lines for part in parts]
+
+
+def line_too_long(where: str, limit: int) -> DataError:
+    return DataError(
+        f"{where} is longer than {limit / 2**20:g} MiB, the limit for a line of a table. Check that the file has one "
+        "record per line and that its quotes are closed. For Shards, a larger buffer_mb raises the limit."
+    )
 
 
 def check_length(nbytes: int, most: int, path: str, what: str) -> None:

@@ -12,7 +12,18 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from weft.data.cells import MISSING, MOSTLY, fit, has_digit, is_number, is_word, kind_of_cells, rough_value, trimmed
+from weft.data.cells import (
+    MISSING,
+    MOSTLY,
+    fit,
+    has_digit,
+    is_number,
+    is_word,
+    kind_of_cells,
+    rough_int,
+    rough_value,
+    trimmed,
+)
 from weft.data.encodings import AUTO
 from weft.data.files import shortened
 from weft.errors import ConfigError, DataError
@@ -180,17 +191,23 @@ def _beside_words(first: list[str], columns: list[list[str]], kinds: list[str], 
 
 def _are_consecutive(cells: list[str]) -> bool:
     """As years are that name columns."""
-    return len(cells) > 1 and all(map(str.isdecimal, cells)) and {int(b) - int(a) for a, b in pairwise(cells)} == {1}
+    return (
+        len(cells) > 1
+        and all(map(str.isdecimal, cells))
+        and {rough_int(b) - rough_int(a) for a, b in pairwise(cells)} == {1}
+    )
 
 
 def _breaks_count(cell: str, column: list[str]) -> bool:
     """Do the numbers of a column count the rows, and that above them is none of these?"""
     if len(column) < 5 or not all(map(str.isdecimal, column)):
         return False
-    steps = {int(b) - int(a) for a, b in pairwise(column)}
+    steps = {rough_int(b) - rough_int(a) for a, b in pairwise(column)}
     if len(steps) > 1 or steps == {0}:
         return False
-    return not cell.isdecimal() or not 0 < (int(column[0]) - int(cell)) / steps.pop() < 10  # some rows may be left out
+    return (
+        not cell.isdecimal() or not 0 < (rough_int(column[0]) - rough_int(cell)) / steps.pop() < 10
+    )  # some rows may be left out
 
 
 def _above_numbers(first: list[str], columns: list[list[str]]) -> bool | None:
@@ -203,6 +220,6 @@ def _above_numbers(first: list[str], columns: list[list[str]]) -> bool | None:
         if len(broken) < MOSTLY * len(values) or not broken:
             return False
         most = max(abs(rough_value(value)) for value in values if is_number(value))
-        if int(cell) <= 3 * most + 3:
+        if rough_int(cell) <= 3 * most + 3:
             return False
     return None

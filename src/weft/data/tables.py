@@ -19,12 +19,12 @@ from typing import Any, BinaryIO, NamedTuple
 import msgspec
 import numpy as np
 
-from weft.data.cells import MISSING, MOSTLY, fit, has_digit, is_number, is_word, kind_of_cells, trimmed
+from weft.data.cells import MISSING, MOSTLY, fit, has_digit, is_number, is_word, kind_of_cells, rough_int, trimmed
 from weft.data.encodings import AUTO, check_encoding, decoded, decoded_by_all, is_utf8, is_valid, not_utf8
 from weft.data.files import CHUNK, Content, begin_of_text, identify, plain, shortened
 from weft.data.foreign_tables import HTML, form_of, stated_encoding
 from weft.data.number_format import find_decimal
-from weft.data.records import record_ends
+from weft.data.records import MAX_LINE_BYTES, line_too_long, record_ends
 from weft.data.table_header import find_header
 from weft.errors import ConfigError, DataError
 
@@ -108,7 +108,9 @@ class Row(NamedTuple):
     text: str
 
 
-def open_table(file: BinaryIO, path: str, options: TableOptions) -> tuple[Content, BinaryIO, TableFormat]:
+def open_table(
+    file: BinaryIO, path: str, options: TableOptions, max_line_bytes: int = MAX_LINE_BYTES
+) -> tuple[Content, BinaryIO, TableFormat]:
     """(how the file is saved, its text in UTF-8, the table there)."""
     content = identify(file, path, encoding=options.encoding, sheet=options.sheet)
     text = plain(file, path, content)
@@ -119,12 +121,14 @@ def open_table(file: BinaryIO, path: str, options: TableOptions) -> tuple[Conten
         content = msgspec.structs.replace(content, form=form, encoding=encoding)
         text = plain(file, path, content)
         options = replace(options, separator=",") if form == HTML else options
-    return content, text, detect_format(text, path, options, from_sheet=from_sheet)
+    return content, text, detect_format(text, path, options, from_sheet=from_sheet, max_line_bytes=max_line_bytes)
 
 
-def detect_format(file: BinaryIO, path: str, options: TableOptions, *, from_sheet: bool = False) -> TableFormat:
+def detect_format(
+    file: BinaryIO, path: str, options: TableOptions, *, from_sheet: bool = False, max_line_bytes: int = MAX_LINE_BYTES
+) -> TableFormat:
     """``from_sheet``: the text was made by us of a spreadsheet's cells, so that its signs are known."""
-    rows = _first_rows(file, path)
+    rows = _first_rows(file, path, max_line_bytes)
     rows, separator = _stated_separator(rows, options)
     if from_sheet:
         separator = ","
@@ -147,7 +151,8 @@ def detect_format(file: BinaryIO, path: str, options: TableOptions, *, from_shee
     body = [fit(c, width) for c in cells[first:] if len(trimmed(c)) <= width]
     kinds = _kinds(body, width)
     last = max((k for k in range(width) if any(c[k] for c in body)), default=-1)  # then separators at line ends
-    numbered = [f"unnamed {k}" if str(k) in names else str(k) for k in range(last + 1)] + [""] * (width - last - 1)
+    taken = set(names)
+    numbered = [f"unnamed {k}" if str(k) in taken else str(k) for k in range(last + 1)] + [""] * (width - last - 1)
     columns = [name or number for name, number in zip(names or numbered, numbered)]
     doubts: dict[str, str] = {}
     if decimal == AUTO:
@@ -165,10 +170,17 @@ def _kinds(rows: list[list[str]], width: int) -> list[str]:
     return [kind_of_cells(row[column] for row in rows) for column in range(width)]
 
 
+def allow_long_cells(text: str) -> str:
+    """Return ``text`` after making sure that the csv module, whose default limit is 128 KiB, accepts its cells."""
+    if len(text) > csv.field_size_limit():
+        csv.field_size_limit(max(len(text), 2**31 - 1))  # in one step, because the limit is shared by all threads
+    return text
+
+
 def split(text: str, separator: str) -> list[str]:
     try:
-        cells = next(csv.reader([text], delimiter=separator, skipinitialspace=True), [])
-    except csv.Error:  # a cell of more than 128 kB
+        cells = next(csv.reader([allow_long_cells(text)], delimiter=separator, skipinitialspace=True), [])
+    except csv.Error:  # a line break outside quotes
         cells = text.split(separator)
     return [cell.strip() for cell in cells]
 
@@ -206,7 +218,7 @@ def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
     for row in rows:
         if (
             "\n" in row.text.rstrip("\r\n")
-            and len([*csv.reader(io.StringIO(row.text, newline=""), delimiter=separator)]) > 1
+            and len([*csv.reader(io.StringIO(allow_long_cells(row.text), newline=""), delimiter=separator)]) > 1
         ):
             raise wrong_quotes(path, row.line, row.line + row.text.rstrip("\r\n").count("\n"))
 
@@ -218,28 +230,30 @@ def wrong_quotes(path: str, first: int, last: int) -> DataError:
     )
 
 
-def _first_rows(file: BinaryIO, path: str) -> list[Row]:
+def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
     """Records, without blank ones, up to SAMPLE."""
     begin = begin_of_text(file)
     file.seek(begin)
     data, size = b"", CHUNK
     while more := file.read(size):
         data += more
-        if data.count(b"\n") > 1:
+        if data.count(b"\n") > 1 or len(data) > 2 * max_line_bytes:
             break
         size = len(data)  # a row longer than what was read
     whole = begin + len(data) == os.fstat(file.fileno()).st_size
     rows: list[Row] = []
     start, line, first_line = 0, 1, 1
     while start < len(data) and len(rows) < SAMPLE:
-        stop = start
+        stop, quotes = start, 0
         while True:
             at = data.find(b"\n", stop)
+            quotes += data.count(b'"', stop, len(data) if at < 0 else at)
             stop = len(data) if at < 0 else at + 1
-            quotes = data.count(b'"', start, stop)
             line += 1
             if at < 0 or quotes % 2 == 0:
                 break
+        if stop - start > max_line_bytes:
+            raise line_too_long(f"{path}, line {first_line}", max_line_bytes)
         if at < 0 and rows and not whole:  # cut by the end of what was read
             break
         text = decoded(data[start:stop])
@@ -333,7 +347,7 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
     whole, part = zip(*(pair.split(",") for pair in pairs))
     if any(len(p) > 1 and p.startswith("0") for p in part) or len(pairs) < 3:
         return len(pairs) >= 3
-    steps = {int(b) - int(a) for a, b in pairwise(whole)}
+    steps = {rough_int(b) - rough_int(a) for a, b in pairwise(whole)}
     if len(steps) == 1 and steps != {0}:  # they count: an index, and a value
         return False
     raise DataError(
@@ -346,7 +360,9 @@ def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) ->
     none, or a number with a decimal comma has become two."""
     columns = list(zip(*(fit(each, width) for each in cells)))
     is_text = kind_of_cells(columns[0]) == "text" and len({*columns[0]}) == len(columns[0])
-    counts = all(map(str.isdecimal, columns[0])) and {int(b) - int(a) for a, b in pairwise(columns[0])} <= {1}
+    counts = all(map(str.isdecimal, columns[0])) and {rough_int(b) - rough_int(a) for a, b in pairwise(columns[0])} <= {
+        1
+    }
     has_points = any("." in cell and is_number(cell) for each in cells for cell in each)
     may_be_cut = not has_points and any(
         all(re.fullmatch(r"\d{1,3}", cell) for cell in column) for column in columns[1:]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
 from weft.errors import ConfigError
-from weft.patterns.federated.device_simulation import DAY_S, HOUR_S, Devices, Fleet
+from weft.patterns.federated.device_simulation import DAY_S, HOUR_S, Devices, Fleet, read_trace
 
 EVEN = Devices("silos", example_s=0.1, mbit=8.0)
 
@@ -122,6 +122,9 @@ def test_traces(tmp_path: Path) -> None:
         "client,from,to\n0,2,3\n0,1,4\n": "line 3: client 0 is available from 1 to 4, after 3: times go forward",
         "client,from,to\n7,2,3\n": "client 7 does not exist",
         "client,from,to\n0,a,3\n": "line 2",
+        "client,from,to\n0,0,1\n\n1,2,\n": "line 4: got client=1, from=2, to=nan",
+        "client,from,to\n0.5,2,3\n": "whole client number",
+        "client,start,to\n0,2,3\n": "one column named 'from', but it has: client, start, to",
         "client,from,to\n": "tells of no client",
     }.items():
         path.write_text(text)
@@ -140,3 +143,18 @@ def test_so_many_are_never_there() -> None:
 def test_options_that_cannot_be(options: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=f"devices.{next(iter(options))}="):
         Devices("phones", example_s=1.0, **options)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        "client,from,to\r\n0,0,1\r\n1,0.5,2\r\n".encode("utf-8-sig"),
+        "Client\tFrom\tTO\n0\t0\t1\n1\t0.5\t2\n".encode("utf-16"),
+        b"client;from;to\n0;0;1\n\n1;0,5;2\n;;\n",
+        b"to, phone, client, from\n1, old, 0, 0\n2, new, 1, 0.5",
+    ],
+    ids=["BOM", "UTF-16 with tabs", "decimal comma", "other columns"],
+)
+def test_a_trace_is_read_like_any_table(data: bytes, tmp_path: Path) -> None:
+    (path := tmp_path / "trace.csv").write_bytes(data)
+    assert read_trace(str(path), 2) == {0: [(0, 3600)], 1: [(1800, 7200)]}

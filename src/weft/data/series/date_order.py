@@ -10,7 +10,7 @@ from functools import partial
 from itertools import groupby, pairwise, product
 from typing import Any, Literal
 
-from weft.data.cells import DATE, MOSTLY, is_number, rough_value
+from weft.data.cells import DATE, MOSTLY, is_number, rough_int, rough_value
 
 COMPACT = re.compile(r"((?:19|20)\d\d)([01]\d)([0-3]\d)([0-2]\d)?")  # 20240131, or with an hour 2024013123
 WEEKDAY = re.compile(r"^[^\W\d]+\.?, +")  # Sun, 04 Feb 2024
@@ -66,7 +66,7 @@ def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
 
     None if there are no such dates, or they are not ordered.
     """
-    numbers = [[int(cell) for cell in cells] for cells in columns if all(map(str.isdecimal, cells))]
+    numbers = [[rough_int(cell) for cell in cells] for cells in columns if all(map(str.isdecimal, cells))]
     years, months, days = (
         [some for some in numbers if some and low <= min(some) and max(some) <= high]
         for low, high in (YEARS, (1, 12), (1, 31))
@@ -195,7 +195,7 @@ def _parts(cell: str) -> list[tuple[int, str]]:
     """By which text sorts: A9 is before A10, and 12/2022 before 01/2023."""
     if match := IN_YEAR.fullmatch(cell):
         return [(int(match[2]), ""), (int(match[1]), "")]
-    return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.findall(r"\d+|\D+", cell)]
+    return [(rough_int(part), "") if part.isdecimal() else (-1, part) for part in re.findall(r"\d+|\D+", cell)]
 
 
 def _usual(cell: str) -> str:
@@ -243,7 +243,7 @@ def _key(cell: str, day_first: bool) -> tuple[float, ...] | None:
     """By which dates sort; None for what is none so."""
     parts = re.findall(r"\d+|[^\W\d]+", cell.lower())
     months = [MONTHS.index(part[:3]) + 1 for part in parts if part[:3] in MONTHS]
-    first, second, third, *rest = [int(part) for part in parts if part.isdecimal()] + [0, 0, 0]
+    first, second, third, *rest = [rough_int(part) for part in parts if part.isdecimal()] + [0, 0, 0]
     if months:  # 31 Jan 2024
         year, month, day, rest = second, months[0], first, [third, *rest]
     elif len(parts[0]) == 4:

@@ -45,7 +45,7 @@ def read_series(
             raise DataError(why)
         text.seek(table.begin)
         ends = record_ends(text, quoted=True, base=table.begin, path=path, end=table.end)
-        parts = list(pieces(ends, table.begin, CHUNK, 1 << 62, path))
+        parts = list(pieces(ends, table.begin, CHUNK, None, path))
         column = _Column(table, at, text, missing, na_values)
         if content.packed == "spreadsheet":
             column.why_empty = partial(uncalculated, file)

@@ -7,19 +7,18 @@ for another, and the server steps whenever so many have (Nguyen et al. 2022, Fed
 
 from __future__ import annotations
 
-import csv
 import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 
+from weft.data.number_table import read_numbers
 from weft.data.seeding import keyed
-from weft.errors import ConfigError, Incompatible
+from weft.errors import ConfigError, DataError, Incompatible
 
 DAY_S, HOUR_S = 86400.0, 3600.0
 LOOK_S = 600.0  # how often a server that waits for devices looks for them
@@ -268,17 +267,19 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
     """When each client is available, in seconds. ConfigError, with the line, for what cannot be."""
     found: dict[int, list[tuple[float, float]]] = {}
     try:
-        with Path(path).open(newline="") as file:
-            rows = list(csv.DictReader(file))
-    except OSError as error:
-        raise ConfigError(f"devices.trace={path!r} cannot be read: {error.strerror}.") from error
-    for line, row in enumerate(rows, 2):
-        try:
-            client, begin, end = int(row["client"]), float(row["from"]), float(row["to"])
-        except (KeyError, TypeError, ValueError) as error:
+        rows = list(read_numbers(path, ("client", "from", "to")))
+    except DataError as error:
+        raise ConfigError(
+            f"devices.trace: {error.message} A trace has no reader options. If in doubt, save it as UTF-8 with the "
+            "header client,from,to and lines such as 3,0.5,2 (in hours)."
+        ) from error
+    for line, (number, begin, end) in rows:
+        if not number.is_integer() or math.isnan(begin) or math.isnan(end):
             raise ConfigError(
-                f"{path}, line {line}: {dict(row)} is no client (a whole number), from and to (hours): write for example 3,0.5,2."
-            ) from error
+                f"{path}, line {line}: got client={number:g}, from={begin:g}, to={end:g}. "
+                "Give a whole client number and two times in hours, such as 3,0.5,2."
+            )
+        client = int(number)
         own = found.setdefault(client, [])
         last = own[-1][1] / HOUR_S if own else 0.0
         if not 0 <= client < clients:

@@ -1,0 +1,44 @@
+"""Small tables of numbers that configure a run, read with the same reader as training data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from weft.data.column_types import numbered_records, records_in
+from weft.data.files import CHUNK, open_file, shortened
+from weft.data.number_format import NotNumber, numbers
+from weft.data.records import pieces, record_ends
+from weft.data.tables import TableOptions, lines_before, open_table
+from weft.errors import DataError
+
+
+def read_numbers(path: str, names: Sequence[str]) -> Iterator[tuple[int, list[float]]]:
+    """Yield the line number of each record and its values in the columns ``names``, with NaN for missing values.
+
+    ``names`` are lowercase and match the header in any case. Raises DataError if a column is missing or holds text.
+    """
+    with open_file(path) as file:
+        _, text, table = open_table(file, path, TableOptions())
+        header, keys = [name.casefold() for name in table.columns], list[str]()
+        for name in names:
+            if header.count(name) != 1:
+                found = shortened(", ".join(table.names)) if table.has_header else "no header"
+                raise DataError(f"{path} needs exactly one column named {name!r}, but it has: {found}.")
+            if doubt := table.doubts.get(table.columns[header.index(name)]):
+                raise DataError(doubt)
+            keys.append(str(header.index(name)))
+        text.seek(table.begin)
+        ends = record_ends(text, quoted=True, base=table.begin, path=path, end=table.end)
+        for part in pieces(ends, table.begin, CHUNK, None, path):
+            data, before = part.read(text), lines_before(text, part.begin)
+            records = records_in(data, part, table.by_position(), text, *keys)
+            lines = [before + line for line, _ in numbered_records(data, table)]
+            try:
+                columns = [numbers(records[key], table.decimal).fill_null(math.nan).to_pylist() for key in keys]
+            except NotNumber as error:
+                where = f"{path}, line {lines[min(error.row, len(lines) - 1)]}"
+                raise DataError(f"{where}: {shortened(error.value)!r} is not a number.") from None
+            # A record of quoted empty cells has no entry in ``lines``. It is all NaN, so it must not be dropped.
+            lines += [before + 1] * (records.num_rows - len(lines))
+            yield from zip(lines, map(list, zip(*columns, strict=True)), strict=False)
