@@ -131,6 +131,23 @@ def test_options_that_no_run_can_have(options: dict[str, Any], cause: str) -> No
         Gossip(**options)
 
 
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ({"graph": "file:none.txt"}, "cannot be read"),
+        ({"graph": "file:edges.txt"}, "use --workers 2"),
+        ({"combine": "median"}, "needs the models of 3 peers"),
+    ],
+)
+def test_options_are_validated_with_one_worker(
+    options: dict[str, str], cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("edges.txt").write_text("0 1\n")
+    with pytest.raises(ConfigError, match=cause):
+        weft.run(Regression(), "gossip", "inprocess", pattern_options=options, run_dir=tmp_path / "run")
+
+
 def test_one_way_edges_go_with_push_sum_alone(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")

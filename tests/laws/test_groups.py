@@ -100,13 +100,7 @@ def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **setting
         "localsgd",
         "federated",
         "gossip",
-        pytest.param(
-            "two servers",
-            marks=pytest.mark.xfail(
-                raises=weft.MemberFailed,
-                reason="Known bug: with several servers, parameters from a model that the task kept raise KeyError",
-            ),
-        ),
+        "two servers",
         pytest.param("sharded", marks=pytest.mark.multiprocess),
         pytest.param("tensor x pipeline", marks=pytest.mark.multiprocess),
     ],
@@ -115,6 +109,20 @@ def test_groups_equal_those_of_one_process(tmp_path: Path, pattern: str) -> None
     task = Grouped(list(PATTERNS).index(pattern))
     truth = train_plainly(task, steps=4, batch=BATCH, run_seed=3)
     assert distance(train(tmp_path / "run", task, *PATTERNS[pattern]), truth) <= EQUAL
+
+
+def test_several_servers_reject_a_saved_parameter_reference(tmp_path: Path) -> None:
+    class Saved(Regression):
+        def model(self) -> nn.Module:
+            model = super().model()
+            self.saved = list(model.parameters())
+            return model
+
+        def optimizer(self, params: Any) -> torch.optim.Optimizer:
+            return torch.optim.SGD(self.saved, lr=0.1)
+
+    with pytest.raises(weft.MemberFailed, match="a parameter that it was not given.*servers=1"):
+        train(tmp_path / "run", Saved(), *PATTERNS["two servers"])
 
 
 @pytest.mark.multiprocess

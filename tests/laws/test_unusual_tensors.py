@@ -125,6 +125,73 @@ def test_a_run_is_equal_to_one_process(task: weft.Task, pattern: Pattern, tmp_pa
     assert distance({n: got[n] for n in truth}, truth) < EQUAL
 
 
+class Countdown(nn.Linear):
+    """Lowers a negative integer buffer, and clears a boolean one, in each training step."""
+
+    def __init__(self) -> None:
+        super().__init__(6, 6)
+        self.register_buffer("exponent", torch.tensor(-1))
+        self.register_buffer("is_fresh", torch.tensor(True))
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.exponent.sub_(1)
+            self.is_fresh.fill_(False)
+        return super().forward(x)
+
+
+class CountsDown(Drawn):
+    def model(self) -> nn.Module:
+        return nn.Sequential(Countdown(), nn.Linear(6, 6), nn.Linear(6, 1))
+
+    def blocks(self, model: nn.Module) -> list[nn.Module]:
+        return list(model)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "workers"),
+    [
+        pytest.param(weft.Federated(clients=2, rounds=2, local_steps=1), 1, marks=pytest.mark.unit),
+        (weft.Federated(clients=8, sample=2, rounds=2, local_steps=1), 2),
+        (weft.AllReduce(), 2),
+        (weft.LocalSGD(every=1), 2),
+        (weft.ParameterServer(), 2),
+        pytest.param(weft.Sharded(), 2, marks=pytest.mark.multiprocess),
+        pytest.param(weft.Tensor(), 2, marks=pytest.mark.multiprocess),
+        pytest.param(weft.Pipeline(microbatches=1), 2, marks=pytest.mark.multiprocess),
+    ],
+    ids=str,
+)
+def test_integer_buffers_can_decrease(pattern: Pattern, workers: int, tmp_path: Path) -> None:
+    """The second batch has one example, so one worker does not update its buffers in that step."""
+    cluster = "local" if pattern.splits else "inprocess"
+    length = {"batch": 3} if pattern.length else {"batch": EXAMPLES - 1, "steps": 2}
+    result = weft.run(CountsDown(), pattern, cluster, workers=workers, run_dir=tmp_path / "run", **length)
+    layer = result.model(task=CountsDown())[0]
+    assert (layer.exponent.item(), layer.is_fresh.item()) == (-3, False)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_gossip_saves_the_largest_integer_of_all_peers(sign: int, tmp_path: Path) -> None:
+    class Largest(Drawn):
+        def model(self) -> nn.Module:
+            model = super().model()
+            model.register_buffer("largest", torch.tensor(-9999))
+            return model
+
+        def loss(self, model: nn.Module, batch: Any) -> Tensor:
+            if model.training:
+                model.largest.copy_(torch.maximum(model.largest, level(batch[0])))
+            return super().loss(model, batch)
+
+    def level(x: Tensor) -> Tensor:
+        return (100 * sign * x[:, 1] - 1000).long().max()
+
+    settings = {"workers": 4, "steps": 1, "batch": EXAMPLES, "run_dir": tmp_path / "run"}
+    model = weft.run(Largest(), "gossip", "inprocess", **settings).model(task=Largest())
+    assert model.largest == level(Largest().data()[0].tensors[0])
+
+
 @pytest.mark.multiprocess
 def test_extra_state_goes_on_with_a_resumed_run(tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "pattern": "sharded"}

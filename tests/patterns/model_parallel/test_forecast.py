@@ -234,3 +234,9 @@ def test_as_many_copies_may_be_quickest() -> None:
 
 def test_one_worker_gets_no_advice() -> None:
     assert advised(Sharded(), 1, facts_of(speed=SNAIL)) == ""
+
+
+@pytest.mark.parametrize(("pattern", "is_noted"), [(Pipeline(microbatches=4), True), (Pipeline(), False)])
+def test_the_plan_notes_pipeline_options_with_one_worker(pattern: Pipeline, is_noted: bool) -> None:
+    notes = pattern.notes(on_link(SPEED), config_of(pattern, 1))
+    assert any("have no effect" in note for note in notes) == is_noted

@@ -19,6 +19,7 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, factors
 from weft.patterns.federated.server_optimizer import lengths
 from weft.patterns.training.liars import Liars
+from weft.patterns.training.running_buffers import fill_lowest
 
 
 class ClientWeights(NamedTuple):
@@ -100,14 +101,17 @@ class BufferMean:
 
     def start_round(self) -> None:
         for total in self.sums:
-            total.zero_()
+            if total.is_floating_point():
+                total.zero_()
+            else:
+                fill_lowest(total)
 
     def add(self, share: float) -> None:
         """Add the model's buffers as the current client has left them."""
         for total, buffer in zip(self.sums, self.buffers, strict=True):
             if buffer.is_floating_point():
                 total.add_(buffer, alpha=share)
-            else:
+            elif share:
                 torch.maximum(total, buffer, out=total)
 
     def load_into_model(self, weight: float) -> None:

@@ -187,7 +187,7 @@ class Graph:
 def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
     """The same in every process. ConfigError where there is none of this kind for so many peers, or not all would hear of each other."""
     spec = parse(text)
-    if peers == 1:
+    if peers == 1 and spec.kind != FILE:
         return Graph((np.ones((1, 1)),))
     graph = Graph(tuple(_rounds(spec, peers, seed)))
     if not graph.is_connected:

@@ -64,10 +64,15 @@ class PeerModel(WorkerModel):
         params = {name: p.detach() for name, p in self.params.items()}
         return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
 
+    def integers(self) -> dict[str, Tensor]:
+        """Running buffers that cannot be mixed. The evaluated and saved model has their maximum over all peers."""
+        return {name: b for name, b in self.running.items() if not b.is_floating_point()}
+
     @torch.no_grad()
     def go_on_from_own(self) -> None:
         if self.own is not None:
-            torch._foreach_copy_(list(self.mixed().values()), list(self.own.values()))
+            for name, tensor in (self.mixed() | self.integers()).items():
+                tensor.copy_(self.own.get(name, tensor))  # older checkpoints have no integers
             self.own = None
 
 
@@ -109,7 +114,7 @@ class Peer(PeerModel, Replica):
         tensors = list(self.mixed().values())
         mean = [tensor.clone() for tensor in tensors]
         if self.own is not None:
-            torch._foreach_copy_(tensors, list(self.own.values()))
+            torch._foreach_copy_(tensors, [self.own[name] for name in self.mixed()])
         show(self.ctx, self.task, self.model)
         torch._foreach_copy_(tensors, mean)
 
@@ -239,9 +244,11 @@ class Mixing(Exchange):
         replica = self.replica
         if self.link.world == 1 or replica.own is not None:
             return
-        own = {name: tensor.clone() for name, tensor in replica.mixed().items()}
+        own = {name: tensor.clone() for name, tensor in (replica.mixed() | replica.integers()).items()}
         self._take_mean_of_all()
         replica.own = own
+        if integers := list(replica.integers().values()):
+            self.link.all_reduce(integers, op="max")
         self._tell(self._confirm(own))
 
     def _tell(self, digest: int) -> None:
@@ -346,7 +353,7 @@ class Mixing(Exchange):
         if OWN not in part:
             return
         own, device = part[OWN], self.replica.ctx.device
-        self.replica.own = {name: own["model"][name].to(device) for name in self.replica.mixed()}
+        self.replica.own = {name: tensor.to(device) for name, tensor in own["model"].items()}
         self.weight = own["weight"]
         if self.last is not None:
             for name, view in self.last.views.items():

@@ -222,7 +222,7 @@ class Gossip(Pattern):
             raise Incompatible(
                 f"attack={config.attack} is played on whole models, which peers do not mix under {other}: leave one out."
             )
-        if not self.combine.robust or config.workers == 1:
+        if not self.combine.robust:
             return
         fewest = self.graph_of(config.workers, config).fewest
         if fewest < max(3, self.combine.least):
@@ -342,7 +342,9 @@ class Gossip(Pattern):
                 f"simulated: a message takes {self.delay:g} s on average; simulated_s tells how long the run would take"
             )
         if facts.running:
-            result.append("running buffers (BatchNorm): mixed as the parameters are")
+            result.append(
+                "running buffers (BatchNorm): mixed as the parameters are (integer ones: the largest is saved)"
+            )
         result.append(
             "evaluated and saved is the mean of all peers' models, which they have at the end; until then each goes on from its own"
         )

@@ -22,7 +22,7 @@ from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows, held_of
 from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.exchanged_parameters import inherit
+from weft.patterns.training.exchanged_parameters import exchanged
 from weft.patterns.training.loop import all_finite, first_names, stored_once, trainable
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_large
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
@@ -88,6 +88,12 @@ class Built:
         optimizer = self.task.optimizer(Parameters(params))
         schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
         names = {id(p): n for n, p in params.items()}
+        if any(id(p) not in names for group in optimizer.param_groups for p in group["params"]):
+            raise Incompatible(
+                f"{type(self.task).__name__}.optimizer uses a parameter that it was not given. Each server steps its "
+                "own copy of the parameters, which a reference saved in model() does not follow. Take the parameter "
+                "from `params` or from the model, or use servers=1."
+            )
         self.groups = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
         if self.loaded is not None:
             load_optimizer_state_by_name(optimizer, params, self.loaded["optimizer"])
@@ -110,9 +116,9 @@ class ShardCopy:
         self.given = built.params
         if pattern.servers > 1:
             self.given = {n: nn.Parameter(p.detach()) for n, p in built.params.items()}
-            for name, p in self.given.items():
-                inherit(p, vars(built.params[name]))
-        self.optimizer, self.schedule = built.optimizer(self.given)
+        # The task may have kept its model, and take the optimizer's parameters from there.
+        with exchanged(built.model, {id(built.params[n]): p for n, p in self.given.items()}):
+            self.optimizer, self.schedule = built.optimizer(self.given)
         if pattern.servers > 1 and has_hooks(self.optimizer):
             raise Incompatible(
                 f"{type(self.optimizer).__name__} has hooks, which would see one server's part of the parameters: use servers=1."
@@ -281,7 +287,7 @@ class ShardCopy:
                 for buffers, weight in given:
                     joined.add_(buffers[k], alpha=weight / total)
             else:
-                joined.copy_(torch.stack([buffers[k] for buffers, _ in given]).amax(0))
+                joined.copy_(torch.stack([buffers[k] for buffers, weight in given if weight or not total]).amax(0))
 
     def measure(self) -> None:
         """The square of the norm of what is joined."""

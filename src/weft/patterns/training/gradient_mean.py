@@ -27,6 +27,7 @@ from weft.patterns.training.compressed_buffers import (
     taken_velocity,
 )
 from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
+from weft.patterns.training.running_buffers import fill_lowest
 from weft.task import Task
 from weft.update import Dense, Entry, Rows, Update, multiply
 
@@ -48,13 +49,18 @@ class Running:
         self.floats = [b for b in joined.values() if b.is_floating_point()]
         self.integers = [b for b in joined.values() if not b.is_floating_point()]
         self.elsewhere = [b for n, b in joined.items() if n in elsewhere]
+        self.has_examples = True
         device = replica.ctx.device
         self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
 
     def stage(self, scale: float) -> list[Tensor]:
         """What to all-reduce together with the rest. ``scale``: this worker's share of the mean."""
         for buffer in self.elsewhere:  # what stands there is of no step: it must not count
-            buffer.fill_(0 if buffer.is_floating_point() else torch.iinfo(buffer.dtype).min)
+            if buffer.is_floating_point():
+                buffer.zero_()
+            else:
+                fill_lowest(buffer)
+        self.has_examples = scale > 0
         for staged, buffer in zip(self.staged, self.floats, strict=True):
             torch.mul(buffer, scale, out=staged)
         return self.staged
@@ -62,6 +68,9 @@ class Running:
     def take(self, correction: float) -> None:
         """After that all-reduce, by all ranks."""
         if self.integers:
+            if not self.has_examples:  # its values are from an earlier step
+                for buffer in self.integers:
+                    fill_lowest(buffer)
             self.link.all_reduce(self.integers, op="max")
         if self.floats:
             if correction != 1.0:

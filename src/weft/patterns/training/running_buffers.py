@@ -49,6 +49,11 @@ def saved_buffers(model: nn.Module) -> set[str]:
     return found
 
 
+def fill_lowest(buffer: Tensor) -> None:
+    """Fill an integer or boolean buffer with the value that has no effect on a maximum."""
+    buffer.fill_(False if buffer.dtype == torch.bool else torch.iinfo(buffer.dtype).min)
+
+
 class Held(NamedTuple):
     name: str
     places: list[Place]

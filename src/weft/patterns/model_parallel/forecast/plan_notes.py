@@ -8,7 +8,7 @@ from weft.codec_choice import format_time
 from weft.codecs.spec import NONE, is_compressed
 from weft.patterns.facts import summed_up
 from weft.patterns.model_parallel.device_mesh import TENSOR
-from weft.patterns.model_parallel.forecast.model_split import ModelSplit
+from weft.patterns.model_parallel.forecast.model_split import NOTHING_ASKED, ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression
 from weft.patterns.model_parallel.pipeline.schedule_choice import at_least_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
@@ -33,6 +33,8 @@ def why_made_whole(split: ModelSplit) -> str:
 def _stages(split: ModelSplit) -> Iterator[str]:
     chosen, pipeline = split.chosen, split.facts.pipeline
     if chosen is None:
+        if split.pipelined._replace(tensor=1) != NOTHING_ASKED:
+            yield "one worker runs no pipeline: schedule, microbatches, stages_per_worker and chunks have no effect"
         return
     assert pipeline is not None
     for stage, items in enumerate(chosen.stages):

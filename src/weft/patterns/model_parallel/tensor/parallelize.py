@@ -47,7 +47,9 @@ def cut(
     for name, style in facts.styles.items():
         if before is not None:
             before(modules[name])
+        buffers = dict(modules[name]._buffers)
         parallelize_module(modules[name], mesh, style_of(style, name in facts.spread), src_data_rank=None)
+        modules[name]._buffers.update(buffers)  # torch makes them DTensors, which the links cannot exchange
     if facts.spread:
         keep_in_parts(model, columns_of(facts), facts.entered, facts.joined, mesh)
     for (first, first_name), *others in shared:
