@@ -70,7 +70,7 @@ def test_a_huge_line_is_rejected_without_being_loaded(read, lines_before: int, t
 
 def test_deeply_nested_json_is_rejected(tmp_path: Path) -> None:
     (path := tmp_path / "t.jsonl").write_text("[1]\n" + "[" * 200_000 + "]" * 200_000 + "\n")
-    with pytest.raises(DataError, match="line 2 is nested too deeply"):
+    with pytest.raises(DataError, match="line 2: JSON is nested more than"):
         open_shards(path)
 
 

@@ -25,6 +25,9 @@ def prepared(loader):
     return run, *run.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5), loader)
 
 
+RNG = np.random.default_rng(1)
+
+
 class Augmented(Dataset):
     def __init__(self):
         self.rng = np.random.default_rng(0)
@@ -33,7 +36,7 @@ class Augmented(Dataset):
         return 8
 
     def __getitem__(self, index):
-        return torch.tensor([torch.rand(()), np.random.rand(), random.random(), self.rng.random()])
+        return torch.tensor([torch.rand(()), np.random.rand(), random.random(), self.rng.random(), RNG.random()])
 
 
 def seed_by_worker_id(worker_id):
@@ -52,7 +55,7 @@ def test_no_two_examples_get_the_same_random_numbers(tmp_path, options, epochs):
         return torch.cat([run.gather(x) for _ in range(epochs) for x in loader]), np.random.rand()
 
     (drawn, first), (_, second) = on_workers(script, tmp_path)
-    assert [len(column.unique()) for column in drawn.T] == [8 * epochs] * 4
+    assert [len(column.unique()) for column in drawn.T] == [8 * epochs] * 5
     assert first == second  # the loop itself still draws alike from numpy
 
 
@@ -132,10 +135,11 @@ class Shuffled(Sampler):
     """Draws from its own generator, both when a pass begins and within it, and follows the training."""
 
     def __init__(self):
-        self.rng, self.shift = np.random.default_rng(0), 0
+        self.rng, self.shift, self.pairs = np.random.default_rng(0), 0, [(k, -k) for k in range(20)]
 
     def __iter__(self):
-        return ((k + self.shift + self.rng.integers(2)) % 20 for k in self.rng.permutation(20))
+        self.rng.shuffle(self.pairs)
+        return ((k + self.shift + self.rng.integers(2)) % 20 for k, _ in self.pairs)
 
 
 def accumulating(stops_at, shift, counts_on=True):

@@ -188,6 +188,21 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
             for pattern in ("allreduce", "sharded", "localsgd every=1")
         ),
         ({"before": "model.register_buffer('count', torch.zeros(1))", "within": "model.count += 1"}, ""),
+        ({"within": "loss += 0.1 * sum(p.abs().sum() for p in model.parameters())"}, ""),
+        (
+            {
+                "after": "other = iter(run.prepare(DataLoader(rows, 3)))",
+                "within": "loss += model[0](next(other)).mean()",
+            },
+            "combines several",
+        ),
+        (
+            {
+                "before": "other = torch.optim.SGD([dual := nn.Parameter(torch.ones(()))])",
+                "within": "(dual * run.mean(loss)).backward(); other.step()",
+            },
+            "",
+        ),
         ({"after": "run.prepare(torch.optim.lr_scheduler.StepLR(optimizer, run.workers))"}, "do not scale schedule"),
         (
             {
@@ -235,7 +250,7 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
         (lambda x: F.mse_loss(x, -x, reduction="sum"), True, False, ""),
         (lambda x: F.mse_loss(x, -x, reduction="sum") / x.numel(), False, True, ""),
         (lambda x: F.mse_loss(x, -x, reduction="sum") / 8, False, False, "reduction='sum'"),
-        (lambda x: 0.5 * F.kl_div(x, x, reduction="sum"), False, False, "reduction='sum'"),
+        (lambda x: 0.1 * F.kl_div(x, x, reduction="sum"), False, False, "reduction='sum'"),
         (lambda x: F.kl_div(x, x, reduction="batchmean"), False, False, ""),
         (lambda x: F.mse_loss(x, -x), True, False, "too large"),
         (lambda x: F.cross_entropy(x, torch.tensor([0, 1]), torch.ones(2)) / 2, False, False, "class weights"),

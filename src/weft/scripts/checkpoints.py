@@ -75,8 +75,9 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         part = {key: value for key, value in own.items() if key != "optimizer"}
         part["values"] = tree_map(plain, dict(values))
         others = stateful(training, prepared)
+        may_accumulate = training.has_unapplied_gradients or len(training.optimizers) > 1  # they may step at two rates
         part["others"] = {name: each.state_dict() for name, each in others.items()}
-        part["gradients"] = training.gradients() if training.has_unapplied_gradients else {}
+        part["gradients"] = training.gradients() if may_accumulate else {}
         if link.rank == 0:
             part["unsaved"] = find_unsaved(training, list(others.values()), values)
             warn_of_unsaved(training, part["unsaved"])
@@ -107,7 +108,8 @@ def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str,
     covered = [*others, *training.optimizers, *gpu_generators(training), torch.default_generator]
     covered += [each.generator for each in others if isinstance(each, GeneratorState)]
     covered += [each for loader in others if type(loader) is PreparedLoader for each in loader.saved_objects()]
-    return training.unsaved.changed(covered, values)
+    iterators = [name for loader in others if type(loader) is PreparedLoader for name in loader.unsaved()]
+    return [*training.unsaved.changed(covered, values), *iterators]
 
 
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
@@ -159,7 +161,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     accumulated = [part.get("gradients", {}) for part in ([own] if alike and not lost else parts.values())]
     names = [name for name in training.params if any(name in each for each in accumulated)]
     training.load_gradients({n: sum(each.get(n, 0) for each in accumulated) / len(accumulated) for n in names})
-    training.has_unapplied_gradients = bool(names)
+    training.has_unapplied_gradients = bool(names) and len(training.optimizers) == 1
     training.lockstep.steps = recorder.step = manifest.step
     kept = {
         n: dict(part)

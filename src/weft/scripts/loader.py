@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset, get_worker_info
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset, get_worker_info
 
 from weft.comm.link import Link, tell_all
 from weft.data.seeding import key_int
@@ -22,7 +22,7 @@ from weft.scripts.local_batches import Share, are_alike, checksum
 from weft.scripts.lockstep import Call
 from weft.scripts.random_numbers import CommonNumbers, numbers_aside, seed_all, state_of_first
 from weft.scripts.sampling import Progress
-from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, search
+from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, script_generators, search
 from weft.scripts.training import Training
 
 SAMPLES = 8  # examples that workers compare
@@ -54,6 +54,7 @@ class PreparedLoader:
         "_passes",
         "_resumed",
         "_sampler",
+        "_script_generators",
         "_training",
         "original",
     )
@@ -64,6 +65,7 @@ class PreparedLoader:
         owners = (loader, loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
         found = (getattr(owner, "generator", None) for owner in owners)
         self._generators = list(dict.fromkeys(each for each in found if isinstance(each, torch.Generator)))
+        self._script_generators: list[Any] | None = None  # a dataset may use them as global variables
         self._passes = 0
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
         self._resumed: Progress | None = None
@@ -118,9 +120,9 @@ class PreparedLoader:
                         f"batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
                 if training.trial is not None:
-                    batch = self.original.collate_fn(training.trial.local_examples(batch, share))
+                    batch = training.trial.collate(batch, share, self.original.collate_fn)
                 progress.batches += 1
-                yield training.begin_batch(batch, share)
+                yield training.begin_batch(batch, share, id(self))
                 training.end_batch()
         finally:
             self._passes += 1
@@ -187,7 +189,9 @@ class PreparedLoader:
         batches, for_loader = itertools.tee(batches)  # so that the sampler draws outside of own_numbers
         assert isinstance(loader.batch_sampler, LocalIndices)
         loader.batch_sampler.batches = (indices[share.start : share.stop] for indices, share in for_loader)
-        generators = self._data_generators()
+        if self._script_generators is None:
+            self._script_generators = script_generators() if link.world > 1 else []
+        generators = list(dict.fromkeys([*self._data_generators(), *self._script_generators]))
 
         def own_numbers(number: int) -> AbstractContextManager[None]:
             if link.world == 1 or own.num_workers:
@@ -233,6 +237,11 @@ class PreparedLoader:
             for generator, saved in zip(self._data_generators(), state.get("data_generators", ())):
                 set_generator_state(generator, saved)
 
+    def unsaved(self) -> list[str]:
+        """Return the names of the sampler's iterators, whose position no checkpoint can hold."""
+        found = search([self.original.batch_sampler], lambda value: isinstance(value, Iterator | Dataset))
+        return [f"the sampler's iterator {keys[-1]}" for keys, value in found if not isinstance(value, Dataset)]
+
     def saved_objects(self) -> list[Any]:
         """Return the objects whose state ``state_dict`` covers."""
         own = self.original
@@ -264,7 +273,7 @@ def init_loader_process(original: Callable[[int], None] | None, rank: int, worke
     info = get_worker_info()
     assert info is not None
     seed = key_int(info.seed, "loader process", rank, np.random.randint(2**31), random.getrandbits(31))
-    seed_all(seed, generators_in([info.dataset]))
+    seed_all(seed, [*generators_in([info.dataset]), *script_generators()])
 
 
 def uncollated(examples: Any) -> Any:

@@ -78,7 +78,8 @@ class LocalTraining(Training):
         self._was_rebased = False
 
     def check_not_trained_by_hand(self) -> None:
-        self._untrained.append(checksum_of_samples(self.replica.params.values()))
+        renormed = {id(each.weight) for each in self.model.modules() if getattr(each, "max_norm", None)}
+        self._untrained.append(checksum_of_samples(p for p in self.replica.params.values() if id(p) not in renormed))
         if len(self._untrained) >= 3 and len({*self._untrained[-3:]}) == 3:  # one change may be an initialization
             raise Incompatible(
                 "The script changes the model's parameters without a step of a prepared optimizer. Under "

@@ -21,7 +21,7 @@ from weft.comm.link import Link, name_ranks, tell_all
 from weft.errors import Mismatch
 from weft.tracebacks import PACKAGE
 
-LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__, "<frozen ")
+LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
 DECIDE_TOGETHER = (
     "All workers must take the same way through a script, but for printing and writing files: call run.mean, run.save and prepared loaders outside of "
     "`if run.is_main:`, and decide together where a loss or a clock decides (`if run.any(condition): break`)."

@@ -20,7 +20,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from weft.errors import Incompatible
 from weft.patterns.training.running_buffers import saved_buffers
-from weft.scripts.local_batches import Share, are_alike, checksum
+from weft.scripts.local_batches import Share, are_alike, checksum, checksum_of_samples
+from weft.scripts.lockstep import Call, Lockstep
 from weft.scripts.loss_check import about_loss
 from weft.scripts.request import say
 
@@ -42,12 +43,15 @@ class LossChecks:
         self.world, self.sums, self.warn = world, sums, warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[Share](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
+        self._newest: dict[int, Share] = {}  # by loader, since the last backward pass
         self._has_fetched = False
         self._weights = set[Hashable]()  # of the batches that the next backward pass may depend on
         self._closure_weights = set[Hashable]()
         self._examples = 0
 
-    def on_batch(self, share: Share) -> None:
+    def on_batch(self, share: Share, source: int) -> None:
+        self._newest.pop(source, None)
+        self._newest[source] = share
         self._pending.append(share)
         self._has_fetched = True
         self._examples = share.stop - share.start
@@ -55,7 +59,15 @@ class LossChecks:
     def forget_batches(self) -> None:
         """Forget batches that were fetched without training, as in ``next(iter(loader))``."""
         self._pending.clear()
+        self._newest.clear()
         self._weights.clear()
+
+    def on_evaluation(self) -> None:
+        """The batch fetched last is evaluated, although gradients were enabled when it was fetched."""
+        if self._has_fetched and self._pending and self._newest:
+            self._pending.pop()
+            self._newest.popitem()
+        self._has_fetched = False
 
     def on_forward(self, share: Share | None) -> None:
         """``share`` is None if the model's input is derived from a batch, so that it could be any pending one."""
@@ -73,6 +85,9 @@ class LossChecks:
     def on_backward(self, loss: Tensor | None, is_weighed: bool) -> None:
         if self._has_fetched:  # the script does not call the model itself, as in model.loss(batch)
             self.on_forward(None)
+        if len(self._newest) > 1:
+            self._weights |= {*map(self._weight_of, self._newest.values())}
+        self._newest.clear()
         if len(self._weights) > 1 and not is_weighed:
             self.warn(MIXED_WEIGHTS)
         self._closure_weights |= self._weights
@@ -127,10 +142,12 @@ class UnpreparedSteps:
 class OtherOptimizers:
     """Rejects optimizers that were not prepared but train on the workers' local batches.
 
-    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed.
+    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed. So is one whose gradients are
+    equal on all workers.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, lockstep: Lockstep) -> None:
+        self.lockstep = lockstep
         self._batch_of = weakref.WeakKeyDictionary[Optimizer, int]()  # where each was first seen
         self._has_searched = False
 
@@ -146,8 +163,11 @@ class OtherOptimizers:
             raise Incompatible(
                 f"{name} steps the model, and Weft has not seen it: write optimizer = run.prepare(optimizer)."
             )
-        has_gradients = any(p.grad is not None for p in params)
-        if batch is not None and has_gradients and self._batch_of.setdefault(optimizer, batch) != batch:
+        gradients = [p.grad.to_dense() for p in params if p.grad is not None]
+        if batch is None or not gradients or self._batch_of.setdefault(optimizer, batch) == batch:
+            return
+        signed = checksum_of_samples([*gradients, *(each.real.relu() for each in gradients)])
+        if not are_alike(self.lockstep.agree(Call.SYNC, signed)):
             raise Incompatible(
                 f"{name} trains {len(params)} tensor(s) that Weft does not synchronize, the first of shape "
                 f"{tuple(params[0].shape)}. Each worker would train its own copy on its part of the batch. Pass all "

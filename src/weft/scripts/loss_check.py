@@ -10,6 +10,8 @@ from torch import Tensor
 
 MEAN, SUM = 1, 2  # torch's codes for reductions
 ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Neg", "ToCopy")  # the operations that combine the terms of a loss
+#: A divisor up to this size that equals the local batch size may just as well be a number of accumulation steps.
+MAX_ACCUMULATION = 8
 SUMMED = (
     "The loss is a sum over the batch, but Weft treats it as a mean, so the gradients are too small. "
     "Write run.prepare(..., reduction='sum')."
@@ -47,7 +49,9 @@ def about_loss(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str
         if node.name() == "SumBackward0":  # several of torch's losses end in a plain sum, such as l1_loss and kl_div
             shape = node._saved_self_sym_sizes
             is_mean = any(math.isclose(each, size) for each in divisors for size in (examples, math.prod(shape)))
-            reduction = SUM if shape and shape[0] == examples and not is_mean else None
+            reduction = SUM if shape and shape[0] == examples and not is_mean and not is_penalty(node) else None
+        if reduction == SUM and examples > MAX_ACCUMULATION and any(math.isclose(each, examples) for each in divisors):
+            continue  # divided by len(x)
         if reduction == SUM and not sums and not (divisors and is_weighed):
             return SCALED_SUM if divisors else SUMMED
         if reduction == MEAN and sums and not divisors:
@@ -58,6 +62,14 @@ def about_loss(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str
             if (node._saved_target == ignored_by(node)).any():
                 return IGNORED_TARGETS
     return ""
+
+
+def is_penalty(node: Any) -> bool:
+    """Return True if ``node`` sums a function of one parameter alone, as in ``p.abs().sum()``."""
+    source = node.next_functions[0][0]
+    if source is not None and source.name().startswith(("Abs", "Pow", "View", "LinalgVectorNorm")):
+        return is_penalty(source)
+    return hasattr(source, "variable")
 
 
 def ignored_by(node: Any) -> int:

@@ -172,9 +172,10 @@ def watch(
     for terminal in by_terminal:
         output.register(terminal, select.POLLIN)
     while True:
+        # A second Ctrl-C ends the wait. Schedulers repeat SIGTERM, so that does not.
         statuses = [process.poll() for process in processes]
         failed |= {rank: status for rank, status in enumerate(statuses) if status}
-        if None not in statuses or len(signals) > 1 or (until is not None and time.monotonic() > until):
+        if None not in statuses or signal.SIGINT in signals[1:] or (until is not None and time.monotonic() > until):
             return failed
         if until is None and signals:
             until = time.monotonic() + STOP_S

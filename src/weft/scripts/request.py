@@ -21,6 +21,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.options import parse_assignments
 from weft.patterns import registry
 from weft.patterns.base import Pattern
+from weft.safe_text import sanitize
 
 LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # variables of the environment
 DEADLINE_S = 1800.0  # as torch's: one worker of a script may evaluate or download while the others wait
@@ -108,7 +109,7 @@ class Note(msgspec.Struct, frozen=True):
 
 
 def say(text: str) -> None:
-    print(f"weft: {text}", file=sys.stderr, flush=True)
+    print(f"weft: {sanitize(text)}", file=sys.stderr, flush=True)
 
 
 def of_environment(environ: Mapping[str, str]) -> Request:

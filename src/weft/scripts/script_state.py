@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -81,6 +81,14 @@ def is_generator(value: Any) -> bool:
     return isinstance(value, GENERATORS) and type(value).__name__ != "SystemRandom"
 
 
+def script_generators() -> list[Any]:
+    """Return the random generators among the script's variables and the globals of its own modules."""
+    modules = [vars(each) for each in list(sys.modules.values()) if type(each) is ModuleType]
+    own = [names for names in modules if is_script_file(names.get("__file__") or "<frozen ")]
+    of_modules = [value for names in own for value in list(names.values()) if issubclass(type(value), GENERATORS)]
+    return list(dict.fromkeys(filter(is_generator, [*script_variables(is_generator).values(), *of_modules])))
+
+
 class SamplerState:
     """The attributes of a loader's samplers that have changed since the loader was prepared."""
 
@@ -92,7 +100,7 @@ class SamplerState:
 
     def _is_leaf(self, value: Any) -> bool:
         if isinstance(value, list | deque | set):
-            return all(isinstance(each, SCALARS) for each in value)
+            return all(map(_is_plain, value))
         return isinstance(value, (*SCALARS, Tensor, np.ndarray)) or is_generator(value)
 
     def _snapshot(self) -> dict[Keys, Any]:
@@ -122,7 +130,14 @@ class SamplerState:
                 _restore(holder, keys[-1], value)
 
 
+def _is_plain(value: Any) -> bool:
+    return all(map(_is_plain, value)) if type(value) in (list, tuple) else isinstance(value, SCALARS)
+
+
 def plain(value: Any) -> Any:
+    """Return a copy with Python's numbers in place of numpy's."""
+    if type(value) in (list, tuple):
+        return type(value)(map(plain, value))
     return value.item() if isinstance(value, np.generic) else value
 
 
@@ -147,28 +162,26 @@ def _restore(holder: Any, key: Any, saved: Any) -> None:
         saved = saved["array"].numpy()
     if isinstance(saved, Tensor | np.ndarray):
         if type(value) is type(saved) and value.shape == saved.shape:
-            value[...] = saved
+            cast(Any, value)[...] = saved
             return
         saved = saved.clone() if isinstance(saved, Tensor) else saved.copy()
     if isinstance(saved, list) and isinstance(value, list | deque | set):
         value.clear()
-        value.update(saved) if isinstance(value, set) else value.extend(saved)
+        value.update(saved) if isinstance(value, set) else value.extend(plain(saved))
     elif isinstance(holder, list):
         holder[key : key + 1] = [saved]
     elif not isinstance(holder, SEQUENCES):
-        put(holder, key, list(saved) if isinstance(saved, list) else saved)
+        put(holder, key, plain(saved))
 
 
 def is_same(first: Any, second: Any) -> bool:
-    """Compare two results of ``SamplerState.changes``, or two values in them."""
+    """Compare two saved attribute values."""
     if type(first) is not type(second):
         return False
     if isinstance(first, Tensor):
         return torch.equal(first, second)
     if isinstance(first, dict):
         return first.keys() == second.keys() and all(is_same(first[key], second[key]) for key in first)
-    if isinstance(first, tuple) or (isinstance(first, list) and first and isinstance(first[0], tuple)):
-        return len(first) == len(second) and all(map(is_same, first, second))
     return bool(first == second)
 
 

@@ -72,7 +72,7 @@ class Training:
         self._local_batches = 0  # of training, including those that only run.weigh reveals
         self._backward_batch: int | None = None  # the local batch of the last backward pass, if it had one
         self._loss_checks = LossChecks(self.link.world, sums, is_verified, recorder.warn)
-        self._other_optimizers, self.buffer_check = OtherOptimizers(), BufferCheck(model, recorder.warn)
+        self._other_optimizers, self.buffer_check = OtherOptimizers(lockstep), BufferCheck(model, recorder.warn)
         self._meter, self._report = Meter({WORLD: self.link}), StepReport()
         self._step_began = self._asked = time.perf_counter()
         self.start()
@@ -142,8 +142,8 @@ class Training:
         self._asked = time.perf_counter()
         return self.lockstep.steps
 
-    def begin_batch(self, batch: Any, share: Share) -> Any:
-        """Returns it as the script gets it."""
+    def begin_batch(self, batch: Any, share: Share, source: int = 0) -> Any:
+        """Return the batch as the script gets it. ``source`` identifies its loader."""
         batch = moved(batch, self.device)
         self.lockstep.batches += 1
         self.share, self._counted = share, None
@@ -153,7 +153,7 @@ class Training:
         if not self.evaluates:
             self._report.examples += share.total
             self._count_as(share)
-            self._loss_checks.on_batch(share)
+            self._loss_checks.on_batch(share, source)
             self._on_training_batch()
         if self.link.world > 1:
             mark(batch, share)
@@ -187,7 +187,9 @@ class Training:
 
     def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.before_forward(module)
-        if not self.evaluates and self._counted is None:
+        if self.evaluates:
+            self._loss_checks.on_evaluation()
+        elif self._counted is None:
             self._loss_checks.on_forward(share := marked_in((args, kwargs)))
             if share:
                 self._count_as(share)

@@ -55,6 +55,19 @@ CASES = {
         "^equal",
     ),
     "noise in the loop": ({"loss": "F.cross_entropy(model(x + torch.randn_like(x)), y) * np.random.rand()"}, "^equal"),
+    "mask without weigh": (
+        {"loss": "model(x)[torch.empty(len(x), 3).bernoulli_(0.5) > 0].square().mean()"},
+        "^not equal",
+    ),
+    "two views": ({"loss": "model((z := torch.cat([x, x])) + torch.randn_like(z)).square().mean()"}, "inconclusive"),
+    "noise per example": (
+        {"loss": "model(torch.stack([e + torch.randn(4) for e in x])).square().mean()"},
+        "inconclusive",
+    ),
+    "global generator": (
+        {"before": "rng = np.random.default_rng(0); np.random.rand = rng.random", "loss": "model(x).square().sum()"},
+        "^not equal",
+    ),
     "loader processes": ({"before": "options['num_workers'] = 1"}, "^equal"),
     "declared sum": ({"before": "reduction = 'sum'", "loss": "model(x).square().sum()"}, "^equal"),
     "weighed tokens": ({"loss": "run.weigh((y > 0).sum()) or F.cross_entropy(model(x), y, ignore_index=0)"}, "^equal"),
@@ -136,21 +149,24 @@ def test_options_without_effect_are_rejected(tmp_path, options, message):
     assert (done.returncode, message in " ".join(done.stderr.split())) == (2, True)
 
 
-def test_the_file_guard_undoes_deletions_and_renames_and_keeps_downloads(tmp_path):
+def test_the_file_guard_undoes_every_change(tmp_path):
     work, journal = tmp_path / "work", tmp_path / "check" / "journal"
-    for folder in (work / "out", journal):
+    for folder in (work / "out", work / "out.bak", work / "empty", journal):
         folder.mkdir(parents=True)
-    for name in ("out/old.txt", "a.txt", "b.txt"):
+    for name in ("out/model.txt", "out.bak/older.txt", "a.txt", "b.txt"):
         (work / name).write_text(name)
+    (work / "latest").symlink_to("a.txt")
     (work / "train.py").write_text(
-        "import os, shutil, sys\nshutil.rmtree('out')\nos.replace('a.txt', 'b.txt')\nopen('data.bin', 'w').close()\n"
-        f"sys.audit({file_guard.TRAINING_BEGINS!r})\nos.mkdir('new')\nopen('new/model.pt', 'w').close()"
+        "import os, shutil\nshutil.rmtree('out.bak')\nos.rename('out', 'out.bak')\nos.makedirs('out/logs')\n"
+        "open('out/model.txt', 'w').close()\nos.replace('a.txt', 'b.txt')\nos.rmdir('empty')\n"
+        "os.remove('latest')\nos.symlink('b.txt', 'latest')\nopen('metrics.csv', 'a').close()"
     )
+
+    def contents():
+        return {path: path.is_file() and (path.is_symlink(), path.read_text()) for path in work.rglob("*")}
+
+    before = contents()
     subprocess.run([sys.executable, "-m", file_guard.__name__, journal, "train.py"], cwd=work, check=True, timeout=100)
+    assert contents() != before
     file_guard.undo(journal)
-    assert [(work / name).read_text() for name in ("out/old.txt", "a.txt", "b.txt")] == [
-        "out/old.txt",
-        "a.txt",
-        "b.txt",
-    ]
-    assert sorted(path.name for path in work.iterdir()) == ["a.txt", "b.txt", "data.bin", "out", "train.py"]
+    assert contents() == before

@@ -1,7 +1,7 @@
 """Runs a script so that its changes to files can be undone: ``python -m ...file_guard JOURNAL [-m] SCRIPT ARGS``.
 
-It sees what goes through Python's ``open``, ``os`` and ``shutil``, and ``torch.save``. New files that the script writes
-before it trains are kept, because they are usually downloads.
+It sees what goes through Python's ``open``, ``os`` and ``shutil``, and ``torch.save``. Caches are left alone, so that
+pretrained models are downloaded only once.
 """
 
 from __future__ import annotations
@@ -16,59 +16,82 @@ import sys
 from pathlib import Path
 from typing import Any
 
-TRAINING_BEGINS = "weft.training"  # an audit event
 ENTRIES = "journal.jsonl"
-IGNORED = ("/dev/", "/proc/", "/sys/")
+CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
 
 
 class FileGuard:
-    """An audit hook that backs up each file before the script first changes it."""
+    """An audit hook that journals how to undo each change, before the script makes it."""
 
     def __init__(self, journal: Path) -> None:
-        self.journal, self.is_training = journal, False
+        self.journal = journal
+        folders = ("/dev", "/proc", "/sys", journal.parent, "~/.cache", *map(os.environ.get, CACHE_VARIABLES))
+        self._ignored = tuple(os.path.realpath(os.path.expanduser(each)) + "/" for each in folders if each)
         self._seen = set[str]()
 
     def __call__(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == TRAINING_BEGINS:
-            self.is_training = True
-        elif event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR):
-            self.protect(args[0])
+        if event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR) and not isinstance(args[0], int):
+            self.protect(os.path.realpath(os.fsdecode(args[0])))
+        elif event in ("os.remove", "os.mkdir", "os.rmdir"):
+            self.protect(resolve(args[0], args[-1]))
+        elif event == "os.symlink":
+            self.protect(resolve(args[1], args[2]))
         elif event == "os.rename":
-            self.protect(args[0], args[2])
-            self.protect(args[1], args[3])
-        elif event in ("os.remove", "os.mkdir"):
-            self.protect(args[0], args[-1], is_folder=event == "os.mkdir")
+            source, target = resolve(args[0], args[2]), resolve(args[1], args[3])
+            self.protect(target)
+            if os.path.isdir(source) and not os.path.islink(source):
+                self._seen.clear()  # the paths within it now name other files
+                self._record("rename", source, target)
+            else:
+                self.protect(source)
 
-    def protect(self, file: Any, dir_fd: int = -1, is_folder: bool = False) -> None:
-        if isinstance(file, int):
-            return
-        folder = os.readlink(f"/proc/self/fd/{dir_fd}") if dir_fd >= 0 else os.getcwd()
-        path = os.path.realpath(os.path.join(folder, os.fsdecode(file)))
-        if path in self._seen or path.startswith((*IGNORED, str(self.journal.parent))) or "__pycache__" in path:
+    def protect(self, path: str) -> None:
+        if path in self._seen:
             return
         self._seen.add(path)
-        backup = None
-        if os.path.isfile(path):
-            backup = shutil.copy2(path, str(self.journal / secrets.token_hex(8)))
-        elif os.path.exists(path) or not (self.is_training or is_folder):
-            return
-        with (self.journal / ENTRIES).open("a") as entries:
-            entries.write(json.dumps([path, backup]) + "\n")
+        if os.path.islink(path):
+            self._record("link", path, os.readlink(path))
+        elif os.path.isdir(path):
+            self._record("mkdir", path)
+        elif not os.path.exists(path):
+            self._record("remove", path)
+        elif os.path.isfile(path) and not self._is_ignored(path):
+            self._record("copy", path, shutil.copy2(path, str(self.journal / secrets.token_hex(8))))
+
+    def _is_ignored(self, path: str) -> bool:
+        return f"{path}/".startswith(self._ignored) or "__pycache__" in path
+
+    def _record(self, action: str, path: str, other: str = "") -> None:
+        if not self._is_ignored(path):
+            with (self.journal / ENTRIES).open("a") as entries:
+                entries.write(json.dumps([action, path, other]) + "\n")
 
 
-def undo(journal: Path) -> list[str]:
-    """Restore the files that a guarded script changed and remove those it created. Return the restored paths."""
+def resolve(file: Any, dir_fd: int) -> str:
+    """Return the absolute path of a directory entry, without following it if it is a symbolic link."""
+    folder = os.readlink(f"/proc/self/fd/{dir_fd}") if dir_fd >= 0 else os.getcwd()
+    path = Path(folder, os.fsdecode(file))
+    return os.path.normpath(path.parent.resolve() / path.name)
+
+
+def undo(journal: Path) -> None:
+    """Undo the journaled changes in reverse order. Several workers may have journaled the same one."""
     lines = (journal / ENTRIES).read_text().splitlines() if (journal / ENTRIES).exists() else []
-    first_backups = dict(json.loads(line) for line in reversed(lines))  # several workers may have changed one file
-    restored = []
-    for path, backup in sorted(first_backups.items(), reverse=True):  # a folder comes after its files
-        if backup is not None:
-            os.makedirs(os.path.dirname(path), exist_ok=True)
-            restored.append(shutil.copy2(backup, path))
-            continue
-        with contextlib.suppress(OSError):  # it is gone already, or it is a folder that holds downloads
-            os.rmdir(path) if os.path.isdir(path) else os.remove(path)
-    return restored
+    for action, path, other in map(json.loads, reversed(lines)):
+        if action in ("remove", "link") or (action == "copy" and os.path.islink(path)):
+            with contextlib.suppress(OSError):  # it is gone already, or it is a folder with files of other programs
+                os.rmdir(path) if os.path.isdir(path) and not os.path.islink(path) else os.remove(path)
+        if action != "remove":
+            os.makedirs(path if action == "mkdir" else os.path.dirname(path), exist_ok=True)
+        if action == "copy":
+            shutil.copy2(other, path)
+        elif action == "link":
+            os.symlink(other, path)
+        elif action == "rename" and os.path.isdir(other):
+            try:
+                os.rename(other, path)
+            except OSError:  # the script has made a new folder there, with files that the guard did not see
+                print(f"weft: warning: could not move {other} back to {path} after the check", file=sys.stderr)
 
 
 def main() -> None:
@@ -78,7 +101,7 @@ def main() -> None:
 
     def guarded_save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         if isinstance(f, str | os.PathLike):  # torch opens the file in C++, which raises no audit event
-            guard.protect(f)
+            guard.protect(os.path.realpath(f))
         save(obj, f, *args, **kwargs)
 
     torch.save = guarded_save

@@ -38,7 +38,7 @@ def check_equivalence(
     """
     say(
         f"checking equivalence: the script runs twice for {steps} step(s), in one process and on {workers} workers. "
-        "Files that it overwrites with open() or torch.save() are restored. Other side effects happen each time."
+        "Its changes to files through Python or torch.save() are undone. Other side effects happen each time."
     )
     with tempfile.TemporaryDirectory(prefix="weft-check-") as scratch:
         settings = TrialSettings(tape=scratch, steps=steps, tolerance=tolerance)

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import os
 import pickle
+import sys
+import traceback
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -20,6 +23,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_map_only
 
 from weft.scripts.local_batches import Share
+from weft.scripts.lockstep import is_script_file
 
 aten = torch.ops.aten
 
@@ -41,6 +45,9 @@ class Tape:
             path.unlink(missing_ok=True)
         return value
 
+    def drop(self, key: Sequence[object]) -> None:
+        (self.folder / "-".join(map(str, key))).unlink(missing_ok=True)
+
 
 class Replay(TorchDispatchMode):
     """Intercepts torch's random operations and BatchNorm. Once entered, it stays active until the process ends."""
@@ -52,21 +59,23 @@ class Replay(TorchDispatchMode):
         self.switched_off = set[str]()
         self.unreplayed = set[str]()  # sources of randomness that make the workers differ from the single process
         self._position: tuple[int, ...] = ()
-        self._count, self._pid = 0, os.getpid()
+        self._counts, self._pid = Counter[bool](), os.getpid()  # by grad mode: only worker 0 may draw previews
+        self.draws = 0  # with gradients enabled
+        self.is_order_known = True  # a custom collate_fn may sort the examples
         self._shares: list[Share] = []
         self._batch_norm, F.batch_norm = F.batch_norm, self._fixed_batch_norm
 
     def begin_batch(self, position: tuple[int, ...], share: Share) -> None:
-        self._position, self._count = position, 0
+        self._position, self._counts, self.is_order_known = position, Counter(), True
         self._shares = [share, *self._shares[:3]]  # the script may fetch ahead, or use several loaders
 
     def paused(self) -> AbstractContextManager[Any]:
-        return _disable_current_modes()  # type: ignore[no-untyped-call]
+        return _disable_current_modes()
 
     def _exchange(self, value: Any) -> Any:
-        self._count += 1
+        self._counts[mode := torch.is_grad_enabled()] += 1
         with self.paused():
-            return self.tape.exchange(("draw", *self._position, self._count), value)
+            return self.tape.exchange(("draw", *self._position, mode, self._counts[mode]), value)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -80,10 +89,11 @@ class Replay(TorchDispatchMode):
         return result
 
     def _draw(self, func: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        if func is aten.bernoulli_.float:  # the mask of dropout on a CPU, and of stochastic depth
+        if func is aten.bernoulli_.float and not is_called_by_script():  # dropout on a CPU, and stochastic depth
             self.switched_off.add("dropout")
             return args[0].fill_(1)
         if func.overloadpacket is aten.randperm:
+            self.switched_off.add("torch.randperm")
             return func(*args, **kwargs).sort().values
         for place, argument in enumerate(func._schema.arguments):  # fused kernels, such as attention
             if argument.name in ("dropout", "dropout_p") or (func is aten.native_dropout.default and place == 1):
@@ -95,6 +105,7 @@ class Replay(TorchDispatchMode):
         if not isinstance(result, Tensor):
             return result
         signature = [str(func), *(each for each in args if isinstance(each, int | float))]
+        self.draws += torch.is_grad_enabled()
         recorded = self._exchange([signature, result])
         if not self.tape.records:
             part = self._own_part(recorded[1], result.shape) if recorded and recorded[0] == signature else None
@@ -113,6 +124,8 @@ class Replay(TorchDispatchMode):
         for share in self._shares:
             for dim, (own, size) in enumerate(zip(shape, whole.shape)):
                 if own < size and own * share.total == size * (share.stop - share.start):
+                    if size != share.total or not self.is_order_known:  # then the rows are only a guess
+                        self.unreplayed.add("torch, for rows in an unknown order")
                     rows = whole.narrow(dim, size * share.start // share.total, own)
                     return rows[tuple(map(slice, shape))]  # a worker's sequences may be padded to a shorter length
         return None
@@ -137,3 +150,9 @@ class Replay(TorchDispatchMode):
             fits = recorded is not None and getattr(recorded[0], "shape", None) == own[0].shape
             running_var, running_mean = (each.to(input.device) for each in (recorded if fits else own))
         return self._batch_norm(input, running_mean, running_var, weight, bias, False, momentum, eps)
+
+
+def is_called_by_script() -> bool:
+    """Return True if the intercepted operation was called by the script itself, and not by a library."""
+    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
+    return is_script_file(next(each for each in files if not each.endswith((__file__, "_compile.py", "eval_frame.py"))))

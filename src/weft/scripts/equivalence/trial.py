@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import gc
 import math
-import random
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import default_collate
 
 from weft.comm.link import tell_all
+from weft.data.seeding import key_int
 from weft.errors import Incompatible, NotEquivalent, WeftError
 from weft.patterns.training.equal_copies import numbers_in
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.rng_state import generator_state, host_state
-from weft.scripts.equivalence.file_guard import TRAINING_BEGINS
 from weft.scripts.equivalence.replay import Replay, Tape
 from weft.scripts.local_batches import Share, are_alike, checksum
 from weft.scripts.lockstep import Lockstep
+from weft.scripts.random_numbers import seed_all
 from weft.scripts.request import TrialSettings
 from weft.scripts.script_state import is_generator, script_variables
 
@@ -31,7 +30,8 @@ from weft.scripts.script_state import is_generator, script_variables
 TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 2**-7, torch.bfloat16: 2**-5}
 #: GradScaler starts at most here. Its default overflows in the first steps, and not at the same step on all layouts.
 MAX_LOSS_SCALE = 256.0
-MAX_BATCHES = 1000  # ends the trial of a script that never steps
+MAX_BACKWARDS = 1000  # ends the trial of a script that never steps
+KEPT_BATCHES = 64  # before the first backward pass, so that a pass over all data does not fill the disk
 CAUSES = """Likely causes:
   - The loss is a sum over the batch. Write run.prepare(..., reduction="sum"), and divide any term that does not
     depend on the examples, such as a penalty, by run.workers.
@@ -58,7 +58,7 @@ class Trial:
         self.replay = Replay(self.tape)
         self.model: nn.Module | None = None
         self._updates = self._batches = self._models = 0  # _batches counts from the last update
-        self._steps = self._training_batches = 0
+        self._steps = self._backwards = 0
         self._has_batches = self._is_first_gradient_kept = False
         self._gradients: dict[str, Tensor] | None = None  # after the last backward pass, before any clipping
         self._random_state = ""
@@ -88,16 +88,14 @@ class Trial:
         """
         if not self._has_batches:
             self._has_batches = True
-            sys.audit(TRAINING_BEGINS)
             limit_loss_scale()
         self._batches += 1
-        self._training_batches += torch.is_grad_enabled()
-        if self._training_batches > MAX_BATCHES:
-            self.finish()
         position = (self._updates, self._batches)
         self.replay.begin_batch(position, share)
-        np.random.seed(position)
-        random.seed(str(position))
+        with self.replay.paused():
+            seed_all(key_int(0, *position), host_generators())
+        if not self._backwards:
+            self.tape.drop(("batch", self._updates, self._batches - KEPT_BATCHES))
         if not torch.is_grad_enabled():
             return None
         total, batch = self.tape.exchange(("batch", *position), [share.total, own]) or (share.total, None)
@@ -108,10 +106,13 @@ class Trial:
             )
         return batch
 
-    def local_examples(self, own: Any, share: Share) -> Any:
-        """Return this worker's part of the single process's examples, so that both see the same augmentation."""
+    def collate(self, own: Any, share: Share, collate_fn: Callable[[Any], Any]) -> Any:
+        """Collate this worker's part of the single process's examples, so that both see the same augmentation."""
         recorded = self.global_batch(own, share)
-        return recorded[share.start : share.stop] if type(recorded) is list and len(recorded) == share.total else own
+        is_replayed = type(recorded) is list and len(recorded) == share.total
+        batch = collate_fn(recorded[share.start : share.stop] if is_replayed else own)
+        self.replay.is_order_known = collate_fn is default_collate
+        return batch
 
     # -- gradients
 
@@ -124,6 +125,9 @@ class Trial:
 
     def after_backward(self, in_closure: bool) -> None:
         """A closure runs many times within one step, and only its first run starts from equal parameters."""
+        self._backwards += 1
+        if self._backwards > MAX_BACKWARDS:
+            self.finish()
         if self._is_first_gradient_kept or not (gradients := self._current_gradients()):
             return
         if not self._has_batches:
@@ -135,10 +139,8 @@ class Trial:
                 )
             )
         self._gradients, self._is_first_gradient_kept = gradients, in_closure
-        generators = script_variables(lambda value: is_generator(value) and not isinstance(value, torch.Generator))
-        self._random_state = repr(
-            [checksum(host_state()), *(checksum(generator_state(g)) for g in generators.values())]
-        )
+        states = [host_state(), *map(generator_state, host_generators())]
+        self._random_state = repr([checksum(state) for state in states])
 
     def _current_gradients(self) -> dict[str, Tensor]:
         assert self.model is not None
@@ -179,7 +181,13 @@ class Trial:
     def _compare(
         self, backward: dict[str, Tensor], applied: dict[str, Tensor], options: dict[str, list[float]]
     ) -> None:
-        own = {"backward": backward, "applied": applied, "options": options, "random": self._random_state}
+        own: dict[str, Any] = {
+            "backward": backward,
+            "applied": applied,
+            "options": options,
+            "random": self._random_state,
+        }
+        own["draws"] = self.replay.draws
         recorded = self.tape.exchange(("update", self._updates), own)
         self._compared += bool(backward or applied)
         if self.tape.records:
@@ -189,6 +197,8 @@ class Trial:
         self._compare_outside_parameters()
         if recorded["random"] != self._random_state:
             self.replay.unreplayed.add("numpy or Python")
+        if recorded["draws"] != self.replay.draws:
+            self.replay.unreplayed.add("torch, one example at a time")
         for key, values in options.items():
             if not all(map(math.isclose, values, recorded["options"].get(key, values))):
                 self._fail(
@@ -203,7 +213,7 @@ class Trial:
             return
         if unreplayed := sorted({source for each in sources for source in each}):
             self.end(
-                f"warning: the equivalence check is inconclusive. At step {self._step} {found} This is expected, because "
+                f"warning: the equivalence check is inconclusive. At step {self._step} {found} That may be harmless, because "
                 f"the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To check the "
                 "rest of the script, switch that randomness off or move it into the dataset."
             )
@@ -249,6 +259,11 @@ class Trial:
 
     def _fail(self, text: str) -> NoReturn:
         self.end(NotEquivalent(f"not equal to one process: at step {self._step} {text}"))
+
+
+def host_generators() -> list[Any]:
+    """Return the script's own generators of numpy and Python, whose numbers cannot be replayed."""
+    return [*script_variables(lambda value: is_generator(value) and not isinstance(value, torch.Generator)).values()]
 
 
 def norm(tensor: Any) -> float:
