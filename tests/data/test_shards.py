@@ -20,9 +20,9 @@ from tests.support.streaming import FORMATS, ids_of, write, write_shards
 
 from weft.data import Shards
 from weft.data.formats import Csv, Lines, Windows
-from weft.data.records import cut, record_ends
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import GROUP, MB, Reader
+from weft.data.tables.records import cut, record_ends
 from weft.errors import ConfigError, DataError
 
 SIZES = [23, 40, 0, 17, 31]  # a file without records is no error
@@ -113,7 +113,7 @@ def test_records_that_cross_the_chunks_of_a_scan(tmp_path: Path, monkeypatch: py
     text = path.read_text() + "\r\n\r\n\n"  # empty lines are no records
     path.write_bytes(text.replace("plain\n", "plain\n\r\n").encode())
     for chunk in (1, 2, 3, 7, 64):
-        monkeypatch.setattr("weft.data.records.CHUNK", chunk)
+        monkeypatch.setattr("weft.data.tables.records.CHUNK", chunk)
         assert ids_of(reader_of(path, split=4).records(np.arange(50))) == list(range(50))
 
 

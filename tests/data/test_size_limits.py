@@ -11,10 +11,10 @@ import pytest
 from pyarrow import parquet
 
 from weft.data import Shards
-from weft.data.series.time_series import read_series
 from weft.data.shards import GROUP, MB, Reader
-from weft.data.tables import TableOptions
+from weft.data.tables.layout import TableOptions
 from weft.errors import DataError
+from weft.tasks.series_data.time_series import read_series
 
 
 @pytest.fixture(autouse=True)

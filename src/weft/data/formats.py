@@ -20,10 +20,11 @@ import numpy as np
 import numpy.typing as npt
 
 from weft.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
-from weft.data.column_types import REASON, ColumnTypes, TextColumns
-from weft.data.columns import Columns, Lazy
-from weft.data.encodings import AUTO, is_valid, not_utf8
-from weft.data.files import (
+from weft.data.partition import Indices
+from weft.data.tables.column_types import REASON, ColumnTypes, TextColumns
+from weft.data.tables.columns import Columns, Lazy
+from weft.data.tables.encodings import AUTO, is_valid, not_utf8
+from weft.data.tables.files import (
     CHUNK,
     RAW,
     SPREADSHEETS,
@@ -35,10 +36,9 @@ from weft.data.files import (
     shortened,
     temporary,
 )
-from weft.data.foreign_tables import uncalculated
-from weft.data.partition import Indices
-from weft.data.records import MAX_LINE_BYTES, NEWLINE, Part, check_length, pieces, record_ends
-from weft.data.tables import TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.foreign_tables import uncalculated
+from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, Part, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
 
 
@@ -85,7 +85,7 @@ class Format(ABC):
         return file if entry.content is None else plain(file, entry.path, entry.content)
 
     def options(self, given: Mapping[str, str]) -> Format:
-        """This format with what the user says of the files (``weft.data.tables.TableOptions``). ConfigError if it has no use for it."""
+        """This format with what the user says of the files (``weft.data.tables.layout.TableOptions``). ConfigError if it has no use for it."""
         if given:
             raise ConfigError(
                 f"Shards: {next(iter(given))}= is of text files and tables, and these are {self.name}: leave it out."
@@ -329,7 +329,7 @@ class _Table(Format):
 
 @dataclass(frozen=True)
 class Csv(_Table):
-    """Tables in text files and spreadsheets. ``weft.data.tables`` finds out how they are written; ``stated`` says what it cannot.
+    """Tables in text files and spreadsheets. ``weft.data.tables.layout`` finds out how they are written; ``stated`` says what it cannot.
 
     A column's type is that of all its values; ``types`` says it instead: Csv(types={"id": "string"}).
     """

@@ -17,12 +17,12 @@ from typing import Any, BinaryIO
 import msgspec
 import numpy as np
 
-from weft.data.columns import Columns, Lazy
-from weft.data.encodings import AUTO
-from weft.data.files import open_file, packed_name
 from weft.data.formats import BY_SUFFIX, Block, FileIndex, Format
 from weft.data.partition import Indices
-from weft.data.tables import TableOptions
+from weft.data.tables.columns import Columns, Lazy
+from weft.data.tables.encodings import AUTO
+from weft.data.tables.files import open_file, packed_name
+from weft.data.tables.layout import TableOptions
 from weft.errors import ConfigError, DataError
 
 GROUP = 16  # parts that are shuffled together, and in memory together

@@ -19,15 +19,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from weft.data.encodings import AUTO
-from weft.data.files import shortened
-from weft.data.series.missing_values import Missing, check_missing
-from weft.data.series.time_series import read_series
-from weft.data.tables import SEPARATORS, TableFormat, TableOptions
+from weft.data.tables.encodings import AUTO
+from weft.data.tables.files import shortened
+from weft.data.tables.layout import SEPARATORS, TableFormat, TableOptions
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.regression import mean_squares, squares
+from weft.tasks.series_data.missing_values import Missing, check_missing
+from weft.tasks.series_data.time_series import read_series
 
 HELD_OUT = 0.2  # of the series, its end
 LENGTH = 5000  # of the generated series, in units of time, one value each

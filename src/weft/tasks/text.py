@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from weft.data import Shards
-from weft.data.encodings import AUTO, check_encoding
-from weft.data.files import CHUNK, RAW, identify, open_file, plain
 from weft.data.formats import Windows
+from weft.data.tables.encodings import AUTO, check_encoding
+from weft.data.tables.files import CHUNK, RAW, identify, open_file, plain
 from weft.errors import DataError
 from weft.task import Defaults
 from weft.tasks.codelm import LEARNED, VOCABULARY, ByteLM, entropy

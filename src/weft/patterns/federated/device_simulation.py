@@ -16,8 +16,8 @@ from typing import Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 
-from weft.data.number_table import read_numbers
 from weft.data.seeding import keyed
+from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 
 DAY_S, HOUR_S = 86400.0, 3600.0

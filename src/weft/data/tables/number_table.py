@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-from weft.data.column_types import numbered_records, records_in
-from weft.data.files import CHUNK, open_file, shortened
-from weft.data.number_format import NotNumber, numbers
-from weft.data.records import pieces, record_ends
-from weft.data.tables import TableOptions, lines_before, open_table
+from weft.data.tables.column_types import numbered_records, records_in
+from weft.data.tables.files import CHUNK, open_file, shortened
+from weft.data.tables.layout import TableOptions, lines_before, open_table
+from weft.data.tables.number_format import NotNumber, numbers
+from weft.data.tables.records import pieces, record_ends
 from weft.errors import DataError
 
 

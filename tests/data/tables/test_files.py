@@ -24,7 +24,7 @@ from tests.support.tiers import rest_full
 from weft.data import Shards
 from weft.data.formats import Csv
 from weft.data.shards import Reader, each
-from weft.data.tables import TableOptions
+from weft.data.tables.layout import TableOptions
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.tasks.series import read_column
 from weft.tasks.text import Text

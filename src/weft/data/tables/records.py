@@ -8,8 +8,8 @@ from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
-from weft.data.files import CHUNK
 from weft.data.partition import Indices
+from weft.data.tables.files import CHUNK
 from weft.errors import DataError
 
 NEWLINE, RETURN, QUOTE = b'\n\r"'

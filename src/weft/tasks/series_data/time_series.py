@@ -9,17 +9,17 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from weft.data.column_types import line_of, records_in
-from weft.data.encodings import AUTO, is_utf8, not_utf8
-from weft.data.files import CHUNK, open_file, shortened
-from weft.data.foreign_tables import uncalculated
-from weft.data.number_format import NotNumber, amounts, text_at
-from weft.data.records import Part, pieces, record_ends
-from weft.data.series.missing_values import WAYS, Missing, Stated, Values, check_none_made_up, fill
-from weft.data.series.odd_cells import cure_of
-from weft.data.series.rows_in_time import RowsInTime
-from weft.data.tables import SAMPLE, TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.column_types import line_of, records_in
+from weft.data.tables.encodings import AUTO, is_utf8, not_utf8
+from weft.data.tables.files import CHUNK, open_file, shortened
+from weft.data.tables.foreign_tables import uncalculated
+from weft.data.tables.layout import SAMPLE, TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.number_format import NotNumber, amounts, text_at
+from weft.data.tables.records import Part, pieces, record_ends
 from weft.errors import DataError
+from weft.tasks.series_data.missing_values import WAYS, Missing, Stated, Values, check_none_made_up, fill
+from weft.tasks.series_data.odd_cells import cure_of
+from weft.tasks.series_data.rows_in_time import RowsInTime
 
 ROUNDED = 1e-3  # by which a total may differ from the sum of rounded numbers
 EMPTY_LINE = re.compile(rb"(?<![^\n])([ \t]*)\r?\n")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from weft.data.cells import has_digit, is_word, kind_of_cells
-from weft.data.series.missing_values import WAYS, Missing
+from weft.data.tables.cells import has_digit, is_word, kind_of_cells
+from weft.tasks.series_data.missing_values import WAYS, Missing
 
 DASHES = ("-", "--", "\u2013", "\u2014")
 LONGEST = 20  # characters of what may stand for a missing value

@@ -8,8 +8,8 @@ from typing import Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from weft.data.cells import PLAIN
-from weft.data.encodings import AUTO
+from weft.data.tables.cells import PLAIN
+from weft.data.tables.encodings import AUTO
 from weft.errors import DataError, UnknownName
 
 Values = npt.NDArray[np.float64]

@@ -19,13 +19,23 @@ from typing import Any, BinaryIO, NamedTuple
 import msgspec
 import numpy as np
 
-from weft.data.cells import MISSING, MOSTLY, fit, has_digit, is_number, is_word, kind_of_cells, rough_int, trimmed
-from weft.data.encodings import AUTO, check_encoding, decoded, decoded_by_all, is_utf8, is_valid, not_utf8
-from weft.data.files import CHUNK, Content, begin_of_text, identify, plain, shortened
-from weft.data.foreign_tables import HTML, form_of, stated_encoding
-from weft.data.number_format import find_decimal
-from weft.data.records import MAX_LINE_BYTES, line_too_long, record_ends
-from weft.data.table_header import find_header
+from weft.data.tables.cells import (
+    MISSING,
+    MOSTLY,
+    fit,
+    has_digit,
+    is_number,
+    is_word,
+    kind_of_cells,
+    rough_int,
+    trimmed,
+)
+from weft.data.tables.encodings import AUTO, check_encoding, decoded, decoded_by_all, is_utf8, is_valid, not_utf8
+from weft.data.tables.files import CHUNK, Content, begin_of_text, identify, plain, shortened
+from weft.data.tables.foreign_tables import HTML, form_of, stated_encoding
+from weft.data.tables.number_format import find_decimal
+from weft.data.tables.records import MAX_LINE_BYTES, line_too_long, record_ends
+from weft.data.tables.table_header import find_header
 from weft.errors import ConfigError, DataError
 
 SEPARATORS = ",;\t|"

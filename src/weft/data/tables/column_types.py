@@ -19,14 +19,12 @@ from unicodedata import normalize
 import numpy as np
 import numpy.typing as npt
 
-from weft.data.cells import MISSING, MOSTLY
-from weft.data.columns import Columns, Lazy
-from weft.data.encodings import decoded, is_valid, not_utf8
-from weft.data.files import shortened
-from weft.data.number_format import NotNumber, numbers
 from weft.data.partition import Indices
-from weft.data.records import Part
-from weft.data.tables import (
+from weft.data.tables.cells import MISSING, MOSTLY
+from weft.data.tables.columns import Columns, Lazy
+from weft.data.tables.encodings import decoded, is_valid, not_utf8
+from weft.data.tables.files import shortened
+from weft.data.tables.layout import (
     Parsed,
     TableFormat,
     allow_long_cells,
@@ -36,6 +34,8 @@ from weft.data.tables import (
     split,
     wrong_quotes,
 )
+from weft.data.tables.number_format import NotNumber, numbers
+from weft.data.tables.records import Part
 from weft.errors import DataError
 
 #: In place of a type: why the column cannot be used. Nobody need hear of a column that he does not use.

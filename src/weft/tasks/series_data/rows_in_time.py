@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any, BinaryIO
 
-from weft.data.cells import is_number, kind_of_cells
-from weft.data.column_types import records_in
-from weft.data.encodings import decoded
-from weft.data.files import shortened
-from weft.data.records import Part
-from weft.data.series.date_order import (
+from weft.data.tables.cells import is_number, kind_of_cells
+from weft.data.tables.column_types import records_in
+from weft.data.tables.encodings import decoded
+from weft.data.tables.files import shortened
+from weft.data.tables.layout import SAMPLE, TableFormat
+from weft.data.tables.records import Part
+from weft.errors import DataError
+from weft.tasks.series_data.date_order import (
     Order,
     clock_of,
     date_order,
@@ -22,10 +24,8 @@ from weft.data.series.date_order import (
     split_date_order,
     time_order,
 )
-from weft.data.series.several_series import named_in_turn, told_apart_by
-from weft.data.series.time_gaps import find_gaps
-from weft.data.tables import SAMPLE, TableFormat
-from weft.errors import DataError
+from weft.tasks.series_data.several_series import named_in_turn, told_apart_by
+from weft.tasks.series_data.time_gaps import find_gaps
 
 MANY = 10_000  # records among which times are looked for that come again
 #: In some languages.

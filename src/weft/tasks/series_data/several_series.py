@@ -7,8 +7,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from unicodedata import normalize
 
-from weft.data.cells import MOSTLY, kind_of_cells
-from weft.data.series.date_order import FEW, month_of
+from weft.data.tables.cells import MOSTLY, kind_of_cells
+from weft.tasks.series_data.date_order import FEW, month_of
 
 #: What tells apart rows of one date or year, and is a part of the time.
 TIME_WORD = re.compile(

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from tests.support.tiers import rest_full
 
-from weft.data.tables import TableOptions
+from weft.data.tables.layout import TableOptions
 from weft.errors import DataError
 from weft.tasks.series import Series, read_column, read_stretches
 

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import groupby, pairwise, product
 from typing import Any, Literal
 
-from weft.data.cells import DATE, MOSTLY, is_number, rough_int, rough_value
+from weft.data.tables.cells import DATE, MOSTLY, is_number, rough_int, rough_value
 
 COMPACT = re.compile(r"((?:19|20)\d\d)([01]\d)([0-3]\d)([0-2]\d)?")  # 20240131, or with an hour 2024013123
 WEEKDAY = re.compile(r"^[^\W\d]+\.?, +")  # Sun, 04 Feb 2024

@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from weft.data.cells import AMOUNTS, MISSING, is_number, plain_amount
-from weft.data.encodings import decoded
+from weft.data.tables.cells import AMOUNTS, MISSING, is_number, plain_amount
+from weft.data.tables.encodings import decoded
 from weft.errors import DataError
 
 GROUPS = {".": ",'\u2019 \u00a0\u202f", ",": ".'\u2019 \u00a0\u202f"}  # what may part thousands, by the decimal sign

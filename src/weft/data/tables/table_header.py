@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from weft.data.cells import (
+from weft.data.tables.cells import (
     MISSING,
     MOSTLY,
     fit,
@@ -24,8 +24,8 @@ from weft.data.cells import (
     rough_value,
     trimmed,
 )
-from weft.data.encodings import AUTO
-from weft.data.files import shortened
+from weft.data.tables.encodings import AUTO
+from weft.data.tables.files import shortened
 from weft.errors import ConfigError, DataError
 
 

@@ -28,8 +28,8 @@ from typing import Any, BinaryIO, cast
 
 import msgspec
 
-from weft.data.encodings import AUTO, check_encoding, is_surely_utf8, marked_encoding, not_utf8, unless_utf8
-from weft.data.foreign_tables import as_csv
+from weft.data.tables.encodings import AUTO, check_encoding, is_surely_utf8, marked_encoding, not_utf8, unless_utf8
+from weft.data.tables.foreign_tables import as_csv
 from weft.errors import ConfigError, DataError
 
 CHUNK = 1 << 20  # bytes of a file that are looked at together
@@ -75,7 +75,7 @@ class Content(msgspec.Struct, frozen=True, omit_defaults=True):
     encoding: str = ""  # a name that Python knows; none: UTF-8
     returns: bool = False  # lines, or some of them, end with a carriage return alone
     sheet: str = ""
-    form: str = ""  # of a table that is neither CSV nor a spreadsheet: weft.data.foreign_tables
+    form: str = ""  # of a table that is neither CSV nor a spreadsheet: weft.data.tables.foreign_tables
 
     @property
     def is_plain(self) -> bool:
