@@ -25,9 +25,9 @@ from typing import Any
 
 from harness import Sample, machine, run, save
 
+from weft.comm.trace_spans import Spans, local_clock
 from weft.events import read_events
 from weft.machine.resource_usage import Usage
-from weft.trace_spans import Spans, local_clock
 
 WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # as the console script does
 ARMS = {"plain": [], "traced": ["--trace"], "exported": ["--tensorboard", "--metrics-port", "0"]}

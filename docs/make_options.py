@@ -13,8 +13,8 @@ from typing import Any
 import typer.main
 
 from weft.cli import app
-from weft.options import describe
 from weft.patterns.registry import PATTERNS
+from weft.settings.options import describe
 from weft.tasks import TASKS
 
 PAGE = Path(__file__).parent / "options.md"

@@ -31,8 +31,8 @@ import weft
 from weft.cli import app
 from weft.comm.tls import make_key
 from weft.finished_run.difference import final_parameters
-from weft.options import describe, parse_assignments
 from weft.patterns import registry
+from weft.settings.options import describe, parse_assignments
 from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
 

@@ -9,8 +9,8 @@ import sys
 import pytest
 
 import weft
-from weft import run_settings
 from weft.config import SETTING_NAMES
+from weft.settings import run_settings
 
 
 def test_every_public_name_can_be_had() -> None:
@@ -32,7 +32,7 @@ def test_run_stays_a_function() -> None:
 @pytest.mark.multiprocess
 def test_importing_and_help_do_not_import_torch() -> None:
     code = (
-        "import sys, weft, weft.cli, weft.driver, weft.validation, weft.patterns.registry, weft.clusters.local, weft.clusters.torchrun, weft.report.terminal\n"
+        "import sys, weft, weft.cli, weft.driver, weft.driver.validation, weft.patterns.registry, weft.clusters.local, weft.clusters.torchrun, weft.report.terminal\n"
         "assert 'torch' not in sys.modules, 'torch'\n"
         "assert 'sklearn' not in sys.modules"
     )

@@ -13,11 +13,11 @@ from typing import Any
 
 import msgspec
 
-from weft.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.cost import LinkSpeed
 from weft.errors import RunFolderError, cure_of
-from weft.run_origin import Origin
-from weft.shell_commands import weft_command
+from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.utils.run_origin import Origin
+from weft.utils.shell_commands import weft_command
 
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

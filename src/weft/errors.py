@@ -30,7 +30,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-from weft.safe_text import sanitize
+from weft.utils.safe_text import sanitize
 
 
 class WeftError(Exception):

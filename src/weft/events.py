@@ -58,7 +58,7 @@ from typing import Any
 
 import msgspec
 
-from weft.bounded_json import read_json_lines
+from weft.serialization.bounded_json import read_json_lines
 
 VERSION = 1
 

@@ -29,11 +29,11 @@ from weft.driver.supervision.entrance import Hello, Refusal
 from weft.driver.supervision.job import Job
 from weft.driver.supervision.join_server import JoinServer, Offer, Place
 from weft.driver.supervision.stopping import Interrupts
+from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
 from weft.testing import kill
-from weft.validation import join_address
 
 STEPS = 60
 SETTINGS: dict[str, Any] = {"cluster": "local", "dtype": "float64", "batch": 24, "seed": 3, "steps": STEPS}

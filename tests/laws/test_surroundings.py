@@ -17,8 +17,8 @@ import weft
 from weft import AllReduce, Federated, Sharded
 from weft.finished_run.difference import final_parameters
 from weft.patterns.base import Pattern
-from weft.run_origin import HASH_SEED
 from weft.testing import raise_error
+from weft.utils.run_origin import HASH_SEED
 
 pytestmark = pytest.mark.multiprocess
 EQUAL = 1e-9

@@ -25,9 +25,9 @@ from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.machine.resource_usage import Usage
 from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.report_sections import Chart, Line, Section, Table
 from weft.report.charts import make_axis, round_step, time_axis
 from weft.report.html import render, write_report
-from weft.report_data import Chart, Line, Section, Table
 
 VOID = {"meta", "link", "br"}
 

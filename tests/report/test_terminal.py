@@ -15,7 +15,6 @@ from tests.support.live_view import Clock, make_plan
 
 from weft.errors import ConfigError, Interrupted, MemberFailed, UnknownName
 from weft.events import Event, EventLog, read_events
-from weft.options import describe
 from weft.patterns.registry import PATTERNS
 from weft.plan import LinkPlan, MemberPlan
 from weft.report.summary import SHARES, Summary
@@ -31,6 +30,7 @@ from weft.report.terminal import (
     render_tasks,
 )
 from weft.report.widgets import braille_curve, share_bar
+from weft.settings.options import describe
 
 KINDS: list[tuple[str, dict[str, Any]]] = [
     ("plan", {"text": "", "facts": {}}),

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 import weft
+from weft.comm.trace_spans import Clock, Spans, clock
 from weft.errors import MemberFailed, RunFolderError
 from weft.report import trace
 from weft.report.trace import merge
 from weft.testing import delay, kill
-from weft.trace_spans import Clock, Spans, clock
 
 SLACK_US = 5.0  # rounding of two times to nanoseconds
 

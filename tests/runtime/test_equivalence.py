@@ -31,8 +31,8 @@ from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, 
 from weft.events import read_events
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import Replica
+from weft.patterns.update import Dense, Update
 from weft.testing import kill
-from weft.update import Dense, Update
 
 EQUAL = 1e-14  # float64: some ulps, far below the tolerance
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.codec_choice import (
+from weft.codecs.selection import (
     Choice,
     LinkRow,
     Probe,

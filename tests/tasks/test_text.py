@@ -12,7 +12,7 @@ from tests.support.command_line import weft_command
 
 from weft.data.shards import Reader
 from weft.errors import DataError
-from weft.options import construct, describe
+from weft.settings.options import construct, describe
 from weft.tasks.codelm import CodeLM
 from weft.tasks.text import Text, held_out
 

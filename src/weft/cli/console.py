@@ -12,7 +12,7 @@ from typing import Any
 
 from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
-from weft.safe_text import escape_controls
+from weft.utils.safe_text import escape_controls
 
 READER_GONE = 141  # exit status, as shells tell of SIGPIPE
 
@@ -43,7 +43,7 @@ class Terminal(RunDisplay):
     def show_probe(self, measure: Callable[[Callable[[str], None]], Any]) -> None:
         import msgspec
 
-        from weft.codec_choice import advice
+        from weft.codecs.selection import advice
         from weft.report.probe import render_probe
 
         with self.console.status("measuring") as status:  # nothing where nobody looks

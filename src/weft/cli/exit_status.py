@@ -12,8 +12,8 @@ import typer
 
 from weft.cli.console import READER_GONE, PipedConsole, discard_output, print_json
 from weft.errors import ConfigError, RunFolderError, WeftError, cure_of
-from weft.safe_text import sanitize
-from weft.shell_commands import weft_command
+from weft.utils.safe_text import sanitize
+from weft.utils.shell_commands import weft_command
 
 FIRST_WORD_S = 5.0  # rank 0's, before another rank tells of an error
 
@@ -54,7 +54,7 @@ def exit_status_of(app: typer.Typer) -> int:
 
 def _refuse(error: typer.TyperException) -> int:
     """What is wrong with the command line, with the value at fault."""
-    from weft.options import wanted
+    from weft.settings.options import wanted
 
     if len(sys.argv) == 1 or sys.argv[1:] == ["ckpt"]:  # it is the help
         print(error.format_message(), file=sys.stderr)

@@ -15,8 +15,8 @@ T = TypeVar("T")
 
 def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
     """List the tasks that come with Weft, and their options."""
-    from weft.options import describe
     from weft.report.terminal import render_tasks
+    from weft.settings.options import describe
     from weft.task_loading import load_class
     from weft.tasks import TASKS
 
@@ -29,9 +29,9 @@ def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = No
 
 def patterns(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
     """List the patterns: what each is for, and its options."""
-    from weft.options import describe
     from weft.patterns.registry import PATTERNS
     from weft.report.terminal import render_patterns
+    from weft.settings.options import describe
 
     rows = [
         {"name": n, "tier": p.tier, "summary": p.summary, "options": describe(p)}

@@ -17,7 +17,7 @@ from weft.cli.arguments import (
 )
 from weft.cli.console import PipedConsole, print_json
 from weft.config import COMPARED
-from weft.run_settings import takes_settings
+from weft.settings.run_settings import takes_settings
 
 
 @takes_settings(COMPARED, unset={"workers": "2"})
@@ -83,7 +83,7 @@ def compare(
     from weft.comparison.folder import PAGE
     from weft.comparison.table import Live, render
     from weft.driver import Interrupts
-    from weft.options import parse_assignments
+    from weft.settings.options import parse_assignments
 
     if data is not None:
         t = [*t, data_option(data)]
@@ -159,7 +159,7 @@ def tune(
 ) -> None:
     """Search for the best settings. Of a task, its pattern and its codec; on one machine or many."""
     from weft.driver import Interrupts
-    from weft.options import parse_assignments
+    from weft.settings.options import parse_assignments
     from weft.tuning.api import tune as search
     from weft.tuning.space import split_assignments
     from weft.tuning.terminal import Live

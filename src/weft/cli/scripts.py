@@ -11,7 +11,7 @@ from typer.core import TyperCommand
 from weft.cli.arguments import PatternSettings
 from weft.config import CHECKED_STEPS
 from weft.errors import Incompatible
-from weft.run_settings import SETTINGS
+from weft.settings.run_settings import SETTINGS
 
 
 class LaunchCommand(TyperCommand):
@@ -80,9 +80,9 @@ def launch(
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m")] = False,
 ) -> None:
     """Start a training script on several workers. It keeps its own loop: docs/scripts.md."""
-    from weft.options import parse_assignments
     from weft.scripts import launcher
     from weft.scripts.request import Request
+    from weft.settings.options import parse_assignments
 
     options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
     pattern = pattern or ("allreduce" if options else None)

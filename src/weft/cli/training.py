@@ -26,7 +26,7 @@ from weft.cli.arguments import (
 from weft.cli.console import PipedConsole, Terminal, open_terminal, print_json
 from weft.config import CHECKED_STEPS
 from weft.errors import ConfigError
-from weft.run_settings import takes_settings
+from weft.settings.run_settings import takes_settings
 
 if TYPE_CHECKING:
     from weft.clusters.base import Session
@@ -114,7 +114,7 @@ def resume(
     """Go on with a run from its newest good checkpoint. Also under another pattern, or with other settings; what is not given stays as it was."""
     from weft import driver
     from weft.clusters import follows
-    from weft.options import parse_assignments
+    from weft.settings.options import parse_assignments
 
     if compress is not None:
         o = [*o, f"compress={compress}"]
@@ -202,7 +202,7 @@ def probe(
     with place.open(PRELOAD) as session, open_terminal(json_, follows(place.name)) as terminal:
         from weft import driver
         from weft.driver.request import make_probe_config
-        from weft.options import parse_assignments
+        from weft.settings.options import parse_assignments
 
         config = make_probe_config(task, place, parse_assignments(t, "task"), workers, **settings)
         terminal.show_probe(lambda say: driver.probe(config, session, terminal, say))
@@ -213,7 +213,7 @@ def _open(
 ) -> tuple[Any, Any]:
     """Start the cluster first: it imports torch while we import what we need and read the rest of the request."""
     from weft.clusters import PRELOAD, pick_cluster
-    from weft.options import parse_assignments
+    from weft.settings.options import parse_assignments
     from weft.tasks import check_file
 
     task_options, pattern_options = parse_assignments(t, "task"), parse_assignments(o, "pattern")

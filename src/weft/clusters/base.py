@@ -15,7 +15,7 @@ from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
 from weft.cost import AUTO, LinkSpeed, all_reduce_bytes
 from weft.errors import Interrupted
-from weft.run_origin import Surroundings
+from weft.utils.run_origin import Surroundings
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint

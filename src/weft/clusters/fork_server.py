@@ -38,7 +38,7 @@ from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import die_with_parent, survive_sigterm
 from weft.machine.descriptors import wait_ready
 from weft.machine.resource_limits import memory_left
-from weft.options import load_validator
+from weft.settings.options import load_validator
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint

@@ -20,7 +20,7 @@ from weft.clusters.fork_server import STOP, encode_start
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import Standing
 from weft.errors import MemberFailed, from_wire
-from weft.run_origin import HASH_SEED, Surroundings, hash_seed_for
+from weft.utils.run_origin import HASH_SEED, Surroundings, hash_seed_for
 
 CLOSE_S = 1.0
 REST_S = 10.0  # it answers once it has imported what it was asked to; a new one would import all of it again

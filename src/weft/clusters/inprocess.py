@@ -35,7 +35,7 @@ from weft.comm.flight_recorder import LastCall
 from weft.comm.inproc import inproc_endpoints
 from weft.comm.link import WORLD, Link, SoloLink
 from weft.errors import CommError, Incompatible, to_wire
-from weft.run_origin import HASH_SEED, Surroundings
+from weft.utils.run_origin import HASH_SEED, Surroundings
 
 GIVE_UP_S = 5.0  # a thread that was told to end gets this long
 TRANSPORTS = ("inproc", "none")

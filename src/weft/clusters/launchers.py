@@ -13,7 +13,7 @@ from uuid import UUID
 import psutil
 
 from weft.errors import ConfigError
-from weft.run_origin import Launch
+from weft.utils.run_origin import Launch
 
 MARK = "TORCHELASTIC_RUN_ID"  # who has it was started by torchrun
 WHO = "who started it"  # beside torchrun's variables: srun or mpirun

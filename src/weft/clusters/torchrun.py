@@ -48,8 +48,8 @@ from weft.cost import HIERARCHICAL
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Incompatible, MemberFailed, from_wire, to_wire
 from weft.machine.child_processes import die_with_parent
 from weft.machine.descriptors import allow_open_files, wait_ready
-from weft.run_origin import Surroundings
-from weft.safe_text import escape_controls
+from weft.utils.run_origin import Surroundings
+from weft.utils.safe_text import escape_controls
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 NEEDED = (*NUMBERS, "MASTER_ADDR", MARK)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from weft.comm.link import Link
-from weft.trace_spans import SECOND_THREAD
+from weft.comm.trace_spans import SECOND_THREAD
 
 if TYPE_CHECKING:
     import torch

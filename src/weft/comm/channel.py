@@ -22,8 +22,8 @@ import torch
 
 from weft.comm.collectives import byte_view
 from weft.comm.link import Link, late_error
+from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
-from weft.trace_spans import SECOND_THREAD
 
 ALIGN = 64
 MAX_QUEUED = 1024  # messages that wait to be sent

@@ -24,11 +24,11 @@ from dataclasses import dataclass
 import msgspec
 import numpy as np
 
-from weft.bounded_json import decode_json
 from weft.comm import framing
 from weft.comm.framing import Head, Kind, Meta
 from weft.comm.link import DEADLINE_S, late_error, name_ranks
 from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, PeerLost, from_wire, to_wire
+from weft.serialization.bounded_json import decode_json
 
 Buffer = bytes | bytearray | memoryview
 #: Where a payload shall go: views whose lengths add up to ``head.payload_bytes``. May raise to refuse the frame.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from weft.comm.link import Link, Op, WrappedLink
-from weft.trace_spans import Clock, Spans, clock, clock_offset
+from weft.comm.trace_spans import Clock, Spans, clock, clock_offset
 
 if TYPE_CHECKING:
     import torch

@@ -20,7 +20,7 @@ from weft.driver import Interrupts
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted
 from weft.machine.resource_limits import usable_cores
-from weft.run_settings import DEFAULTS
+from weft.settings.run_settings import DEFAULTS
 
 if TYPE_CHECKING:
     from weft.task import Task

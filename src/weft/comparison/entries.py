@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from weft.errors import ConfigError
-from weft.options import parse_assignments
 from weft.patterns import registry
+from weft.settings.options import parse_assignments
 
 ALL = "all"
 ASSIGNMENT = re.compile(r"\s*[\w.]+=")

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from weft.bounded_json import decode_json
 from weft.comparison.results import Comparison
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
+from weft.serialization.bounded_json import decode_json
 from weft.tasks import TASKS
 
 if TYPE_CHECKING:

@@ -26,9 +26,9 @@ from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
 from weft.report.html_elements import html_table, note
-from weft.run_settings import SETTINGS
-from weft.safe_text import hide_options
-from weft.shell_commands import weft_command
+from weft.settings.run_settings import SETTINGS
+from weft.utils.safe_text import hide_options
+from weft.utils.shell_commands import weft_command
 from weft.version import __version__
 
 PARTS_OF_TIME = {

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from weft.safe_text import hide_options
+from weft.utils.safe_text import hide_options
 
 Direction = Literal["min", "max"]
 NOT_REACHED = math.inf

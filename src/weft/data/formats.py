@@ -19,7 +19,6 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from weft.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
 from weft.data.partition import Indices
 from weft.data.tables.column_types import REASON, ColumnTypes, TextColumns
 from weft.data.tables.columns import Columns, Lazy
@@ -40,6 +39,7 @@ from weft.data.tables.foreign_tables import uncalculated
 from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
 from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, Part, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
+from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.options import Option, construct, describe
+from weft.settings.options import Option, construct, describe
 
 Indices = npt.NDArray[np.int64]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from weft.clusters.base import Cluster, Session
-from weft.codec_choice import Probe
+from weft.codecs.selection import Probe
 from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder
 from weft.driver.launch import result_before, resume_with, start, this_launch, together
 from weft.driver.launch_consistency import fingerprint

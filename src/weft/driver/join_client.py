@@ -24,11 +24,11 @@ from weft.driver.supervision.entrance import Entrance, Hello, Redirect, Refusal,
 from weft.driver.supervision.join_server import MEMBER_BYTES, Over, Place
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.temporary_workers import failure_of
+from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
 from weft.report.lines import Lines
 from weft.resilience.failure_policy import Failure
-from weft.shell_commands import join_command
-from weft.validation import join_address
+from weft.utils.shell_commands import join_command
 from weft.version import __version__
 
 if TYPE_CHECKING:

@@ -16,12 +16,12 @@ from typing import TypeVar
 
 import msgspec
 
-from weft import cost, validation
+from weft import cost
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.launchers import launched_by
 from weft.config import DATA, ORIGIN, PLAN, Config, RunFolder
-from weft.driver import equivalence_check
+from weft.driver import equivalence_check, validation
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.planning.prepare import prepare
@@ -32,7 +32,7 @@ from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
 from weft.events import Event
 from weft.report.exporters import Observer, exported
-from weft.run_origin import Launch, Origin, Surroundings
+from weft.utils.run_origin import Launch, Origin, Surroundings
 
 T = TypeVar("T")
 _begun = itertools.count(1)  # a program may make several runs; started anew, it makes them in the same order

@@ -15,7 +15,7 @@ from weft.events import Event
 from weft.patterns import registry
 from weft.patterns.base import Pattern, left_behind
 from weft.report.exporters import Observer
-from weft.run_origin import HASH_SEED, Sample, differing
+from weft.utils.run_origin import HASH_SEED, Sample, differing
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

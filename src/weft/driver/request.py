@@ -8,18 +8,19 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from weft import tasks, validation
+from weft import tasks
 from weft.clusters import PRELOAD, pick_cluster
 from weft.clusters.base import Cluster, Session
 from weft.codecs.spec import AUTO
 from weft.config import Config, TaskRef
 from weft.data.partition import parse as parse_partitioner
+from weft.driver import validation
 from weft.driver.task_pickling import pickled
 from weft.errors import ConfigError, TaskError, UnknownName
-from weft.options import CommandLineOptions
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.report.trackers import check_trackers, parse_trackers
+from weft.settings.options import CommandLineOptions
 
 if TYPE_CHECKING:
     from weft.task import Task

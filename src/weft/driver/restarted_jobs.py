@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from weft.config import Config, RunFolder
-from weft.run_origin import Launch, Origin
+from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
 #: While a job waits, these may change.

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from weft import cost, validation
+from weft import cost
 from weft.clusters import pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
+from weft.driver import validation
 from weft.driver.request import name_pattern, refer, with_room
 from weft.errors import Incompatible
 from weft.patterns import registry

@@ -12,7 +12,7 @@ from weft.clusters.base import Call, Exited, LinkSpec, MemberSpec, Message, Outp
 from weft.errors import DeadlineExceeded, Interrupted, MemberFailed, TaskError
 from weft.report.exporters import Observer
 from weft.resilience.failure_policy import Failure, culprit
-from weft.tracebacks import for_user
+from weft.utils.tracebacks import for_user
 
 GRACE_S = 1.0  # for the culprit of a failure to speak after its echoes
 SILENCE_S = 30.0  # beyond the deadline: every wait of a member has one of its own

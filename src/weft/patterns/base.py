@@ -18,7 +18,7 @@ from weft.plan import LinkPlan, StepPlan
 if TYPE_CHECKING:
     from weft.config import Config
     from weft.events import Event
-    from weft.report_data import Section
+    from weft.patterns.report_sections import Section
     from weft.task import Task
 
 Tier = Literal["stable", "beta", "contrib"]

@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
     from weft.comm.regroup import PeerGroup
+    from weft.comm.trace_spans import Spans
     from weft.config import Config
     from weft.data.load_balancing import Decision
+    from weft.patterns.update import Update
     from weft.task import Task
-    from weft.trace_spans import Spans
-    from weft.update import Update
 
 
 @dataclass

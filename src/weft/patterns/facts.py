@@ -11,7 +11,7 @@ import msgspec
 from weft.config import Settled
 from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
-from weft.run_origin import Sample
+from weft.utils.run_origin import Sample
 
 
 class ParamFact(msgspec.Struct, frozen=True):

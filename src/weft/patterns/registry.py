@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from weft.errors import UnknownName
-from weft.options import construct
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.base import Pattern
 from weft.patterns.federated.pattern import Federated
@@ -18,6 +17,7 @@ from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.sharded import Sharded
 from weft.patterns.model_parallel.tensor.pattern import Tensor
 from weft.patterns.parameter_server.pattern import ParameterServer
+from weft.settings.options import construct
 
 PATTERNS: dict[str, type[Pattern]] = {
     p.name: p for p in (AllReduce, LocalSGD, Sharded, Tensor, Pipeline, Mesh, ParameterServer, Federated, Gossip)

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
+from weft.patterns.report_sections import Chart, Line
 from weft.report.formatting import format_metric, format_seconds
 from weft.report.history import Mark, downsample, means
 from weft.report.html_elements import html_table
-from weft.report_data import Chart, Line
 
 WIDTH, HEIGHT = 1000, 260  # of the drawing's own units
 BUCKETS = 300

@@ -15,8 +15,8 @@ from weft.events import Event
 from weft.plan import Plan
 from weft.report.trackers import UPLOADED, check_trackers, trackers_of
 from weft.report.trackers.upload_process import Uploads
-from weft.safe_text import sanitize
-from weft.tracebacks import PACKAGE
+from weft.utils.safe_text import sanitize
+from weft.utils.tracebacks import PACKAGE
 
 
 @runtime_checkable

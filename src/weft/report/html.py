@@ -12,7 +12,6 @@ import jinja2
 import msgspec
 from markupsafe import Markup, escape
 
-from weft.bounded_json import decode_json
 from weft.config import PLAN, REPORT, Config, RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
@@ -29,8 +28,9 @@ from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
 from weft.report.summary import SHARES
-from weft.safe_text import HIDDEN
-from weft.shell_commands import weft_command
+from weft.serialization.bounded_json import decode_json
+from weft.utils.safe_text import HIDDEN
+from weft.utils.shell_commands import weft_command
 from weft.version import __version__
 
 MAX_LOGGED_FACTS = 6

@@ -8,7 +8,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from weft.codec_choice import Probe, advice, break_even, format_rate, format_size, format_time
+from weft.codecs.selection import Probe, advice, break_even, format_rate, format_size, format_time
 from weft.report.formatting import format_share
 
 

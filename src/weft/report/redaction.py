@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from weft.safe_text import HIDDEN, URL_PASSWORD
+from weft.utils.safe_text import HIDDEN, URL_PASSWORD
 
 #: By whole words, so that "hf_token" is a secret and "tokenizer" and "max_tokens" are not.
 SECRET_NAME = re.compile(

@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 
-from weft.safe_text import escape_controls
+from weft.utils.safe_text import escape_controls
 
 
 class SafeConsole(Console):

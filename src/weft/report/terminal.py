@@ -39,8 +39,8 @@ from weft.report.formatting import (
 from weft.report.lines import Lines
 from weft.report.summary import RESULT_KEYS, SHARES, Summary, number
 from weft.report.widgets import SHARE_LOOK, Curve, Facts, Progress, share_bar
-from weft.shell_commands import join_command, weft_command
-from weft.tracebacks import is_library
+from weft.utils.shell_commands import join_command, weft_command
+from weft.utils.tracebacks import is_library
 
 T = TypeVar("T")
 K = TypeVar("K")

@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from weft.bounded_json import read_json_lines
+from weft.comm.trace_spans import BESIDE, Clock, Header, Span
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
-from weft.trace_spans import BESIDE, Clock, Header, Span
+from weft.serialization.bounded_json import read_json_lines
 
 LARGE_BYTES = 4 << 20  # of spans, from which on the trace is gzipped
 #: Perfetto sorts and colours by these; an exchange's waiting lies inside it.

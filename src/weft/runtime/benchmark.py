@@ -12,9 +12,9 @@ import msgspec
 import torch
 
 from weft.clusters.base import Seat
-from weft.codec_choice import LinkRow, Way
 from weft.codecs import benchmark
 from weft.codecs.error_feedback import Momentum
+from weft.codecs.selection import LinkRow, Way
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, tell_all

@@ -42,10 +42,10 @@ from weft.patterns.training.rng_state import (
     seed_torch,
     set_host_state,
 )
+from weft.patterns.update import Update
 from weft.runtime.first_steps import first_steps, joined, own_groups
 from weft.task import Parameters, Task
 from weft.task_loading import load_task
-from weft.update import Update
 
 
 class Kept(msgspec.Struct, frozen=True):

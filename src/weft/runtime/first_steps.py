@@ -17,9 +17,9 @@ from weft.patterns.context import Context, SafePoint
 from weft.patterns.facts import Facts
 from weft.patterns.training.devices import own_device
 from weft.patterns.training.loop import Exchange, Replica
+from weft.patterns.update import Update
 from weft.resilience.task_faults import strike_task
 from weft.task_loading import load_task
-from weft.update import Update
 
 
 def own_groups(config: Config, facts: Facts, rank: int) -> list[Group]:

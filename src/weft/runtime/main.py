@@ -15,17 +15,18 @@ from typing import Any, cast
 import msgspec
 import torch
 
-from weft import events, validation
-from weft.bounded_json import decode_json
+from weft import events
 from weft.clusters.base import Seat, resolve
 from weft.comm.endpoint import Endpoint
 from weft.comm.fault_injection import Fault, FaultyLink, strike
 from weft.comm.flight_recorder import recorder
 from weft.comm.link import WORLD, Link, SoloLink, tell_all
 from weft.comm.regroup import GroupLink, PeerGroup
+from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
 from weft.config import CHECKPOINTS, DATA, FIRST_PART, SPANS, Config, part_of
 from weft.data.shards import Index
+from weft.driver import validation
 from weft.driver.supervision.job import Begun, Job
 from weft.errors import CheckpointError, CommError, PeerFailed, RunFolderError
 from weft.events import Event
@@ -41,9 +42,9 @@ from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import SCORES, Best, Scoreboard, Scores, as_numbers, criteria_of
 from weft.resilience.task_faults import strike_task
+from weft.serialization.bounded_json import decode_json
 from weft.task import Task
 from weft.task_loading import load_task
-from weft.trace_spans import Spans, local_clock
 
 TICK_S = 0.2
 SUMS = (

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from weft import validation
 from weft.clusters import under_torchrun
 from weft.config import RunFolder
+from weft.driver import validation
 from weft.errors import ConfigError, Incompatible
 from weft.resilience.checkpoint import list_checkpoints
 from weft.scripts.equivalence.launch import check_equivalence

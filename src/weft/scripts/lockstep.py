@@ -19,7 +19,7 @@ import torch
 
 from weft.comm.link import Link, name_ranks, tell_all
 from weft.errors import Mismatch
-from weft.tracebacks import PACKAGE
+from weft.utils.tracebacks import PACKAGE
 
 LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
 DECIDE_TOGETHER = (

@@ -21,8 +21,8 @@ from weft.config import RunFolder
 from weft.errors import Interrupted, MemberFailed, PeerLost, WeftError, from_wire
 from weft.machine.child_processes import die_with_parent
 from weft.machine.resource_limits import usable_cores
-from weft.run_origin import HASH_SEED
 from weft.scripts.request import LAUNCH, Launched, Note, Request, TrialSettings
+from weft.utils.run_origin import HASH_SEED
 
 POLL_S = 0.05
 FAILURE_S = 3.0  # for the other workers to end by themselves after one has failed

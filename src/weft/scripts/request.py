@@ -13,15 +13,15 @@ from typing import Any
 
 import msgspec
 
-from weft import validation
 from weft.clusters import SCRIPT
 from weft.codecs.spec import AUTO
 from weft.config import Config, RunFolder, TaskRef
+from weft.driver import validation
 from weft.errors import ConfigError, Incompatible
-from weft.options import parse_assignments
 from weft.patterns import registry
 from weft.patterns.base import Pattern
-from weft.safe_text import sanitize
+from weft.settings.options import parse_assignments
+from weft.utils.safe_text import sanitize
 
 LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # variables of the environment
 DEADLINE_S = 1800.0  # as torch's: one worker of a script may evaluate or download while the others wait

@@ -21,7 +21,7 @@ from weft.patterns.gossip.mixing import PeerModel
 from weft.patterns.training.collected_gradients import collect
 from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.running_buffers import saved_buffers
-from weft.update import Update
+from weft.patterns.update import Update
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:

@@ -17,11 +17,11 @@ from typing import Any
 
 from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName, WeftError
-from weft.options import CommandLineOptions, construct
-from weft.shell_commands import weft_command
+from weft.settings.options import CommandLineOptions, construct
 from weft.task import Task
 from weft.task_loading.task_source import REQUIRED, source_of, task_names
-from weft.tracebacks import for_user
+from weft.utils.shell_commands import weft_command
+from weft.utils.tracebacks import for_user
 
 #: Whether the code of a task is being imported just now.
 IMPORTING: ContextVar[bool] = ContextVar("importing", default=False)

@@ -23,7 +23,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import key_int
 from weft.errors import ConfigError, TaskError, UnknownName
-from weft.options import check_not_negative, check_positive
+from weft.settings.options import check_not_negative, check_positive
 from weft.task import Defaults, Task
 
 VOCABULARY = 256

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from weft.errors import TaskError, UnknownName
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.regression import mean_squares, squares
 

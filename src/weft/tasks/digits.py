@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from weft.errors import TaskError
-from weft.options import check_not_negative, check_positive
+from weft.settings.options import check_not_negative, check_positive
 from weft.task import Defaults, Task
 
 TEST_EVERY = 5  # of the examples of a label, in file order, one in five is held out

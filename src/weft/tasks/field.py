@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from weft.errors import TaskError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
 PHOTOGRAPH = "china.jpg"

@@ -40,7 +40,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.sparse import decline_checks
 

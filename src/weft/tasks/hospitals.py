@@ -24,7 +24,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, TaskError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
 #: Each hospital's fraction of the malignant cases (first row) and of the benign cases (second row).

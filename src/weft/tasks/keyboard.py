@@ -27,7 +27,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
 from weft.errors import TaskError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
 LEFT_OUT = {"test", "site-packages", "dist-packages", "pydoc_data", "idlelib", "__pycache__"}  # not on every machine

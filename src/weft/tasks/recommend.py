@@ -33,7 +33,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, TaskError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.sparse import Rule, check_rule, make_optimizer
 

@@ -23,7 +23,7 @@ from weft.data.tables.encodings import AUTO
 from weft.data.tables.files import shortened
 from weft.data.tables.layout import SEPARATORS, TableFormat, TableOptions
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.regression import mean_squares, squares
 from weft.tasks.series_data.missing_values import Missing, check_missing

@@ -20,7 +20,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
 from weft.errors import ConfigError
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
 FEATURES, LABELS = 60, 10

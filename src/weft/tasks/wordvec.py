@@ -36,7 +36,7 @@ from weft.data.seeding import keyed
 from weft.data.tables.encodings import AUTO, check_encoding
 from weft.data.tables.files import open_file, read_text
 from weft.errors import ConfigError, DataError, UnknownName
-from weft.options import check_positive
+from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.codelm import is_held_out, read_packages
 from weft.tasks.sparse import Rule, check_rule, make_optimizer

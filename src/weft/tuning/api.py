@@ -21,7 +21,6 @@ from weft.driver import Interrupts
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern
-from weft.shell_commands import weft_command
 from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import Definition, Request
 from weft.tuning.importance import importance
@@ -34,6 +33,7 @@ from weft.tuning.search import Search, common_failure
 from weft.tuning.space import check_none_accepted, parse_dimension
 from weft.tuning.storage import JOURNAL, LOCKS, Storage, is_url
 from weft.tuning.watcher import Watcher
+from weft.utils.shell_commands import weft_command
 
 if TYPE_CHECKING:
     from weft.task import Task

@@ -10,12 +10,12 @@ import msgspec
 from weft.config import Config
 from weft.driver.request import make_config
 from weft.errors import ConfigError
-from weft.options import construct, parse_assignments
 from weft.patterns.registry import PATTERNS
-from weft.run_settings import DEFAULTS
-from weft.shell_commands import weft_command
+from weft.settings.options import construct, parse_assignments
+from weft.settings.run_settings import DEFAULTS
 from weft.tuning.goals import Goal
 from weft.tuning.space import Dimension, Value, as_text, option_types
+from weft.utils.shell_commands import weft_command
 
 FORMAT = 1
 DEFAULT_PATTERN = "allreduce"

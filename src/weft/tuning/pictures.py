@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from markupsafe import Markup
 
+from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import NUM_COLOURS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import format_metric, format_share
 from weft.report.html_elements import note
-from weft.report_data import Chart, Line
 from weft.tuning.goals import BYTES, SECONDS, Goal
 from weft.tuning.importance import importance_caveat
 from weft.tuning.results import Study, Trial

@@ -12,7 +12,7 @@ from typing import Any
 from weft.driver.request import refer
 from weft.driver.task_pickling import pickled
 from weft.errors import ConfigError, WeftError
-from weft.options import construct, parse_assignments
+from weft.settings.options import construct, parse_assignments
 from weft.tasks import TASKS
 from weft.tuning.space import as_text
 

@@ -10,10 +10,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from weft.safe_text import hide_options
 from weft.tuning.definition import Definition
 from weft.tuning.goals import pareto_front, ranked
 from weft.tuning.space import Params
+from weft.utils.safe_text import hide_options
 
 PAGE = "study.html"
 

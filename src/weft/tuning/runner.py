@@ -10,7 +10,6 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from weft.bounded_json import decode_json
 from weft.clusters import PRELOAD
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import ProcessSession
@@ -24,6 +23,7 @@ from weft.events import losses_of, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
 from weft.report.summary import Curve
+from weft.serialization.bounded_json import decode_json
 from weft.tuning.goals import BYTES, SECONDS
 from weft.tuning.resources import VISIBLE
 from weft.tuning.results import Result

@@ -30,7 +30,6 @@ from weft.errors import (
     cause_of,
     kind_of,
 )
-from weft.shell_commands import weft_command
 from weft.tuning import halving
 from weft.tuning.definition import Definition
 from weft.tuning.resources import Allocation, Resources
@@ -40,6 +39,7 @@ from weft.tuning.sampling import propose
 from weft.tuning.space import grid
 from weft.tuning.storage import Storage
 from weft.tuning.watcher import Watcher
+from weft.utils.shell_commands import weft_command
 
 TURN_S = 0.5
 MOST_KILLS = 3  # of a trial's workers, after which it has failed: it may be what runs out of memory

@@ -13,9 +13,9 @@ from typing import Any, Literal
 import msgspec
 
 from weft.errors import ConfigError, UnknownName
-from weft.options import describe, parse_literal, split_items
 from weft.patterns.registry import PATTERNS
-from weft.safe_text import hide_option
+from weft.settings.options import describe, parse_literal, split_items
+from weft.utils.safe_text import hide_option
 
 Value = Any  # text, a number, a bool or None
 Params = dict[str, Value]

@@ -18,9 +18,9 @@ from optuna.exceptions import DuplicatedStudyError, OptunaError
 from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, JournalStorage
 from optuna.trial import TrialState
 
-from weft.bounded_json import TOO_DEEP, is_too_deep
 from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, cure_of
 from weft.events import cut_torn_line
+from weft.serialization.bounded_json import TOO_DEEP, is_too_deep
 from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import FORMAT, Definition
 from weft.tuning.results import Trial, trial_folder

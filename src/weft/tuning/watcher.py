@@ -5,9 +5,9 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping, Sequence
 
-from weft.safe_text import sanitize
 from weft.tuning.definition import Definition
 from weft.tuning.results import Trial
+from weft.utils.safe_text import sanitize
 
 
 class Watcher:

@@ -20,8 +20,8 @@ from tests.support.torchrun import finished, on_two_hosts
 import weft
 from weft import AllReduce, LocalSGD, driver
 from weft.clusters import PRELOAD, pick_cluster
-from weft.codec_choice import Probe, choose
 from weft.codecs import spec
+from weft.codecs.selection import Probe, choose
 from weft.comm import link_benchmark
 from weft.config import RunFolder
 from weft.cost import LinkSpeed

@@ -16,8 +16,8 @@ from weft.clusters import pick_cluster
 from weft.driver.supervision.bottleneck import Setting, Spent, diagnose
 from weft.driver.supervision.results import Totals
 from weft.events import Event
-from weft.options import describe
 from weft.patterns.registry import PATTERNS
+from weft.settings.options import describe
 
 STEPS = 100
 HERE = Setting(transport="tcp", cores=4, batch=96, patterns=("allreduce", "localsgd"), can_balance=True)

@@ -20,12 +20,12 @@ import weft
 from weft import AllReduce, LocalSGD, cost
 from weft.comm.async_all_reduce import Background
 from weft.comm.link import DEADLINE_S, SoloLink
+from weft.comm.trace_spans import SECOND_THREAD
 from weft.config import Config, TaskRef
 from weft.errors import Incompatible, MemberFailed, PeerLost
 from weft.events import read_events
 from weft.patterns.facts import Facts, ParamFact
 from weft.testing import kill
-from weft.trace_spans import SECOND_THREAD
 
 OVERLAPPED: dict[str, Any] = {"cluster": "local", "link": "tcp", "pattern": AllReduce(overlap="on")}
 

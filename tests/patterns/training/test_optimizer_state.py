@@ -15,7 +15,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
     mean_state,
     optimizer_state_by_name,
 )
-from weft.update import Transform, Update
+from weft.patterns.update import Transform, Update
 
 
 def params(*names: str) -> dict[str, nn.Parameter]:

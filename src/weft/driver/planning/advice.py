@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from weft.codec_choice import format_time
+from weft.codecs.selection import format_time
 from weft.config import Config
 from weft.driver.planning import replica_forecast
 from weft.patterns.base import Pattern

@@ -16,7 +16,7 @@ import msgspec
 
 from weft.clusters import pick_transport
 from weft.clusters.base import LinkSpec, Session, hosts_of
-from weft.codec_choice import Choice, LinkRow, Probe, Way, choose
+from weft.codecs.selection import Choice, LinkRow, Probe, Way, choose
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
 from weft.comm.link_benchmark import HEAP_BYTES
 from weft.config import Config, Measured

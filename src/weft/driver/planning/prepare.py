@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from weft import validation
 from weft.clusters.base import LinkSpec, Session
 from weft.config import CHECKED_STEPS, Config, RunFolder
+from weft.driver import validation
 from weft.driver.newest_checkpoint import NewestCheckpoint, about_handover, about_samples, check_handover
 from weft.driver.planning.auto_choices import Resolved, resolve
 from weft.driver.planning.equivalence_plan import announce

@@ -11,8 +11,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from weft import cost, validation
+from weft import cost
 from weft.config import Config
+from weft.driver import validation
 from weft.driver.planning.memory import memory_of
 from weft.errors import WeftError
 from weft.patterns.allreduce.pattern import AllReduce

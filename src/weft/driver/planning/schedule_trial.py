@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session, bytes_by
-from weft.codec_choice import format_time
+from weft.codecs.selection import format_time
 from weft.config import Config, Settled
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved

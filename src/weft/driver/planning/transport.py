@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from weft import cost, validation
+from weft import cost
 from weft.clusters import pick_transport
 from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
+from weft.driver import validation
 from weft.patterns.base import Pattern, numbered
 from weft.patterns.facts import Facts
 

@@ -28,7 +28,7 @@ from weft.errors import Interrupted
 from weft.events import Event
 from weft.patterns.base import numbered
 from weft.resilience.failure_policy import Failure, RestartBudget
-from weft.shell_commands import weft_command
+from weft.utils.shell_commands import weft_command
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,8 @@ from weft.driver.temporary_workers import GRACE_S
 from weft.errors import MemberFailed
 from weft.events import Event
 from weft.resilience.failure_policy import Failure, FailureRecord, culprit
-from weft.shell_commands import weft_command
-from weft.tracebacks import for_user
+from weft.utils.shell_commands import weft_command
+from weft.utils.tracebacks import for_user
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 from weft.clusters.base import Asked
 from weft.comm.flight_recorder import LastCall
 from weft.resilience.failure_policy import Failure
-from weft.tracebacks import PACKAGE
+from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
 STATES = {

@@ -8,7 +8,7 @@ import msgspec
 
 from weft.config import Config
 from weft.patterns.facts import Facts
-from weft.run_origin import Surroundings
+from weft.utils.run_origin import Surroundings
 
 
 class Begun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -19,9 +19,9 @@ from weft.config import Config, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.supervision.entrance import ANY_HOST, Entrance, Hello, Refusal, send_away
 from weft.driver.supervision.job import Begun, Job
+from weft.driver.validation import join_address
 from weft.errors import WeftError
 from weft.events import Event
-from weft.validation import join_address
 
 MEMBER_BYTES = 16 << 20  # at most, of one message of a member
 

@@ -20,7 +20,7 @@ from weft.cost import cut_buckets
 from weft.errors import TaskError
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import FlatBuffers, WorkerModel
-from weft.update import Update
+from weft.patterns.update import Update
 
 
 class BucketBuffers(FlatBuffers):

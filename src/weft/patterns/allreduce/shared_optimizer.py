@@ -27,7 +27,7 @@ from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import FlatBuffers, Replica, fills_its_memory, flat_buffer, movable
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_large
 from weft.patterns.training.optimizers.optimizer_state import LARGE, described, optimizer_state_by_name, scalar
-from weft.update import ClipNorm, Dense, Entry, Update, norm
+from weft.patterns.update import ClipNorm, Dense, Entry, Update, norm
 
 BLOCK = 64 << 10  # elements that are added up before they leave the cache
 

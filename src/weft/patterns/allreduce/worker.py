@@ -10,7 +10,7 @@ from weft.patterns.context import Context
 from weft.patterns.training.equal_copies import EqualCopies
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.loop import Exchange, Replica
-from weft.update import ClipNorm
+from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: AllReduce) -> Replica:

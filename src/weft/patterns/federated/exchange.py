@@ -21,7 +21,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
     optimizer_state_by_name,
     options_of,
 )
-from weft.update import Update
+from weft.patterns.update import Update
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

@@ -35,9 +35,9 @@ from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import mean_stragglers, moved
 from weft.patterns.federated.settings import DEALT, FederatedOptions
+from weft.patterns.report_sections import Section
 from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.plan import LinkPlan
-from weft.report_data import Section
 
 if TYPE_CHECKING:
     from weft.config import Config

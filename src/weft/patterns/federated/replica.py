@@ -38,7 +38,7 @@ from weft.patterns.training.client_data import clients_of, held_out_of
 from weft.patterns.training.liars import LABEL_FLIP, Liars
 from weft.patterns.training.loop import Replica
 from weft.patterns.training.optimizers.elementwise_optimizers import plain_step
-from weft.update import Dense, Update
+from weft.patterns.update import Dense, Update
 
 
 class FederatedReplica(Replica):

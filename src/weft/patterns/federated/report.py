@@ -9,7 +9,7 @@ import numpy as np
 
 from weft.patterns.federated.device_simulation import HOUR_S, lasting
 from weft.patterns.federated.settings import FederatedOptions
-from weft.report_data import Chart, Line, Section, Table
+from weft.patterns.report_sections import Chart, Line, Section, Table
 
 if TYPE_CHECKING:
     from weft.events import Event

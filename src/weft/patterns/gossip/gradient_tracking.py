@@ -11,7 +11,7 @@ from torch import nn
 from weft.comm.link import SoloLink
 from weft.patterns.training.collected_gradients import dense
 from weft.patterns.training.loop import FlatBuffers
-from weft.update import Dense, Update
+from weft.patterns.update import Dense, Update
 
 
 class TrackedGradient:

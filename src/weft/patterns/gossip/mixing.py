@@ -30,7 +30,7 @@ from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, WorkerMo
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
-from weft.update import Update, multiply
+from weft.patterns.update import Update, multiply
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from weft.comm.link import late_error
 from weft.patterns.gossip.mixing import Mixing, Peer
-from weft.update import Update
+from weft.patterns.update import Update
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -48,7 +48,7 @@ from weft.plan import LinkPlan
 if TYPE_CHECKING:
     from weft.config import Config
     from weft.events import Event
-    from weft.report_data import Section
+    from weft.patterns.report_sections import Section
     from weft.task import Task
 
 FINE = 64  # levels of qsgd, by which rounding in blocks of 1024 leaves less than it was given

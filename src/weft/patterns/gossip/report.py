@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.report_data import Chart, Drawing, Line, Pictures, Section, Table
+from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, Section, Table
 
 if TYPE_CHECKING:
     from weft.events import Event

@@ -7,7 +7,7 @@ from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.training.loop import Exchange, Replica
-from weft.update import ClipNorm
+from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: Gossip) -> Replica:

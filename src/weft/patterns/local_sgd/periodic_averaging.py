@@ -16,7 +16,7 @@ from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
 from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.update import Update
+from weft.patterns.update import Update
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from weft.codec_choice import format_rate
+from weft.codecs.selection import format_rate
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.patterns.facts import Facts
 

@@ -8,7 +8,7 @@ from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.equal_copies import EqualCopies
 from weft.patterns.training.loop import Exchange
-from weft.update import ClipNorm
+from weft.patterns.update import ClipNorm
 
 
 def make_replica(ctx: Context, pattern: SplitPattern) -> SplitReplica:

@@ -12,7 +12,7 @@ from weft.errors import TaskError
 from weft.patterns.parameter_server.server_connection import ServerConnection
 from weft.patterns.parameter_server.tensor_layout import SomeRows
 from weft.patterns.parameter_server.worker_model import WorkerModel
-from weft.update import Rows, Update
+from weft.patterns.update import Rows, Update
 
 
 class EmbeddingLookup:

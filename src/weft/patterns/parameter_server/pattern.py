@@ -32,8 +32,8 @@ from weft.patterns.parameter_server import sharding
 from weft.patterns.parameter_server.report import about_lateness
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
+from weft.patterns.report_sections import Section
 from weft.plan import LinkPlan
-from weft.report_data import Section
 
 if TYPE_CHECKING:
     from weft.config import Config

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from weft.report_data import Chart, Line, Section, Table
+from weft.patterns.report_sections import Chart, Line, Section, Table
 
 if TYPE_CHECKING:
     from weft.events import Event

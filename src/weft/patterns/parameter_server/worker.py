@@ -24,7 +24,7 @@ from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import copy_all, flats
 from weft.patterns.parameter_server.worker_model import WorkerModel
 from weft.patterns.training.loop import WATCHED_STEPS, movable
-from weft.update import Dense, Update
+from weft.patterns.update import Dense, Update
 
 
 class ParameterTransfer:

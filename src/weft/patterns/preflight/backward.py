@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from weft.errors import TaskError
 from weft.task import Task
-from weft.tracebacks import frames_of_task
+from weft.utils.tracebacks import frames_of_task
 
 OF_ANOMALY_MODE = "Traceback of forward call that caused the error:\n"
 

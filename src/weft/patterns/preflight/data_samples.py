@@ -17,8 +17,8 @@ import torch
 
 from weft.errors import DataError
 from weft.patterns.training.rng_state import host_state_kept
-from weft.run_origin import HASH_SEED, USUAL_SEED, Sample, differing
 from weft.task import Task
+from weft.utils.run_origin import HASH_SEED, USUAL_SEED, Sample, differing
 
 NUM = 16
 LIMIT_S = 0.2  # for all of them; those that come first are compared

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import TaskError
-from weft.update import Dense, Entry, Rows, Update
+from weft.patterns.update import Dense, Entry, Rows, Update
 
 
 def collect(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:

@@ -28,8 +28,8 @@ from weft.patterns.training.compressed_buffers import (
 )
 from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
+from weft.patterns.update import Dense, Entry, Rows, Update, multiply
 from weft.task import Task
-from weft.update import Dense, Entry, Rows, Update, multiply
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

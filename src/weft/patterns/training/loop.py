@@ -52,9 +52,9 @@ from weft.patterns.training.rng_state import (
     set_host_state,
 )
 from weft.patterns.training.running_buffers import ModelBuffers, aside
+from weft.patterns.update import Transform, Update, apply_all
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters, Task, count_examples
-from weft.update import Transform, Update, apply_all
 
 AS_IS: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
 WATCHED_STEPS = 3  # whose peak of memory is told: the first makes the optimizer's state, the second meets it

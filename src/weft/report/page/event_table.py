@@ -11,7 +11,7 @@ from weft.report.charts import GLYPHS
 from weft.report.formatting import format_members, format_seconds
 from weft.report.history import History, Mark
 from weft.report.html_elements import html_table, note
-from weft.tracebacks import for_user
+from weft.utils.tracebacks import for_user
 
 MAX_EVENTS = 300
 ROUTINE = ("saved", "started")  # left out first where there are too many events

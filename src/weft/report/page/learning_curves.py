@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
+from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.history import History
 from weft.report.html_elements import html_table, note
-from weft.report_data import Chart, Line
 
 MAX_DOTS = 50
 

@@ -11,10 +11,10 @@ from weft.config import Config
 from weft.errors import WeftError
 from weft.events import Event
 from weft.patterns import registry
+from weft.patterns.report_sections import Section
 from weft.report.charts import line_chart
 from weft.report.formatting import format_metric
 from weft.report.html_elements import html_table
-from weft.report_data import Section
 
 
 def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Section]:

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 from markupsafe import Markup
 
+from weft.patterns.report_sections import Line
 from weft.report.formatting import format_bytes, format_members
 from weft.report.history import Member, Who
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
-from weft.report_data import Line
 
 #: What is measured: its key in a "usage" event, the title of its chart, and how a value is written.
 CHARTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (

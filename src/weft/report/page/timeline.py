@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 
 from markupsafe import Markup
 
+from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import GLYPHS, line_chart
 from weft.report.history import History, spread
-from weft.report_data import Chart, Line
 
 MAX_INTERVALS = 100
 INTERVAL_S = 0.5  # processes report their time a few times a second

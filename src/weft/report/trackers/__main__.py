@@ -17,7 +17,7 @@ from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
 from weft.report.trackers.upload import Upload
 from weft.report.trackers.upload_process import MODULE, in_one_line
-from weft.safe_text import sanitize
+from weft.utils.safe_text import sanitize
 
 
 def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:

@@ -9,14 +9,14 @@ from typing import Protocol
 
 import msgspec
 
-from weft.bounded_json import decode_json
 from weft.config import REPORT, RunFolder, write_whole
 from weft.events import Event
 from weft.report.html import read_plan, render_for_upload
 from weft.report.trackers.scalars import Row, Scalars
 from weft.report.trackers.settings import settings_of
 from weft.report.trackers.upload_process import in_one_line, tracker_folder
-from weft.safe_text import hide_passwords
+from weft.serialization.bounded_json import decode_json
+from weft.utils.safe_text import hide_passwords
 
 BATCH_EVENTS = 200
 POLL_S = 2.0

@@ -17,10 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.bounded_json import decode_json
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint.disk import writing
 from weft.resilience.checkpoint.state import DTYPE_OF, NAME_OF, Json
+from weft.serialization.bounded_json import decode_json
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

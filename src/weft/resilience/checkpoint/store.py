@@ -15,12 +15,12 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from weft.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.errors import CheckpointError, ConfigError, DamagedCheckpoint
 from weft.resilience.checkpoint.disk import fsync_directory, writing
 from weft.resilience.checkpoint.parts import Part, check_name, read_tensors, write_tensors
 from weft.resilience.checkpoint.state import Json, State, decode, encode, encode_meta
-from weft.shell_commands import weft_command
+from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
+from weft.utils.shell_commands import weft_command
 
 VERSION = 1
 MANIFEST = "manifest.json"

@@ -11,7 +11,7 @@ from tests.support.facts import MB, NUM_BLOCKS, facts_of
 from tests.support.tiers import rest_full
 
 from weft.clusters.base import LinkSpec
-from weft.codec_choice import LinkRow
+from weft.codecs.selection import LinkRow
 from weft.config import Config, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.driver.planning.auto_choices import Found, Order, Resolved, alike, resolve

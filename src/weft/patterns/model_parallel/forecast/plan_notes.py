@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from weft.codec_choice import format_time
+from weft.codecs.selection import format_time
 from weft.codecs.spec import NONE, is_compressed
 from weft.patterns.facts import summed_up
 from weft.patterns.model_parallel.device_mesh import TENSOR

@@ -20,7 +20,7 @@ from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running
 from weft.patterns.training.loop import FlatBuffers
-from weft.update import ClipNorm, Dense, Update, multiply
+from weft.patterns.update import ClipNorm, Dense, Update, multiply
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

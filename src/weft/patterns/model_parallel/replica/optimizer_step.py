@@ -15,8 +15,8 @@ from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distr
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.training.exchanged_parameters import exchanged, trained
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
+from weft.patterns.update import norm
 from weft.task import Task
-from weft.update import norm
 
 
 def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:

@@ -25,8 +25,8 @@ from weft.patterns.parameter_server.shard import Built, Pushed, ShardCopy, check
 from weft.patterns.parameter_server.tensor_layout import Flat, are_places, rows_in
 from weft.patterns.parameter_server.work_queue import Share
 from weft.patterns.training.optimizers.metric_schedule import follow_scores
+from weft.patterns.update import EPSILON
 from weft.resilience.scoreboard import Scores
-from weft.update import EPSILON
 
 Handlers = dict[type, Callable[..., None]]
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from weft.codec_choice import format_size, format_time
+from weft.codecs.selection import format_size, format_time
 from weft.cost import LinkSpeed
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, in_flight

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weft.tracebacks import PACKAGE, for_user
+from weft.utils.tracebacks import PACKAGE, for_user
 
 OWN = f'  File "{PACKAGE}/patterns/training.py", line 9, in gradients\n    loss = task.loss(model, batch)\n           ^^^^^^^\n'
 SHIPPED = f'  File "{PACKAGE}/tasks/digits.py", line 9, in loss\n    return f(x)\n'

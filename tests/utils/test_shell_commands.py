@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from weft.shell_commands import weft_command
+from weft.utils.shell_commands import weft_command
 
 NAMES = ["runs/a", "my runs/a", "it's", 'say "x"', "~/a", "$HOME", "a;b", "back`tick`", "new\nline", "*", "ü", "", "-x"]
 

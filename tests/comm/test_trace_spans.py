@@ -19,9 +19,9 @@ from tests.support.few_examples import few_examples
 
 from weft.comm.collectives import RingLink
 from weft.comm.inproc import inproc_endpoints
+from weft.comm.trace_spans import Clock, Spans, clock, clock_offset, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
 from weft.report.trace import read_header, read_spans, shifts
-from weft.trace_spans import Clock, Spans, clock, clock_offset, local_clock
 
 CLOCK = Clock(boot="a", wall_minus_clock_s=1000.0)
 
@@ -73,7 +73,7 @@ def test_the_disk_is_bounded_and_keeps_the_first_and_the_last(
 @pytest.mark.multiprocess
 def test_a_killed_writer_leaves_its_flushed_spans_and_the_clock_of_its_host(tmp_path: Path) -> None:
     code = (
-        "import os, signal, sys; from pathlib import Path; from weft.trace_spans import *\n"
+        "import os, signal, sys; from pathlib import Path; from weft.comm.trace_spans import *\n"
         f"spans = Spans(Path({str(tmp_path / 'spans')!r}), 'worker', 0, local_clock())\n"
         "for k in range(5000): spans.add('x', k, k)\n"
         "spans._file.write(b'[[\"torn\",1')\n"

@@ -20,8 +20,8 @@ from weft.errors import RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.preflight.data_samples import sample_of, samples_of
-from weft.run_origin import HASH_SEED, Launch, Origin, Sample, differing, hash_seed_for
 from weft.testing import kill, raise_error
+from weft.utils.run_origin import HASH_SEED, Launch, Origin, Sample, differing, hash_seed_for
 
 SETTINGS = {"partition": "shuffle", "steps": 5}
 

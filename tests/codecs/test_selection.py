@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.support.codec_probes import BF16, TOPK, WHOLE, probe_of
 from tests.support.few_examples import few_examples
 
-from weft.codec_choice import (
+from weft.codecs.selection import (
     MIN_GAIN,
     Choice,
     Way,

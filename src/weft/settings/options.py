@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from weft.errors import ConfigError, UnknownName, WeftError
-from weft.safe_text import hide_option
+from weft.utils.safe_text import hide_option
 
 T = TypeVar("T")
 

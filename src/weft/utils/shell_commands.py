@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 
-from weft.safe_text import hide_option, hide_passwords
+from weft.utils.safe_text import hide_option, hide_passwords
 
 
 def weft_command(*words: str | os.PathLike[str]) -> str:

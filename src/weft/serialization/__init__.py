@@ -1,0 +1,1 @@
+"""Decoding of stored data that may be damaged or untrusted."""

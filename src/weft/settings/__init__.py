@@ -1,0 +1,1 @@
+"""Declaration and parsing of the options of runs, tasks and patterns."""

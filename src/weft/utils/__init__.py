@@ -1,0 +1,1 @@
+"""Small utilities that depend on nothing else in Weft."""
