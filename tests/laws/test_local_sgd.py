@@ -122,7 +122,7 @@ def test_the_first_meeting_comes_after_exactly_every_updates(
     tmp_path: Path, every: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Counted by what was sent: between meetings nothing is."""
-    monkeypatch.setattr("weft.runtime.main.TICK_S", 0.0)
+    monkeypatch.setattr("weft.runtime.reporter.TICK_S", 0.0)
     result = weft.run(
         Regression(),
         LocalSGD(every=every),

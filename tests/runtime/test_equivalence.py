@@ -30,7 +30,7 @@ from weft.driver.request import make_config
 from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, RunFolderError, TaskError
 from weft.events import read_events
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import Replica
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
 from weft.testing import kill
 

@@ -32,7 +32,7 @@ from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.work_queue import Share
 from weft.patterns.preflight.trial import preflight
 from weft.resilience.scoreboard import Scoreboard
-from weft.runtime import main
+from weft.runtime import safe_points
 
 MODULES = ("server_role", "serving.server", "coordination.coordinator", "coordination.election", "worker")
 DEADLINE_S = 20.0
@@ -394,7 +394,7 @@ def run(
         course.saves.append((meta["member"], step, model))
         return types.SimpleNamespace(path="", bytes=0)
 
-    monkeypatch.setattr("weft.runtime.main.checkpoint.save", save)
+    monkeypatch.setattr("weft.runtime.checkpointing.checkpoint.save", save)
 
     def body(rank: int) -> Callable[[], None]:
         def live() -> None:
@@ -421,7 +421,7 @@ def run(
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
             job = Job(save_every=save_every, config=config, run_dir="nowhere")
-            main.drive(named, told, job, SoloLink(), Scoreboard())  # type: ignore[arg-type]
+            safe_points.drive(named, told, job, SoloLink(), Scoreboard())  # type: ignore[arg-type]
 
         return live
 

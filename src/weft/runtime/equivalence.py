@@ -32,8 +32,9 @@ from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed, weighted_batch
 from weft.patterns.training.devices import own_device
-from weft.patterns.training.loop import AS_IS, Exchange, Replica, cut, trainable
+from weft.patterns.training.exchange import Exchange, trainable
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
+from weft.patterns.training.replica import AS_IS, Replica, cut
 from weft.patterns.training.rng_state import (
     drawing_for_step,
     host_state,

@@ -16,7 +16,8 @@ from weft.patterns.base import Group
 from weft.patterns.context import Context, SafePoint
 from weft.patterns.facts import Facts
 from weft.patterns.training.devices import own_device
-from weft.patterns.training.loop import Exchange, Replica
+from weft.patterns.training.exchange import Exchange
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
 from weft.resilience.task_faults import strike_task
 from weft.task_loading import load_task

@@ -16,8 +16,8 @@ from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.context import Resume
 from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import all_finite
 from weft.resilience.state_broadcast import give
 from weft.scripts.lockstep import Call
 from weft.scripts.script_model import GradientWeight, ScriptModel

@@ -25,7 +25,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
 )
 from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.resilience import checkpoint
-from weft.runtime.main import save_jointly, saved_under
+from weft.runtime.checkpointing import save_jointly, saved_under
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.lockstep import Call
 from weft.scripts.random_numbers import get_state, set_state

@@ -20,7 +20,7 @@ from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 from weft.report.exporters import Observer, Silent, exported
 from weft.resilience import checkpoint
-from weft.runtime.main import SUMS, TICK_S, USAGE_S
+from weft.runtime.reporter import SUMS, TICK_S, USAGE_S
 from weft.scripts.request import say
 
 

@@ -20,9 +20,9 @@ from weft.data.seeding import key_int
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.context import Resume, StepReport
 from weft.patterns.facts import Facts
-from weft.patterns.training.loop import Meter
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import seed_torch
+from weft.patterns.training.traffic_meter import Meter
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
 from weft.scripts.local_batches import Share, are_alike, checksum_of_samples, mark, marked_in, moved

@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from weft.errors import CheckpointError
-from weft.patterns.training.loop import load_chain
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
     optimizer_state_by_name,
 )
+from weft.patterns.training.replica import load_chain
 from weft.patterns.update import Transform, Update
 
 

@@ -18,8 +18,9 @@ from weft.comm.async_all_reduce import Background, Hidden
 from weft.comm.link import Link
 from weft.cost import cut_buckets
 from weft.errors import TaskError
+from weft.patterns.training.exchange import WorkerModel
+from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import FlatBuffers, WorkerModel
 from weft.patterns.update import Update
 
 

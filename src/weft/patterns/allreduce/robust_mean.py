@@ -19,9 +19,10 @@ from weft.config import FIRST_PART, part_of
 from weft.errors import TaskError
 from weft.patterns.context import Resume
 from weft.patterns.training.compressed_buffers import STATE, take_momentum, taken_velocity
+from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars, fill, flattened
-from weft.patterns.training.loop import FlatBuffers, Replica
+from weft.patterns.training.replica import Replica
 
 
 class RobustMean(JoinedMean):

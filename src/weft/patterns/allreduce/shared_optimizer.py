@@ -23,10 +23,11 @@ from torch.optim.lr_scheduler import LRScheduler
 from weft.comm.link import Link, tell_all
 from weft.errors import TaskError
 from weft.patterns.allreduce.pattern import LINE
+from weft.patterns.training.flat_buffers import FlatBuffers, fills_its_memory, flat_buffer, movable
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import FlatBuffers, Replica, fills_its_memory, flat_buffer, movable
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_large
 from weft.patterns.training.optimizers.optimizer_state import LARGE, described, optimizer_state_by_name, scalar
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm, Dense, Entry, Update, norm
 
 BLOCK = 64 << 10  # elements that are added up before they leave the cache

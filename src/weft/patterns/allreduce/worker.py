@@ -8,8 +8,9 @@ from weft.patterns.allreduce.robust_mean import RobustMean
 from weft.patterns.allreduce.shared_optimizer import SharedMean
 from weft.patterns.context import Context
 from weft.patterns.training.equal_copies import EqualCopies
+from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.loop import Exchange, Replica
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm
 
 

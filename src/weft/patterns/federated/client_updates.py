@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from weft.patterns.training.loop import all_finite
+from weft.patterns.training.flat_buffers import all_finite
 
 ALIGNED = 16  # numbers: where several parameters share one buffer, each begins at a cache line
 

@@ -11,7 +11,7 @@ from weft.patterns.federated.client_updates import stacked_zeros
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.loop import Replica
+from weft.patterns.training.replica import Replica
 
 
 class GlobalModel:

@@ -36,8 +36,8 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server
 from weft.patterns.training.client_data import clients_of, held_out_of
 from weft.patterns.training.liars import LABEL_FLIP, Liars
-from weft.patterns.training.loop import Replica
 from weft.patterns.training.optimizers.elementwise_optimizers import plain_step
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
 
 

@@ -6,7 +6,7 @@ from weft.patterns.context import Context
 from weft.patterns.federated.exchange import ClientMean
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.replica import FederatedReplica
-from weft.patterns.training.loop import Exchange
+from weft.patterns.training.exchange import Exchange
 
 
 def make_replica(ctx: Context, pattern: Federated) -> FederatedReplica:

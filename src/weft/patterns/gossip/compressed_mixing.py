@@ -16,7 +16,7 @@ from weft.codecs.base import Keys
 from weft.codecs.factory import build_codec
 from weft.codecs.spec import Spec, is_compressed
 from weft.comm.link import Link
-from weft.patterns.training.loop import FlatBuffers
+from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 def large_ones(tensors: Mapping[str, Tensor]) -> list[str]:

@@ -10,7 +10,7 @@ from torch import nn
 
 from weft.comm.link import SoloLink
 from weft.patterns.training.collected_gradients import dense
-from weft.patterns.training.loop import FlatBuffers
+from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.update import Dense, Update
 
 

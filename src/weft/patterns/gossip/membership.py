@@ -22,8 +22,9 @@ from weft.patterns.context import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica
-from weft.patterns.training.loop import own_state, run, set_up
+from weft.patterns.training.loop import run, set_up
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
+from weft.patterns.training.replica import own_state
 from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.resilience.state_broadcast import give
 

@@ -24,12 +24,14 @@ from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
+from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.flat_buffers import FlatBuffers, all_finite
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
-from weft.patterns.training.loop import Exchange, FlatBuffers, Replica, WorkerModel, all_finite
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update, multiply
 
 if TYPE_CHECKING:

@@ -6,7 +6,8 @@ from weft.patterns.context import Context
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.gossip.pair_averaging import PairAveraging
 from weft.patterns.gossip.pattern import Gossip
-from weft.patterns.training.loop import Exchange, Replica
+from weft.patterns.training.exchange import Exchange
+from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm
 
 

@@ -13,8 +13,9 @@ from weft.config import FIRST_PART, part_of
 from weft.patterns.base import OUTER_MOMENTUM, own_rows_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
+from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
-from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.update import Update
 

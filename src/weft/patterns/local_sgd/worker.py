@@ -8,7 +8,8 @@ from typing import cast
 from weft.patterns.context import Context
 from weft.patterns.local_sgd.pattern import ISLAND, LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
-from weft.patterns.training.loop import Exchange, Replica
+from weft.patterns.training.exchange import Exchange
+from weft.patterns.training.replica import Replica
 
 
 def make_replica(ctx: Context, pattern: LocalSGD) -> Replica:

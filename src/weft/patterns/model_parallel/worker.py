@@ -7,7 +7,7 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.equal_copies import EqualCopies
-from weft.patterns.training.loop import Exchange
+from weft.patterns.training.exchange import Exchange
 from weft.patterns.update import ClipNorm
 
 

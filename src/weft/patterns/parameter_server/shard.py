@@ -22,11 +22,13 @@ from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows, held_of
 from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.exchange import trainable
 from weft.patterns.training.exchanged_parameters import exchanged
-from weft.patterns.training.loop import all_finite, first_names, stored_once, trainable
+from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_large
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.patterns.training.replica import first_names, stored_once
 from weft.patterns.training.rng_state import drawing_for_step, seed_everything
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters

@@ -23,7 +23,8 @@ from weft.patterns.parameter_server.server_connection import Over, Part, Redo, S
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import copy_all, flats
 from weft.patterns.parameter_server.worker_model import WorkerModel
-from weft.patterns.training.loop import WATCHED_STEPS, movable
+from weft.patterns.training.flat_buffers import movable
+from weft.patterns.training.loop import WATCHED_STEPS
 from weft.patterns.update import Dense, Update
 
 

@@ -17,7 +17,7 @@ from weft.patterns.context import Context
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.training.attributes.extra_state import load_extra_state
 from weft.patterns.training.data_feed import Feed, make_feed
-from weft.patterns.training.loop import Replica
+from weft.patterns.training.replica import Replica
 from weft.patterns.training.rng_state import seed_everything
 from weft.patterns.update import Update
 

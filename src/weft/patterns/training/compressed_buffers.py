@@ -17,7 +17,8 @@ from weft.comm.link import Link
 from weft.config import FIRST_PART, part_of
 from weft.data.seeding import key_int
 from weft.errors import TaskError
-from weft.patterns.training.loop import FlatBuffers, WorkerModel
+from weft.patterns.training.exchange import WorkerModel
+from weft.patterns.training.flat_buffers import FlatBuffers
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from weft.errors import TaskError
-from weft.patterns.training.loop import Replica
 from weft.patterns.training.optimizers.optimizer_state import options_of
+from weft.patterns.training.replica import Replica
 
 SAMPLES = 64  # numbers of each parameter that are looked at
 EARLY = 2  # updates: until then nothing is lost if the run ends

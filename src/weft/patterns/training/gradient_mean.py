@@ -26,7 +26,8 @@ from weft.patterns.training.compressed_buffers import (
     take_momentum,
     taken_velocity,
 )
-from weft.patterns.training.loop import Exchange, FlatBuffers, WorkerModel, flat_buffer
+from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.patterns.training.running_buffers import fill_lowest
 from weft.patterns.update import Dense, Entry, Rows, Update, multiply
 from weft.task import Task

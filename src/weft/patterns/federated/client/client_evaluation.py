@@ -14,7 +14,7 @@ from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
-from weft.patterns.training.loop import EVAL_SHARE, Replica
+from weft.patterns.training.replica import EVAL_SHARE, Replica
 from weft.patterns.training.rng_state import host_state_kept
 from weft.patterns.training.running_buffers import aside
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from weft.comm.link import Link
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.loop import FlatBuffers
+from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 class Corrections(ABC):

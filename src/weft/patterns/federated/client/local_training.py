@@ -18,9 +18,9 @@ from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.server_optimizer import set_options
 from weft.patterns.training.batches import check_loss
-from weft.patterns.training.loop import Replica
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.optimizers.optimizer_state import options_of
+from weft.patterns.training.replica import Replica
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Parameters, count_examples
 

@@ -12,7 +12,7 @@ from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.loop import Replica
+from weft.patterns.training.replica import Replica
 
 NORMS = (
     nn.modules.batchnorm._NormBase,  # BatchNorm and InstanceNorm

@@ -8,7 +8,7 @@ from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client_updates import ClientUpdates
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.training.loop import Replica
+from weft.patterns.training.replica import Replica
 
 
 class Upload:

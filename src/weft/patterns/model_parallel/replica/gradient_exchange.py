@@ -18,8 +18,8 @@ from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
+from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_mean import JoinedMean, Running
-from weft.patterns.training.loop import FlatBuffers
 from weft.patterns.update import ClipNorm, Dense, Update, multiply
 
 if TYPE_CHECKING:

@@ -34,7 +34,7 @@ from weft.patterns.model_parallel.tensor.parallelize import computing
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.evaluation import checked_parts
 from weft.patterns.training.exchanged_parameters import keeping_attributes
-from weft.patterns.training.loop import Replica, check_inputs, first_names
+from weft.patterns.training.replica import Replica, check_inputs, first_names
 from weft.patterns.update import Update
 
 if TYPE_CHECKING:

@@ -1,0 +1,412 @@
+"""A task's model on one worker, with its optimizer, scheduler and data."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from weft.config import FIRST_PART, Config
+from weft.data.load_balancing import Balancer
+from weft.data.partition import Indices
+from weft.data.sampler import Draw
+from weft.data.seeding import key_int
+from weft.errors import CheckpointError, DataError, TaskError
+from weft.machine.resource_usage import PeakMemory
+from weft.patterns.base import Pattern
+from weft.patterns.context import Context
+from weft.patterns.training.attributes.attribute_state import AttributeState
+from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
+from weft.patterns.training.batch_placement import place_model
+from weft.patterns.training.batches import Batches, check_loss
+from weft.patterns.training.collected_gradients import collect, put_back
+from weft.patterns.training.data_feed import SPARE, make_feed, readable, weighted_batch
+from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
+from weft.patterns.training.exchange import WorkerModel
+from weft.patterns.training.flat_buffers import all_finite
+from weft.patterns.training.liars import Liars
+from weft.patterns.training.optimizers.metric_schedule import make_schedule
+from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.patterns.training.parameters import ModelParameters
+from weft.patterns.training.pictures import show
+from weft.patterns.training.rng_state import (
+    drawing_for_step,
+    host_state,
+    host_state_kept,
+    seed_everything,
+    seed_torch,
+    set_host_state,
+)
+from weft.patterns.training.running_buffers import aside
+from weft.patterns.update import Transform, Update, apply_all
+from weft.resilience.checkpoint import check_same_model
+from weft.task import Parameters, Task, count_examples
+
+AS_IS: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
+EVAL_SHARE = 4  # evaluation keeps no activations: it takes this many times a training share at once
+
+
+class Replica(WorkerModel):
+    """A task's whole model on one worker: its optimizer, schedule, place in the data."""
+
+    #: All workers take part in each forward and backward, those too that have no example left.
+    computes_jointly = False
+    #: Why buffers cannot be joined that a later step than the first is the first to write to; empty: they can.
+    buffers_settled = ""
+    #: Groups whose links carry messages while the worker computes: what they take is not the loop's.
+    carried_aside: Collection[str] = ()
+
+    def __init__(
+        self, ctx: Context, *, accumulate: int = 1, autocast: str = "none", chain: Sequence[Transform] = ()
+    ) -> None:
+        super().__init__(ctx)
+        config, task = ctx.config, ctx.task
+        self.task, self.chain = task, list(chain)
+        self.accumulate = self.pieces = accumulate  # of a share, which are computed one after the other
+        self.share, self.shares = ctx.pattern.share_of(ctx.rank, ctx.world), ctx.pattern.shares(ctx.world)
+        seed_everything(key_int(config.seed, "data"))
+        train, test = ctx.data or task.data()
+        self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
+        seed_everything(key_int(config.seed, "init"))
+        self.hold(self._make_model(), type(task).__name__)
+        self.parameters = ModelParameters(self.model, self.params, type(task).__name__)
+        self.optimizer = self._make_optimizer()
+        self.schedule = self._make_schedule()
+        if ctx.pattern.keeps_attributes:
+            self.attributes = SavedAttributes(ctx, AttributeState(task, self.model, self.optimizer, self.schedule))
+        #: By the optimizer: an exchange may leave it a part of them.
+        self.stepped: Mapping[str, nn.Parameter] = self.params
+        self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
+        self.train = train
+        self.feed = make_feed(train, ctx, self._taught(train))
+        test = readable(test, ctx.facts.indexes.get("held-out"))
+        self.test_batches = Batches(test, task, ctx.device, ctx.facts.casting)
+        self.num_test = len(cast(Any, test))
+        self.balancer = make_balancer(config, self.shares, bool(self.running))
+        self.step_seed = key_int(config.seed, "step", self.share) >> 1  # room to add the step
+        self.autocast = autocast == "bf16"
+        self.attached = Update()  # the newest own one: its entries are the parameters' gradients
+        self.spans = ctx.spans
+        seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
+        if ctx.resume is not None:
+            state = ctx.resume.parts[FIRST_PART]
+            self.load(state, ctx.resume.meta)
+            if self.attributes is not None:
+                self.attributes.load(ctx.resume)
+            take_host_state(state, ctx)
+        else:
+            self._equalise()
+        self.buffers.begin()
+
+    def _make_optimizer(self) -> torch.optim.Optimizer:
+        return self.task.optimizer(Parameters(self.params))
+
+    def _taught(self, train: Any) -> Any:
+        """The training set as this worker learns it, which may be one that lies."""
+        return Liars.among_workers(self.ctx.config).taught(train, self.ctx.rank)
+
+    def _make_schedule(self) -> Any:
+        return make_schedule(self.task, self.optimizer, self.ctx.total_steps, self.ctx.facts.schedule_metric)
+
+    def _make_model(self) -> nn.Module:
+        model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
+        self.first_names = first_names(model)  # of the whole
+        return model
+
+    def _equalise(self) -> None:
+        """Same seed, same model: unless the task's own code differs between processes."""
+        self.link.broadcast([t.detach() for t in (*self.model.parameters(), *self.model.buffers())])
+
+    # -- one step ------------------------------------------------------------------------------------------------
+
+    def gradients(self) -> Update:
+        """This worker's share of the global batch: its examples' sum, divided by the joined count.
+
+        The sum of these over ranks is the gradient of the global batch. ``averaged_over`` is 1 where each rank goes its
+        own way: then it is the mean over this rank's own examples.
+        """
+        begun = time.perf_counter()
+        if (spans := self.spans) is not None:
+            spans.step = self.step + 1
+        draw = self.feed.next()
+        self.epoch_ended = draw.last
+        is_alone = self.averaged_over == 1
+        self.joined = float(len(draw.indices)) if is_alone else draw.total * (self.averaged_over / self.shares)
+        seed_torch(self.step_seed + self.step)
+        self.attached = Update()  # else the last step's gradients live beside this one's
+        for p in self.params.values():
+            p.grad = None
+        data_s, loss_sum, weight = self._compute(draw)
+        self.follow_task()
+        update = self.attached = collect(self.params, self.sparse, Update({}, weight, self.step, self.ctx.rank))
+        self.drawn = weight
+        r = self.report
+        r.losses, r.weights, r.examples = [loss_sum], [weight], draw.total
+        r.data_s = data_s
+        r.compute_s = time.perf_counter() - begun - data_s
+        return update
+
+    def _compute(self, draw: Draw) -> tuple[float, float, float]:
+        """Forward and backward of a share: (seconds of loading, sum of losses, their weight)."""
+        spans, data_s, loss_sum, weight = self.spans, 0.0, 0.0, 0.0
+        pieces = self._pieces(draw)
+        last = max((k for k, indices in enumerate(pieces) if len(indices)), default=0)
+        for k, indices in enumerate(pieces):
+            loading = time.perf_counter()
+            batch, n = self.weighed(indices)
+            loaded = time.perf_counter()
+            data_s += loaded - loading
+            if not n and not self.computes_jointly:
+                continue
+            with self.precision():
+                loss = self._loss(batch) if n else self._uncounted_loss(batch)
+            check_loss(loss, self.task)
+            share = n / self.joined
+            if spans is not None:
+                spans.add("data", loading, loaded)
+                spans.add("forward", loaded, forwarded := time.perf_counter())
+            if k == last and self.before_last_backward is not None:
+                self.before_last_backward()
+            loss.backward(gradient=None if share == 1.0 else torch.full_like(loss, share))
+            loss_sum += (value := loss.item()) * n
+            weight += n
+            if not math.isfinite(value):
+                check_inputs(self, value, batch)
+            if spans is not None:
+                spans.add("backward", forwarded, time.perf_counter())
+        return data_s, loss_sum, weight
+
+    def weighed(self, indices: Indices) -> tuple[Any, float]:
+        """A batch of these examples, and its weight. If it has none, the loss may be a mean over nothing, which is not a number: who computes with others takes
+        examples that have one."""
+        least = self.ctx.facts.least_examples
+        batch, weight = weighted_batch(self.feed, indices, self.task, least) if len(indices) else (None, 0.0)
+        if weight or not self.computes_jointly:
+            return batch, weight
+        for batch in self.feed.spares():
+            if count_examples(self.task, batch):
+                break
+        return batch, 0.0
+
+    def follow_task(self) -> None:
+        """Its code has trained, and may have replaced what others hold on to."""
+        self.parameters.check(self.step + 1)
+        if not (late := self.buffers.settle()):
+            return
+        if self.buffers_settled:
+            raise first_written(late[0], self.step + 1, self.task, self.buffers_settled)
+        self.late_buffers = [*self.late_buffers, *late]
+
+    def _uncounted_loss(self, batch: Any) -> Tensor:
+        """The loss of a spare batch, which must leave no trace: changes to running buffers are discarded."""
+        with aside(self.buffers.running_places):
+            return self._loss(batch)
+
+    def _pieces(self, draw: Draw) -> list[Indices]:
+        return cut(draw.indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
+
+    def _loss(self, batch: Any) -> Tensor:
+        return self.task.loss(self.model, batch)
+
+    def _evaluate(self, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
+        return evaluate_batch(self.task, self.model, batch)
+
+    def apply(self, update: Update) -> None:
+        """Clip and the other transforms, then one step of the task's optimizer and schedule."""
+        begun = time.perf_counter()
+        if self.chain:
+            update = apply_all(self.chain, update)
+        if update is not self.attached or self.sparse:
+            put_back(update, self.stepped)
+        self.step_optimizer()
+        if self.schedule is not None:
+            self.schedule.step()
+        self.step += 1
+        ended = time.perf_counter()
+        self.applied_s = ended - begun
+        self.report.compute_s += self.applied_s
+        if self.spans is not None:
+            self.spans.add("optimizer", begun, ended)
+
+    def step_optimizer(self) -> None:
+        with drawing_for_step(self.seed, self.step) if self.ctx.facts.step_draws else AS_IS:
+            self.optimizer.step()
+
+    def rebalance(self, seconds: Sequence[float]) -> None:
+        if self.balancer is None or self.joined < self.ctx.config.batch:
+            return
+        self.report.balance = decision = self.balancer.observe(seconds)
+        if decision is not None:
+            self.feed.cut(decision.shares)
+
+    def precision(self) -> contextlib.AbstractContextManager[Any]:
+        return torch.autocast(self.ctx.device.type, torch.bfloat16) if self.autocast else AS_IS
+
+    # -- evaluation, state ---------------------------------------------------------------------------------------
+
+    @host_state_kept()
+    def evaluate(self) -> dict[str, float]:
+        """Held-out metrics over all ranks, the same numbers on each."""
+        self.link.barrier()  # what rank 0 saves is safe before a task's evaluation can raise
+        totals = self.evaluated(self.share, self.shares)
+        totals.join(self.link, self.ctx.device)
+        if not self.ctx.pattern.splits:
+            self.draw()
+        return totals.summary()
+
+    def draw(self) -> None:
+        if self.ctx.rank == 0:
+            show(self.ctx, self.task, self.model)
+
+    def evaluated(self, share: int, shares: int) -> Totals:
+        """The metric totals of part ``share`` of the held-out set, which is split into ``shares`` parts."""
+        ctx = self.ctx
+        size = max(1, EVAL_SHARE * math.ceil(ctx.config.batch / self.shares / self.pieces))
+        totals = Totals(self.task, ctx.facts.sums)
+        least = ctx.facts.least_examples  # BatchNorm without running statistics needs them in evaluation, too
+        shares = min(shares, max(1, self.num_test // least))
+        mine = own_share(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)
+        mine = mine if share < shares else mine[:0]
+        longest = math.ceil(self.num_test / shares) if self.computes_jointly else len(mine)
+        pieces = np.split(mine, range(size, len(mine) - least + 1, size))
+        pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
+        spare = np.arange(min(SPARE, self.num_test))  # to compute with others who have examples left
+        seed_torch(key_int(self.seed, "evaluate"))
+        optimizer = self.optimizer if ctx.pattern.evaluates_optimizer else None
+        with aside(self.buffers.running_places), evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer):
+            for indices in pieces if longest else ():
+                batch = self.test_batches(indices if len(indices) else spare)
+                with self.precision():
+                    parts = self._evaluate(batch)
+                if len(indices):
+                    totals.add(parts)
+        return totals
+
+    def state(self) -> dict[str, Any]:
+        """What a checkpoint holds for all ranks, who call together."""
+        own = host_state().to(self.ctx.device)
+        return {
+            "host_random": [state.cpu() for state in self.link.all_gather(own)],  # by rank
+            "draws": draws(self.ctx.pattern, self.link.world),
+        } | own_state(self)
+
+    def _model_state(self) -> dict[str, Any]:
+        return dict(self.model.state_dict())
+
+    def _load_model(self, state: Mapping[str, Any]) -> None:
+        self.model.load_state_dict(state)
+
+    def _load_optimizer(self, state: Mapping[str, Any]) -> None:
+        load_optimizer_state_by_name(self.optimizer, self.params, state)
+
+    def meta(self) -> dict[str, Any]:
+        meta = {"sampler": self.feed.state_dict()}
+        return meta if self.balancer is None else meta | {"balance": self.balancer.state_dict()}
+
+    def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:
+        """What any pattern saved. Raises CheckpointError, with what differs, if it is of another model."""
+        check_same_model(state["model"], self.model)
+        self._load_model(state["model"])
+        self._load_optimizer(state["optimizer"])
+        if self.schedule is not None and state["schedule"] is not None:
+            self.schedule.load_state_dict(state["schedule"])
+        load_chain(self.chain, state["chain"])
+        self.feed.load_state_dict(meta["sampler"])
+        self.feed.load_stream_state(state.get("stream"))
+        if self.balancer is not None and "balance" in meta:
+            self.balancer.load_state_dict(meta["balance"])
+            self.feed.cut(self.balancer.shares)
+        self.step = int(meta["step"])
+
+
+def own_state(replica: Replica) -> dict[str, Any]:
+    """Everything by parameter name, so that another pattern or layout can read it."""
+    return {
+        "model": stored_once(replica._model_state(), replica.first_names),
+        "optimizer": replica.optimizer_state(),
+        "schedule": replica.schedule.state_dict() if replica.schedule is not None else None,
+        "chain": [[type(t).__name__, kept] for t in replica.chain if (kept := t.state_dict())],
+        "stream": replica.feed.stream_state(),
+        ATTRIBUTES: replica.attributes.state() if replica.attributes is not None else None,
+    }
+
+
+def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
+    """DataError if the batch that was made last holds NaN, which no learning rate could mend."""
+    if all_finite(getattr(p, "to_local", p.detach)() for p in replica.params.values()):
+        if missing := replica.feed.missing(batch):
+            raise DataError(f"the loss is {loss} at step {replica.step + 1}: {missing}")
+
+
+def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | None:
+    """``normalises``: over a batch, as BatchNorm, which needs two examples for it and some more to do it well."""
+    if config.balance != "auto":
+        return None
+    return Balancer(config.batch, shares, max(2, config.batch // shares // 4) if normalises else 1)
+
+
+def first_written(buffer: str, step: int, task: Task, why_late: str) -> TaskError:
+    return TaskError(
+        f"step {step} is the first that writes to buffer {buffer!r} of {type(task).__name__}'s model, and {why_late}: write to "
+        "it in every training step, also if its values stay (buffer.copy_(buffer)), or use --pattern allreduce."
+    )
+
+
+def take_host_state(state: Mapping[str, Any], ctx: Context) -> None:
+    """Python's and numpy's random numbers go on as ``state`` was saved, if the same workers draw as then; else two that draw one share would go on with different
+    ones."""
+    kept = state.get("host_random", [])
+    if kept and state.get("draws", [*range(len(kept))]) == draws(ctx.pattern, ctx.world):
+        set_host_state(kept[ctx.rank])
+
+
+def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
+    """Split evenly into micro-batches of at least ``least`` examples. The last ones may be empty."""
+    if pieces == 1:
+        return [indices]
+    filled = min(pieces, max(1, len(indices) // least))
+    return [*np.array_split(indices, filled), *[indices[:0]] * (pieces - filled)]
+
+
+def draws(pattern: Pattern, world: int) -> list[int]:
+    """By rank, whose numbers it draws from Python's and numpy's generators: its share's; for clients each its own."""
+    return [rank if pattern.deals is not None else pattern.share_of(rank, world) for rank in range(world)]
+
+
+def first_names(model: nn.Module) -> dict[str, str]:
+    """By each name of a parameter or buffer, the first of its names."""
+    first: dict[int, str] = {}
+    everything = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
+    return {n: first.setdefault(id(t), n) for n, t in everything}
+
+
+def stored_once(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
+    """With one tensor under all names of a parameter, also where each name was gathered by itself."""
+    return {name: state[first.get(name, name)] for name in state}
+
+
+def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> None:
+    """``saved``: (kind, state) of each transform that had one. One that is new begins anew, but none may go unnoticed."""
+    left = [each for each in saved if each]
+    for transform in chain:
+        own = next((each for each in left if each[0] == type(transform).__name__), None)
+        if own is not None:
+            left.remove(own)
+            transform.load_state_dict(own[1])
+    if left:
+        raise CheckpointError(
+            f"the checkpoint holds the state of {', '.join(kind for kind, _ in left)}, and the pattern as it is set now has no place "
+            "for it: resume with the options that it was made by."
+        )
+
+
+def own_share(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
+    """A rank's share of 0..n-1: every ``world``-th, or, where neighbours are read together, one stretch."""
+    return np.arange(n * rank // world, n * (rank + 1) // world) if neighbours else np.arange(rank, n, world)

@@ -1,0 +1,116 @@
+"""Saving and loading of checkpoints in a worker or server process."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+
+from weft import events
+from weft.comm.link import Link, tell_all
+from weft.config import CHECKPOINTS, FIRST_PART, Config, part_of
+from weft.driver.supervision.job import Begun, Job
+from weft.errors import CheckpointError
+from weft.patterns import registry
+from weft.patterns.base import Pattern, left_behind
+from weft.patterns.checkpoint_conversion import without
+from weft.patterns.context import Resume, SafePoint
+from weft.resilience import checkpoint
+from weft.resilience.scoreboard import SCORES, Best, Scores
+from weft.runtime.reporter import Reporter
+
+
+def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
+    """The pattern that saved a checkpoint. Raises CheckpointError for one of before checkpoints said so in full."""
+    if "pattern_options" not in meta:
+        raise CheckpointError(
+            f"checkpoint {path} is of an older Weft, whose checkpoints do not name the options of their pattern: resume with the version "
+            "of Weft that saved it."
+        )
+    return registry.build(meta["pattern"], meta["pattern_options"])
+
+
+def take_up(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
+    """What a checkpoint, of whatever pattern and world, holds for this rank."""
+    manifest = checkpoint.read_manifest(path)
+    saved = saved_under(path, manifest.meta)
+    lost = [kept.kind for kept in left_behind(saved, manifest.world, pattern, config.workers)]
+    own = pattern.writer_for(rank)
+    alike = manifest.world == config.workers and not lost and saved.writer_for(rank) == own
+    found = checkpoint.load(path, only=(FIRST_PART, part_of(own)) if alike else None)
+    parts = cast(Any, found.parts)
+    return Resume(found.step, found.world, without(parts, lost) if lost else parts, found.meta)
+
+
+def begin_with(begun: Begun) -> Resume | None:
+    """For a worker that joins a run which was resumed: the checkpoint may be out of its reach, and it needs but the data's cursor."""
+    if begun.sampler is None:
+        return None
+    return Resume(begun.step, 0, {FIRST_PART: {}}, {"sampler": begun.sampler})
+
+
+def save(
+    point: SafePoint, reporter: Reporter, job: Job, link: Link, scores: Scores, also_kept: Best | None = None
+) -> None:
+    """By all members together. What all hold alike rank 0 writes alone; where others hold state of their own, each its part."""
+    root, config, begun = Path(job.run_dir) / CHECKPOINTS, job.config, time.perf_counter()
+    parts = point.parts()
+    meta = {
+        **point.meta(),
+        "step": point.version,
+        "pattern": config.pattern,
+        "pattern_options": config.pattern_options,
+        "seed": config.seed,
+        "events": events.VERSION,
+    }
+    if scores.step:
+        meta[SCORES] = msgspec.to_builtins(scores)
+    world = config.workers if point.link is None else point.link.world if point.joint else 1
+    known: dict[str, Any] = {"step": point.version, "world": world, "meta": meta, "keep": config.keep}
+    known["spare"] = [best.step for best in (scores.best, also_kept) if best is not None]
+    try:
+        if point.joint:
+            saved = save_jointly(root, parts, link, known)
+        elif reporter.leads:
+            saved = checkpoint.save(root, parts, **known)
+        else:
+            return
+    except CheckpointError as error:
+        reporter.send("warning", text=str(error))
+        raise
+    if saved is not None:
+        reporter.send("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
+
+
+def save_jointly(
+    root: Path, parts: Mapping[str, checkpoint.State], link: Link, known: dict[str, Any]
+) -> checkpoint.Saved | None:
+    """Rank 0 makes the folder and commits; every rank writes its parts into it. They must share a file system.
+
+    Returns None on the other ranks. Raises CheckpointError on all ranks if one could not write, and names it.
+    """
+    staging = ""
+    if link.rank == 0:
+        staging = str(checkpoint.begin(root, known["step"]))
+    staging = tell_all(link, staging)[0]
+    reply: dict[str, Any] = {"parts": [], "error": ""}
+    try:
+        reply["parts"] = [msgspec.to_builtins(checkpoint.write_part(Path(staging), n, s)) for n, s in parts.items()]
+    except CheckpointError as error:
+        reply["error"] = f"worker {link.rank}: {error.message}"
+    replies = tell_all(link, reply)
+    try:
+        if wrong := [r["error"] for r in replies if r["error"]]:
+            raise CheckpointError("; ".join(wrong))
+        if link.rank:
+            return None
+        written = [msgspec.convert(p, checkpoint.Part) for r in replies for p in r["parts"]]
+        return checkpoint.commit(Path(staging), written, **known)
+    except BaseException:
+        if link.rank == 0:
+            shutil.rmtree(staging, ignore_errors=True)
+        raise

@@ -1,0 +1,110 @@
+"""Batches a process's step reports into events for the driver."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from weft.clusters.base import Seat
+from weft.events import Event
+from weft.machine.resource_usage import Usage
+from weft.patterns.context import SafePoint, StepReport
+
+TICK_S = 0.2
+SUMS = (
+    "examples",
+    "compute_s",
+    "exchange_s",
+    "wait_s",
+    "skew_s",
+    "hidden_s",
+    "data_s",
+    "bytes_sent",
+    "bytes_between",
+    "messages",
+)
+USAGE_S = 1.0
+
+
+class Reporter:
+    """Tells the driver what happens, many steps in one message."""
+
+    def __init__(
+        self, seat: Seat, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.seat, self.usage, self.clock, self.step = seat, usage, clock, 0
+        self.rank, self.world, self.leads = seat.spec.member, world, seat.spec.member == lead
+        self._sent = self._sampled = clock()
+        self._joined = True
+        self._clear()
+
+    def _clear(self) -> None:
+        self._first = self.step + 1
+        self._reports: list[StepReport] = []
+
+    def send(self, kind: str, **values: Any) -> None:
+        event = Event(kind=kind, role=self.seat.spec.role, member=self.rank, step=self.step, values=values)
+        self.seat.send({"event": msgspec.to_builtins(event)})
+
+    def begin(self, step: int) -> None:
+        self.step = step
+        self._clear()
+        self.send("started", pid=os.getpid())
+        self.sample()
+
+    def add(self, point: SafePoint) -> None:
+        r = point.report
+        joined = len(r.weights) == self.world or (self.leads and bool(r.staleness))
+        if joined != self._joined:
+            self.flush()  # a tick tells either the joined loss of its steps or this member's own
+            self._joined = joined
+        if point.link is not None and (point.version > self.step + 1 or not r.weights):  # others have made steps
+            self.flush()
+            self._first = point.version
+        self.step = max(self.step, point.version)
+        self._reports.append(r)
+        if r.balance is not None and self.rank == 0:
+            self.send("balance", shares=r.balance.shares, reason=r.balance.reason)
+        if r.memory is not None:
+            self.send("memory", peak_bytes=r.memory[0], held_bytes=r.memory[1])
+        if self.clock() - self._sent >= TICK_S or self.step == 1:
+            self.flush()
+
+    def flush(self) -> None:
+        if reports := self._reports:
+            weights = [sum(r.weights) for r in reports]
+            losses = [
+                sum(r.losses) / weight if weight else math.nan for r, weight in zip(reports, weights, strict=True)
+            ]
+            told: dict[str, Any] = {}
+            if any(r.losses for r in reports):
+                told["loss" if self._joined else "own_loss"] = [x if math.isfinite(x) else None for x in losses]
+                if not self._joined:
+                    told["own_weight"] = weights
+            if staleness := Counter(tau for r in reports for tau in r.staleness):
+                told["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
+            sent = Counter[str]()
+            for r in reports:
+                sent.update(r.sent)
+            if sent:
+                told["sent"] = dict(sent)
+            told |= {name: float(sum(getattr(r, name) for r in reports)) for name in SUMS}
+            self.send("ticks", first=min(self._first, self.step), last=self.step, **told)
+        self._sent = self.clock()
+        if self._sent - self._sampled >= USAGE_S:
+            self.sample()
+        self._clear()
+
+    def close(self) -> None:
+        self.flush()
+        self.sample()
+
+    def sample(self) -> None:
+        self._sampled = self.clock()
+        self.send("usage", **self.usage.sample())

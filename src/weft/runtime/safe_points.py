@@ -1,0 +1,122 @@
+"""What happens between two updates: evaluation, checkpoints and stopping."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from weft.comm.link import Link, tell_all
+from weft.comm.trace_spans import Spans
+from weft.driver.supervision.job import Job
+from weft.errors import CommError
+from weft.patterns.context import Deposed, SafePoint
+from weft.resilience.scoreboard import Scoreboard, Scores, as_numbers
+from weft.runtime.checkpointing import save
+from weft.runtime.reporter import Reporter
+
+
+def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
+    """At each safe point: evaluate, save or stop, as the run's settings say. All members decide alike."""
+    span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
+    reporter.begin(reporter.step)
+    told = led = reporter.step  # up to here steps were told of, and what is due was done
+    for point in points:
+        if point.follows:
+            reporter.leads = False
+            reporter.add(point)
+            continue
+        point.stop |= job.pauses(point.version)
+        if point.leads is not None:
+            reporter.leads = point.leads
+        if point.version > told:
+            told = point.version
+            reporter.add(point)
+        try:
+            if not board.counts(point.version):
+                keep(point, point.version > led, reporter, job, link, board.scores, span)
+            elif keep_score(point, point.version > led, reporter, job, link, board, span):
+                return
+        except Deposed:
+            continue
+        except CommError:
+            if point.link is None:
+                raise
+            continue  # the role sees that its link is broken
+        led = max(led, point.version)
+        if point.stop and not point.ended:
+            if reporter.leads:
+                reporter.send("stopped", reason="asked to")
+            return
+
+
+def keep(
+    point: SafePoint,
+    is_new: bool,
+    reporter: Reporter,
+    job: Job,
+    link: Link,
+    scores: Scores,
+    span: Callable[[str], contextlib.AbstractContextManager[Any]],
+) -> None:
+    """What is due here is saved and evaluated."""
+    link = point.link or link
+    eval_every = job.config.eval_every
+    if is_new and is_saved(point, job):
+        reporter.flush()
+        with span("save"):
+            save(point, reporter, job, link, scores)
+    if point.ended or job.pauses(point.version) or (eval_every and point.version % eval_every == 0):
+        reporter.flush()
+        with span("evaluate"):
+            metrics = point.evaluate()
+        if reporter.leads:
+            reporter.send("eval", **metrics)
+
+
+def is_saved(point: SafePoint, job: Job) -> bool:
+    return point.ended or point.stop or bool(job.save_every and point.version % job.save_every == 0)
+
+
+def keep_score(
+    point: SafePoint,
+    is_new: bool,
+    reporter: Reporter,
+    job: Job,
+    link: Link,
+    board: Scoreboard,
+    span: Callable[[str], contextlib.AbstractContextManager[Any]],
+) -> bool:
+    """Where an evaluation counts it comes first, so that the checkpoint holds all that follows from it. True: the run ends early here."""
+    link, before, regroups = point.link or link, board.scores, point.link is not None
+    reporter.flush()
+    with span("evaluate"):
+        own = board.after(point.version, point.evaluate())
+        # all go by rank 0, for a task's summarise() may give each other numbers
+        scores = msgspec.convert(tell_all(link, own)[0], Scores)
+    if reporter.leads:
+        reporter.send("eval", **as_numbers(scores.metrics))
+    point.scored(scores)
+    why_end, is_best = board.why_end(scores), scores.best is not None and scores.best.step == point.version
+    # servers hear of an evaluation before it is saved, so one that has come to lead saves it again
+    is_unsaved = before.step < point.version or (is_new and not regroups)
+    if is_unsaved and (is_best or why_end or is_saved(point, job)):
+        with span("save"):
+            save(point, reporter, job, link, scores, before.best if regroups else None)
+    if regroups:  # no peer counts it before it is told and saved: else they go on with the best before
+        link.barrier()
+    board.scores = scores
+    if reporter.leads:
+        is_last = point.ended or why_end
+        if scores.best is not None and (is_best or is_last):
+            reporter.send("best", **msgspec.to_builtins(scores.best))
+        elif board.keep is not None and is_last:
+            reporter.send(
+                "warning",
+                text=f"no checkpoint is the best: no evaluation that counted gave a finite {board.keep.metric}",
+            )
+        if why_end:
+            reporter.send("ended_early", reason=why_end)
+    return bool(why_end)
