@@ -72,7 +72,7 @@ def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[flo
     train_set, test_set = ([as_float(t) for t in dataset.tensors] for dataset in task.data())
     per_epoch = len(train_set[0]) // batch
     total = int(task.defaults.epochs or 1) * per_epoch
-    pattern = asked.suited_to(preflight(task, asked, config), config)
+    pattern = asked.resolver.resolved(preflight(task, asked, config), config)
     stacked = Stacked(task, seeds)
     stepped = nn.Parameter(stacked.values.clone())
     optimizer = task.optimizer([stepped])

@@ -389,8 +389,8 @@ def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
     result = {}
     for name in among:
         pattern = registry.build("pipeline", {"schedule": name})
-        facts = pattern.settle(open_facts, config.workers, None)
-        step = pattern.predict(facts, known.config, bytes_by(known.links), known.links[0].transport)
+        facts = pattern.placement.choose(open_facts, config.workers, None)
+        step = pattern.costs.step_time(facts, known.config, bytes_by(known.links), known.links[0].transport)
         assert step is not None
         result[name] = step.whole_s
     return result

@@ -21,7 +21,7 @@ from weft import Gossip
 from weft.config import RunFolder
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
-from weft.patterns.base import OWN
+from weft.patterns.aspects import OWN
 from weft.patterns.gossip.graph import KINDS, make_graph
 from weft.resilience import checkpoint
 from weft.testing import raise_error

@@ -87,7 +87,7 @@ PATTERNS: dict[str, tuple[Pattern, int]] = {
 
 
 def train(path: Path, task: weft.Task, pattern: Pattern, workers: int, **settings: Any) -> dict[str, torch.Tensor]:
-    cluster = "local" if pattern.splits else "inprocess"
+    cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     settings = {"dtype": "float64", "steps": 4, "batch": BATCH, "seed": 3, "cluster": cluster} | settings
     return final_parameters(weft.run(task, pattern=pattern, workers=workers, run_dir=path, **settings).run_dir)
 

@@ -155,7 +155,7 @@ def test_whatever_goes_wrong_nothing_is_undone(keys: range) -> None:
         if course.finals:
             finished += 1
             chaos.check(course, pattern, STEPS, text)
-        if kind in ("regression", "odd", "adamw") and pattern.differs(None, STEPS) == "":  # type: ignore[arg-type]
+        if kind in ("regression", "odd", "adamw") and pattern.why_not_equivalent(None, STEPS) == "":  # type: ignore[arg-type]
             truth = reference(KINDS[kind], clip=pattern.clip_norm)
             assert all(distance(final, truth) <= EQUAL for final in course.finals), text
     assert finished >= 0.9 * len(keys)

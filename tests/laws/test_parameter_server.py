@@ -356,7 +356,7 @@ def test_the_optimizer_decides_what_late_gradients_need(
 ) -> None:
     """And whoever sets one of the options has what it meant alone."""
     config = Config(task=TaskRef(name="t"), pattern="ps", workers=2, batch=8, steps=120)
-    found = ParameterServer(**options).suited_to(msgspec.structs.replace(facts_of(), **facts), config)
+    found = ParameterServer(**options).resolver.resolved(msgspec.structs.replace(facts_of(), **facts), config)
     assert (found.correction, found.start, found.patience, found.ahead) == chosen
 
 

@@ -146,7 +146,9 @@ def test_running_buffers_are_those_of_data_parallelism_in_pieces(
     tmp_path: Path, pattern: Pattern, workers: int, task: weft.Task
 ) -> None:
     """Each lives where its block is, and is joined from there."""
-    truth = train(tmp_path / "plain", task, weft.AllReduce(accumulate=3), pattern.shares(workers), batch=23)
+    truth = train(
+        tmp_path / "plain", task, weft.AllReduce(accumulate=3), pattern.workload.num_local_batches(workers), batch=23
+    )
     assert any("running_mean" in name for name in truth)
     assert distance(train(tmp_path / "run", task, pattern, workers, batch=23), truth) <= EQUAL
 

@@ -65,7 +65,7 @@ def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
         pattern=pattern,
         pattern_options=OPTIONS.get(pattern, {}),
         workers=4 if pattern == "mesh" else 2,
-        cluster="local" if PATTERNS[pattern].splits else "inprocess",
+        cluster="local" if PATTERNS[pattern].capabilities.splits_model else "inprocess",
         dtype="float64",
         run_dir=run_dir,
         **LENGTH,
@@ -76,7 +76,9 @@ def run(model: str, train: str, pattern: str, run_dir: Path) -> Any:
     ("model", "train", "pattern"),
     [
         *(
-            pytest.param("bert", "lora", name, marks=pytest.mark.multiprocess if pattern.splits else ())
+            pytest.param(
+                "bert", "lora", name, marks=pytest.mark.multiprocess if pattern.capabilities.splits_model else ()
+            )
             for name, pattern in PATTERNS.items()
             if name != "mesh"  # combines patterns that have their own rows
         ),

@@ -244,7 +244,12 @@ def test_setting_is_seen(tmp_path: Path, base: Any, name: str) -> None:
 
 
 def options_of(splits: bool) -> list[tuple[str, str]]:
-    return [(p, o) for p, options in PATTERN_CHANGES.items() for o in options if PATTERNS[p].splits == splits]
+    return [
+        (p, o)
+        for p, options in PATTERN_CHANGES.items()
+        for o in options
+        if PATTERNS[p].capabilities.splits_model == splits
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -266,7 +271,7 @@ def test_pattern_option_is_seen(tmp_path: Path, as_they_were: dict[str, Any], pa
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("pattern", [name for name, pattern in PATTERNS.items() if pattern.splits])
+@pytest.mark.parametrize("pattern", [name for name, pattern in PATTERNS.items() if pattern.capabilities.splits_model])
 def test_every_option_of_a_split_model_is_seen(tmp_path: Path, pattern: str) -> None:
     """In the plan; where that stays the same, in what is trained."""
     options, changes = PATTERN_BASE[pattern], PATTERN_CHANGES[pattern]

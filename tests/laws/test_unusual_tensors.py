@@ -119,7 +119,7 @@ class NonContiguous(Drawn):
 )
 def test_a_run_is_equal_to_one_process(task: weft.Task, pattern: Pattern, tmp_path: Path) -> None:
     settings = {"dtype": "float64", "steps": STEPS, "batch": EXAMPLES, "workers": 2, "partition": "contiguous"}
-    cluster = "local" if pattern.splits else "inprocess"
+    cluster = "local" if pattern.capabilities.splits_model else "inprocess"
     got = final_parameters(weft.run(task, pattern, cluster, run_dir=tmp_path / "run", **settings).run_dir)
     truth = {n: t for n, t in train_on_all(task, STEPS).items() if isinstance(t, Tensor)}
     assert distance({n: got[n] for n in truth}, truth) < EQUAL
@@ -164,8 +164,8 @@ class CountsDown(Drawn):
 )
 def test_integer_buffers_can_decrease(pattern: Pattern, workers: int, tmp_path: Path) -> None:
     """The second batch has one example, so one worker does not update its buffers in that step."""
-    cluster = "local" if pattern.splits else "inprocess"
-    length = {"batch": 3} if pattern.length else {"batch": EXAMPLES - 1, "steps": 2}
+    cluster = "local" if pattern.capabilities.splits_model else "inprocess"
+    length = {"batch": 3} if pattern.workload.fixed_updates else {"batch": EXAMPLES - 1, "steps": 2}
     result = weft.run(CountsDown(), pattern, cluster, workers=workers, run_dir=tmp_path / "run", **length)
     layer = result.model(task=CountsDown())[0]
     assert (layer.exponent.item(), layer.is_fresh.item()) == (-3, False)

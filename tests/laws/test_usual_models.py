@@ -92,7 +92,13 @@ class Adapted(Regression):
 def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> None:
     """Evaluates during training, because ``Adapted`` merges its adapters in eval mode."""
     settings = {"dtype": "float64", "steps": 5, "batch": 24, "seed": 3, "workers": 2, "eval_every": 2}
-    weft.run(task, pattern, "local" if PATTERNS[pattern].splits else "inprocess", run_dir=tmp_path, **settings)
+    weft.run(
+        task,
+        pattern,
+        "local" if PATTERNS[pattern].capabilities.splits_model else "inprocess",
+        run_dir=tmp_path,
+        **settings,
+    )
     assert distance(final_parameters(tmp_path), train_plainly(task, steps=5, batch=24, run_seed=3)) < EQUAL
 
 

@@ -44,17 +44,21 @@ class Forecast:
         #: communication over any link, for patterns that communicate in every layer or answer messages one by one.
         self.compute_s = median(t.seconds * here * computing(t.time) / t.examples for t in row.trials)
         beside = median(t.seconds * (1 - computing(t.time)) / t.examples for t in row.trials)
-        self.exchanging_s = beside if self.pattern.splits or comes_and_goes else 0.0
+        self.exchanging_s = beside if self.pattern.capabilities.splits_model or comes_and_goes else 0.0
         sent = median(t.bytes_per_worker / t.steps for t in row.trials)
         #: How much more is sent than planned: of sparse gradients a plan knows little.
-        self.unplanned = 1.0 if self.pattern.splits else max(1.0, sent / max(1.0, self.bytes_of_busiest(here, GIGABIT)))
+        self.unplanned = (
+            1.0
+            if self.pattern.capabilities.splits_model
+            else max(1.0, sent / max(1.0, self.bytes_of_busiest(here, GIGABIT)))
+        )
 
     def seconds(self, workers: int, mbit: float) -> float:
         """Return the time to the goal, or infinity if the pattern cannot run on that many workers."""
         if not self.takes(workers):
             return math.inf
         config = msgspec.structs.replace(self.config, workers=workers)
-        of_update = self.pattern.examples_per_update(self.facts, config)
+        of_update = self.pattern.workload.examples_per_update(self.facts, config)
         of_example = self.compute_s / workers + max(self.exchanging_s, self.exchange_s(workers, mbit) / of_update)
         return self.examples * of_example
 
@@ -71,14 +75,14 @@ class Forecast:
     def exchange_s(self, workers: int, mbit: float) -> float:
         """The predicted seconds of communication per update."""
         speed = LinkSpeed(GIGABIT.latency_s, mbit * BYTES_PER_MBIT)
-        turns = TURNS * math.log2(workers) * self.pattern.exchanges_per_step(self.facts, self.config)
+        turns = TURNS * math.log2(workers) * self.pattern.costs.exchanges_per_step(self.facts, self.config)
         sent = self.unplanned * self.bytes_of_busiest(workers, speed)
         return sent / speed.bytes_per_s + turns * speed.latency_s
 
     def bytes_of_busiest(self, workers: int, speed: LinkSpeed) -> float:
         """What who sends most sends in an update, as planned."""
         config = msgspec.structs.replace(self.config, workers=workers)
-        links = self.pattern.links(
+        links = self.pattern.costs.traffic(
             self.facts,
             config,
             lambda nbytes, world: all_reduce_bytes(self.transport, nbytes, world, speed=speed),
@@ -119,7 +123,7 @@ def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> 
 def forecasts(rows: Sequence[Row], prepared: Mapping[str, Prepared], goal: Goal) -> dict[str, Forecast]:
     """Return a forecast for each entry that can be predicted."""
     rows = [row for row in rows if row.trials]
-    exact = [entry for entry, run in prepared.items() if not run.pattern.differs(run.facts, run.total_steps)]
+    exact = [entry for entry, run in prepared.items() if not run.pattern.why_not_equivalent(run.facts, run.total_steps)]
     needed = examples_needed(rows, exact, goal)
     return {row.entry: Forecast(row, prepared[row.entry], needed[row.entry]) for row in rows if row.entry in needed}
 

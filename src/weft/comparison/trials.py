@@ -27,6 +27,7 @@ from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, kind_of
 from weft.patterns import registry
+from weft.patterns.base import describe_failure
 from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
@@ -238,7 +239,7 @@ class Trials:
                 entry=entry.text,
                 pattern=entry.pattern,
                 options=entry.options,
-                if_one_dies=registry.build(entry.pattern, entry.options).if_one_dies(self.asked.workers)
+                if_one_dies=describe_failure(registry.build(entry.pattern, entry.options), self.asked.workers)
                 if entry.text in self.prepared
                 else "",
                 trials=self.trials[entry.text],

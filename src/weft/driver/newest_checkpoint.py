@@ -47,9 +47,9 @@ def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> 
 
 def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
     saved = registry.build(found.pattern, found.pattern_options)
-    if (saved.deals is None) != (now.deals is None):
+    if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
         raise Incompatible(
-            f"the run counts {'steps' if saved.deals is None else 'rounds'} of pattern {saved.name!r}, and {now.name!r} cannot go on from there: resume it under "
+            f"the run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, and {now.name!r} cannot go on from there: resume it under "
             f"{saved.name!r}, or take its model from there (weft export)."
         )
 

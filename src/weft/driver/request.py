@@ -63,8 +63,8 @@ def make_config(
 
 def with_room(config: Config) -> Config:
     """A batch is cut into as many shares as workers there may be, if nobody says into how many: so that its numbers do not depend on who comes."""
-    pattern = registry.PATTERNS[config.pattern]
-    room = pattern.room_for(max(config.workers, config.max_workers)) if config.max_workers else {}
+    pattern = registry.build(config.pattern, {})
+    room = pattern.recovery.elastic_options(max(config.workers, config.max_workers)) if config.max_workers else {}
     chosen = {name: value for name, value in config.pattern_options.items() if value}
     return msgspec.structs.replace(config, pattern_options={**config.pattern_options, **room, **chosen})
 

@@ -40,7 +40,11 @@ def resumed_config(
     """``config`` as the run goes on at ``place``, and notes for the plan. ``settings``: fields of Config that the user names."""
     config, notes = with_pattern(config, pattern, pattern_options)
     changed = {**settings, **tracking(config, settings)}
-    if config.balance == "auto" and not registry.PATTERNS[config.pattern].balances and "balance" not in changed:
+    if (
+        config.balance == "auto"
+        and not registry.PATTERNS[config.pattern].capabilities.supports_balancing
+        and "balance" not in changed
+    ):
         changed["balance"] = "none"
         notes.append(f"balance: equal shares from now on, for {config.pattern} does not go by each worker's time")
     if place.name == "torchrun" or "workers" in changed:

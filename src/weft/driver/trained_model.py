@@ -84,7 +84,7 @@ def best_step(folder: RunFolder) -> int:
 def check_whole(folder: RunFolder) -> None:
     """Raises Incompatible where a run leaves no model that could be used by itself."""
     config = folder.config()
-    if why := registry.build(config.pattern, config.pattern_options).leaves:
+    if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
         raise Incompatible(f"the run {str(folder.path)!r} leaves no whole model: {why}.")
 
 

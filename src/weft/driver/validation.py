@@ -74,10 +74,12 @@ def check(config: Config) -> None:
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
     _check_attack(config, pattern)
-    if pattern.length is not None and (config.steps is not None or config.epochs is not None):
+    if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):
         asked = f"steps={config.steps}" if config.steps is not None else f"epochs={config.epochs}"
-        raise ConfigError(f"rounds={pattern.length} and {asked} both say how long to train: give one of them.")
-    shares = pattern.shares(config.workers)
+        raise ConfigError(
+            f"rounds={pattern.workload.fixed_updates} and {asked} both say how long to train: give one of them."
+        )
+    shares = pattern.workload.num_local_batches(config.workers)
     if 0 < config.batch < shares:
         raise ConfigError(
             f"batch {config.batch} is smaller than the world of {shares}: the global batch is shared by all workers, "
@@ -140,8 +142,8 @@ def _check_room(config: Config) -> None:
             if value:
                 raise Incompatible(f"--{name} is of a run that workers may join: add --max-workers N, or leave it out.")
         return
-    if not registry.PATTERNS[config.pattern].grows:
-        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.grows)
+    if not registry.PATTERNS[config.pattern].capabilities.is_elastic:
+        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.is_elastic)
         raise Incompatible(
             f"max-workers={config.max_workers}: under pattern {config.pattern!r} nobody can join a run: use --pattern {can}, or leave it out."
         )
@@ -198,8 +200,8 @@ def _check_balance(config: Config) -> None:
             f"balance 'auto' gives quick workers more of each batch, and partition {config.partition!r} lets a worker draw from "
             "its own shard only: use --partition shuffle."
         )
-    if not registry.PATTERNS[config.pattern].balances:
-        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.balances)
+    if not registry.PATTERNS[config.pattern].capabilities.supports_balancing:
+        can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.supports_balancing)
         raise Incompatible(
             f"balance 'auto' needs every worker's time at each step, which pattern {config.pattern!r} does not "
             f"go by: use --pattern {can}, or leave --balance out."
@@ -223,8 +225,10 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
             f"attack={config.attack} and attackers={config.attackers} go together: say how, and how many lie."
         )
     _at_least("attackers", config.attackers, 0)
-    if config.attackers and not pattern.bears_liars:
-        able = ", ".join(name for name, each in registry.PATTERNS.items() if each.bears_liars)
+    if config.attackers and not pattern.capabilities.supports_robust_aggregation:
+        able = ", ".join(
+            name for name, each in registry.PATTERNS.items() if each.capabilities.supports_robust_aggregation
+        )
         raise Incompatible(
             f"attack={config.attack}: nobody can lie under {pattern.name}, which has no rule against it: use {able}."
         )

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from weft.config import FIRST_PART
-from weft.patterns.base import CLIENTS, HELD_BACK, INNER, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
+from weft.patterns.aspects import CLIENTS, HELD_BACK, INNER, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, with_momentum
 from weft.patterns.training.optimizers.optimizer_state import mean_state

@@ -157,8 +157,8 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
     def bytes_for(nbytes: int, world: int) -> int:
         return all_reduce_bytes(order.transport, nbytes, world, config.collective, None, order.hosts)
 
-    planned = pattern.links(facts, config, bytes_for, order.transport)[-1]
-    bytes_sent = planned.bytes_per_step / pattern.exchanges_per_step(facts, config)
+    planned = pattern.costs.traffic(facts, config, bytes_for, order.transport)[-1]
+    bytes_sent = planned.bytes_per_step / pattern.costs.exchanges_per_step(facts, config)
     large = large_of(facts)
     if compress == NONE or not large:
         return Way(compress=compress, bytes_sent=bytes_sent, rounds=rounds(order, [sum(facts.gradient_bytes.values())]))

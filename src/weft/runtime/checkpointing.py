@@ -39,8 +39,8 @@ def take_up(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
     manifest = checkpoint.read_manifest(path)
     saved = saved_under(path, manifest.meta)
     lost = [kept.kind for kept in left_behind(saved, manifest.world, pattern, config.workers)]
-    own = pattern.writer_for(rank)
-    alike = manifest.world == config.workers and not lost and saved.writer_for(rank) == own
+    own = pattern.recovery.writer_for(rank)
+    alike = manifest.world == config.workers and not lost and saved.recovery.writer_for(rank) == own
     found = checkpoint.load(path, only=(FIRST_PART, part_of(own)) if alike else None)
     parts = cast(Any, found.parts)
     return Resume(found.step, found.world, without(parts, lost) if lost else parts, found.meta)

@@ -145,7 +145,7 @@ class OneProcess:
         self.params = trainable(self.model)
         self.optimizer = task.optimizer(Parameters(self.params))
         self.schedule = make_schedule(task, self.optimizer, order.total_steps, order.facts.schedule_metric)
-        self.world = registry.build(config.pattern, config.pattern_options).shares(config.workers)
+        self.world = registry.build(config.pattern, config.pattern_options).workload.num_local_batches(config.workers)
         self.step = 0
         self.least = order.facts.least_examples
         self.least_in_piece = 2 if order.facts.running else self.least

@@ -77,9 +77,9 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
 def complete(config: Config, task: Task) -> tuple[Config, str]:
     """What the user left open is as the task likes it; and for the plan what is not plain in that."""
     defaults = task.defaults
-    options, why = pattern_of(config).left_open(task, config.partition)
+    options, why = pattern_of(config).resolver.task_defaults(task, config.partition)
     config = msgspec.structs.replace(config, pattern_options={**config.pattern_options, **options})
-    if config.steps is None and config.epochs is None and pattern_of(config).length is None:
+    if config.steps is None and config.epochs is None and pattern_of(config).workload.fixed_updates is None:
         length = {"steps": defaults.steps} if defaults.steps is not None else {"epochs": defaults.epochs}
         config = msgspec.structs.replace(config, **length)
     return msgspec.structs.replace(config, batch=config.batch or defaults.batch), why
@@ -108,9 +108,9 @@ def work(seat: Seat) -> None:
     task = load_task(config.task)
     if rank and job.facts.samples:
         check_same(task, job.facts.samples, rank)
-    pattern = pattern_of(config).suited_to(job.facts, config)
+    pattern = pattern_of(config).resolver.resolved(job.facts, config)
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
-    reporter = Reporter(seat, Usage(device), config.workers, pattern.lead(config.workers))
+    reporter = Reporter(seat, Usage(device), config.workers, pattern.leader(config.workers))
     resume: Resume | None = None
     if job.resume_from:
         resume = take_up(Path(job.resume_from), pattern, config, rank)
@@ -125,11 +125,11 @@ def work(seat: Seat) -> None:
     with contextlib.ExitStack() as at_end:
         if any(g.frames for g in groups):
             endpoint = at_end.enter_context(closing_with_reason(seat.endpoint(), comes))
-            if config.faults and not pattern.meets:
+            if config.faults and not pattern.capabilities.has_peer_collectives:
                 strike(endpoint, [Fault.from_dict(f) for f in config.faults], step=lambda: reporter.step + 1)
         links = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
         faults = [Fault.from_dict(f) for f in config.faults]
-        if endpoint is not None and pattern.meets and not comes:
+        if endpoint is not None and pattern.capabilities.has_peer_collectives and not comes:
             links[WORLD] = GroupLink(endpoint, PeerGroup(0, tuple(range(config.workers))), config.deadline_s)
         for name, link in links.items():
             link.traffic.on_call = recorder(name, seat.note, step=lambda: reporter.step + 1)
@@ -176,7 +176,7 @@ def work(seat: Seat) -> None:
             scoreboard=scoreboard_of(job, pattern, resume),
             joins=job.joins is not None,
             comes=comes,
-            form=form if pattern.meets and endpoint is not None else None,
+            form=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
             keep=seat.keep,
             before=seat.before,
             spans=spans,

@@ -15,7 +15,8 @@ from weft.comm.link import tell_all
 from weft.config import FIRST_PART, part_of
 from weft.errors import CheckpointError
 from weft.patterns import registry
-from weft.patterns.base import INNER, left_behind
+from weft.patterns.aspects import INNER
+from weft.patterns.base import left_behind
 from weft.patterns.checkpoint_conversion import without
 from weft.patterns.context import Resume
 from weft.patterns.training.optimizers.optimizer_state import (

@@ -58,7 +58,7 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
         between_hosts=len(hosts) > 1,
     )
     pattern = registry.build(config.pattern, config.pattern_options)
-    if not pattern.splits:
+    if not pattern.capabilities.splits_model:
         pattern.check(facts, msgspec.structs.replace(config, steps=1, batch=config.workers))
     return facts
 

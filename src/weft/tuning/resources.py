@@ -39,7 +39,7 @@ class Resources:
         """None while there is no room. A trial that is larger than the machine has it alone."""
         pattern = registry.build(config.pattern, config.pattern_options)
         cores = min(self.cores, config.threads * sum(role.count for role in pattern.roles(config.workers)))
-        on_gpus = config.device != "cpu" and pattern.on_gpus and config.workers <= len(self.gpus)
+        on_gpus = config.device != "cpu" and pattern.capabilities.supports_gpus and config.workers <= len(self.gpus)
         users = Counter(gpu for each in taken for gpu in each.gpus)
         gpus = sorted(self.gpus, key=lambda gpu: users[gpu])[: config.workers] if on_gpus else []
         fits = cores + sum(each.cores for each in taken) <= self.cores and not any(users[gpu] for gpu in gpus)

@@ -37,7 +37,7 @@ def small(cost: StepCost, cores: float = 2.0, **known: Any) -> Facts:
 
 def advised(facts: Facts, *args: Any, transport: str = "shm", **settings: Any) -> str:
     config = config_of(*args, **settings)
-    pattern = registry.build(config.pattern, config.pattern_options).suited_to(facts, config)
+    pattern = registry.build(config.pattern, config.pattern_options).resolver.resolved(facts, config)
     return advise(pattern, facts, config, transport, config.total_steps(None), None)
 
 

@@ -236,7 +236,7 @@ def test_auto_is_recorded_and_a_stopped_run_goes_on_by_it(tmp_path: Path) -> Non
         weft.run("digits-mlp", AllReduce(compress="auto"), faults=[*slow, kill(1, 19)], run_dir=tmp_path / "run", **job)
     config = RunFolder(tmp_path / "run").config()
     chosen = config.pattern_options["compress"]
-    assert chosen in AllReduce.auto_compress
+    assert chosen in AllReduce.capabilities.auto_codecs
     assert spec.CODECS[spec.parse(chosen).name].biased, "nothing of this would wait, and a resume be too easy"
     assert config.measured is not None
     assert config.measured.compress == chosen
@@ -283,7 +283,7 @@ def test_meetings_are_compressed_by_what_is_known_to_learn(tmp_path: Path) -> No
     slow = [throttle(rank, 100_000) for rank in range(2)]
     pattern = LocalSGD(every=4, compress="auto")
     weft.run("digits-mlp", pattern, workers=2, steps=12, link="tcp", faults=slow, run_dir=tmp_path / "run")
-    assert RunFolder(tmp_path / "run").config().pattern_options["compress"] in LocalSGD.auto_compress
+    assert RunFolder(tmp_path / "run").config().pattern_options["compress"] in LocalSGD.capabilities.auto_codecs
 
 
 @pytest.mark.multiprocess

@@ -18,7 +18,9 @@ from weft.patterns.preflight.trial import preflight
 def test_no_collective_is_named_before_one_is_picked(pattern: Pattern) -> None:
     config = Config(task=TaskRef("none"), pattern=pattern.name, workers=4, batch=24, steps=20)
     facts = preflight(Regression(), pattern, config)
-    links = [link for transport in ("shm", "tcp") for link in pattern.links(facts, config, lambda n, w: n, transport)]
+    links = [
+        link for transport in ("shm", "tcp") for link in pattern.costs.traffic(facts, config, lambda n, w: n, transport)
+    ]
     words = " ".join([*pattern.answers.values(), *(link.members for link in links)]).split()
     assert links
     assert not set(words) & set(COLLECTIVES)

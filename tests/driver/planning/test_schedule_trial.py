@@ -45,7 +45,7 @@ class Watching(Silent):
 
 
 def resolved_of(pattern: Pipeline, facts: Facts | None = None) -> Resolved:
-    facts = pattern.settle(facts or facts_of(microbatches=8), 2, None)
+    facts = pattern.placement.choose(facts or facts_of(microbatches=8), 2, None)
     assert facts.pipeline is not None
     measured = Measured(world=2, transport="shm", pipeline=facts.pipeline.settled)
     config = Config(task=TaskRef("none"), pattern="pipeline", workers=2, batch=24, measured=measured)
@@ -109,8 +109,8 @@ def settled_in(resolved: Resolved) -> Settled:
 def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(workers: int, output_mb: int) -> None:
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
     ranked = _rank(Known(facts, pattern.pipelined), pattern.pipelined, workers)
-    found = pattern.contenders(facts, workers)
-    chosen = pattern.settle(facts, workers, None).pipeline
+    found = pattern.placement.candidates(facts, workers)
+    chosen = pattern.placement.choose(facts, workers, None).pipeline
     assert chosen is not None
     assert chosen.settled is not None
     assert (found[0].schedule, found[0].items) == (chosen.settled.schedule, chosen.settled.items)
@@ -126,13 +126,13 @@ def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(work
         out >= max(others, default=0.0) or out <= step_s[found[0].schedule, found[0].stages_per_worker]
         for out in left_out
     )
-    assert {one.of for one in found} == {pattern.settles(facts, workers)}
+    assert {one.of for one in found} == {pattern.placement.key(facts, workers)}
 
 
 def test_what_does_not_fit_is_not_tried() -> None:
     facts = facts_of(microbatches=8, memory_left=4 * 100 * MB)
     assert _rank(Known(facts, Pipeline().pipelined), Pipeline().pipelined, 2)[0].fits is False
-    assert Pipeline(trial="always").contenders(facts, 2) == []
+    assert Pipeline(trial="always").placement.candidates(facts, 2) == []
 
 
 def test_what_does_the_same_is_tried_once() -> None:
@@ -144,9 +144,11 @@ def test_what_does_the_same_is_tried_once() -> None:
 
 
 def test_what_was_asked_for_is_all_that_is_tried() -> None:
-    assert {one.schedule for one in Pipeline(schedule="zbv").contenders(facts_of(microbatches=8), 2)} == {"zbv"}
-    assert Pipeline(trial="never").contenders(facts_of(microbatches=8), 2) == []
-    assert Mesh(data=2).contenders(facts_of(), 2) == []
+    assert {one.schedule for one in Pipeline(schedule="zbv").placement.candidates(facts_of(microbatches=8), 2)} == {
+        "zbv"
+    }
+    assert Pipeline(trial="never").placement.candidates(facts_of(microbatches=8), 2) == []
+    assert Mesh(data=2).placement.candidates(facts_of(), 2) == []
 
 
 def test_it_pays_before_a_long_run_where_there_is_a_choice() -> None:
@@ -189,7 +191,7 @@ def test_trials_end_when_they_have_taken_what_they_may(monkeypatch: pytest.Monke
 def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Pipeline(trial="always")
     before = resolved_of(pattern)
-    names = [one.schedule for one in pattern.contenders(before.facts, 2)]
+    names = [one.schedule for one in pattern.placement.candidates(before.facts, 2)]
     slow = dict.fromkeys(names, 3.0) | {names[-1]: 2.0}
     after = decided(monkeypatch, Takes(slow), before)
     assert settled_in(after).schedule == names[-1]
@@ -198,11 +200,11 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
     assert after.config.measured.pipeline == settled_in(after)
     assert after.news is not None
     assert after.news["pipeline"] == msgspec.to_builtins(settled_in(after))
-    why = pattern.choices(after.facts, after.config, "shm")["schedule"]
+    why = pattern.resolver.choices(after.facts, after.config, "shm")["schedule"]
     assert why.startswith(f"{names[-1]}")
     assert "tried before the run, a step took 2 s" in why
-    step = pattern.predict(after.facts, after.config, lambda n, w: n, "shm", after.tried_s)
-    simulated = pattern.predict(after.facts, after.config, lambda n, w: n, "shm")
+    step = pattern.costs.step_time(after.facts, after.config, lambda n, w: n, "shm", after.tried_s)
+    simulated = pattern.costs.step_time(after.facts, after.config, lambda n, w: n, "shm")
     assert step is not None
     assert simulated is not None
     assert (step.tried_s, simulated.tried_s) == (2.0, 0.0)
@@ -213,7 +215,7 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
 def test_one_that_fails_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who it was shows when each is tried by itself."""
     pattern, watching = Pipeline(trial="always"), Watching()
-    names = [one.schedule for one in pattern.contenders(resolved_of(pattern).facts, 2)]
+    names = [one.schedule for one in pattern.placement.candidates(resolved_of(pattern).facts, 2)]
     takes = Takes({names[0]: 3.0, names[1]: 1.0, names[2]: 2.0} | dict.fromkeys(names[3:], 4.0), fails=(names[1],))
     assert settled_in(decided(monkeypatch, takes, resolved_of(pattern), watching=watching)).schedule == names[2]
     assert takes.seen == [names, *([name] for name in names)]
@@ -225,7 +227,7 @@ def test_one_that_fails_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_for_whom_there_is_no_room_comes_later(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = Pipeline(trial="always")
-    names = [one.schedule for one in pattern.contenders(resolved_of(pattern).facts, 2)]
+    names = [one.schedule for one in pattern.placement.candidates(resolved_of(pattern).facts, 2)]
     for room in (1, 2, 4):
         takes = Takes(dict.fromkeys(names, 1.2) | {names[-1]: 1.1}, room=room)
         assert settled_in(decided(monkeypatch, takes, resolved_of(pattern))).schedule == names[-1]
@@ -334,7 +336,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     assert all(min(seconds) > 4 * 0.01 and len(seconds) >= schedule_trial.LEAST for _, seconds in tried), (
         "as the task is"
     )
-    assert [weft.Pipeline().name_of(one) for one, _ in tried] == watching.tried[: len(tried)]
+    assert [weft.Pipeline().placement.describe(one) for one, _ in tried] == watching.tried[: len(tried)]
     last = tried[-1][0]
     assert (settled.schedule, settled.items) == (last.schedule, last.items)
     assert "tried before the run" in settled.why

@@ -248,7 +248,7 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
 def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress: str, words: str) -> None:
     config = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2, cluster=cluster)
     with pytest.raises(Incompatible, match=words):
-        AllReduce(overlap="on", compress=compress).choices(facts_of(), config, transport)
+        AllReduce(overlap="on", compress=compress).resolver.choices(facts_of(), config, transport)
     with pytest.raises(Incompatible, match="within.overlap=on"):
         LocalSGD(within=AllReduce(overlap="on"))
 
@@ -276,4 +276,4 @@ def test_auto_is_on_between_hosts(between_hosts: bool, size: int, why: str) -> N
         between_hosts=between_hosts,
     )
     config = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2)
-    assert AllReduce().choices(facts, config, "gloo")["overlap"] == why
+    assert AllReduce().resolver.choices(facts, config, "gloo")["overlap"] == why

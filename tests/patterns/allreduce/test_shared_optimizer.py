@@ -165,7 +165,7 @@ def in_ranks(
         task=TaskRef("none"), pattern="allreduce", workers=world, batch=batch, steps=steps, dtype=dtype, seed=3
     )
     facts = preflight(task, pattern, config)
-    planned = pattern.links(facts, config, lambda n, w: all_reduce_bytes("shm", n, w), "shm")
+    planned = pattern.costs.traffic(facts, config, lambda n, w: all_reduce_bytes("shm", n, w), "shm")
     group = pattern.groups(facts, world)[0]
 
     def fn(link: Link) -> Any:
@@ -337,7 +337,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
     got = [outcome.get() for outcome in run(2)(fn)]
     assert sum(state for _, state in got) == 2 * got[0][0]  # two moments of each number
     assert all(abs(state - got[0][0]) <= 32 for _, state in got)
-    assert pattern.memory(facts, 2, "shm")["optimizer"] == facts.optimizer_bytes // 2
+    assert pattern.costs.worker_memory(facts, 2, "shm")["optimizer"] == facts.optimizer_bytes // 2
 
 
 class Diverges(Regression):
@@ -457,9 +457,9 @@ def test_where_it_would_be_another_step_each_steps_for_itself(task: weft.Task, w
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5)
     facts = preflight(task, AllReduce(), config)
     assert facts.step_alone.startswith(why)
-    assert why in AllReduce().choices(facts, config, "shm")["shared_step"]
+    assert why in AllReduce().resolver.choices(facts, config, "shm")["shared_step"]
     with pytest.raises(Incompatible, match=f"shared_step=on is not possible: {why}"):
-        AllReduce(shared_step="on").choices(facts, config, "shm")
+        AllReduce(shared_step="on").resolver.choices(facts, config, "shm")
 
 
 @pytest.mark.parametrize(
@@ -478,14 +478,14 @@ def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compres
     facts = preflight(Regression(), AllReduce(), config)
     assert AllReduce(compress=compress).unshared(facts, 2, transport)
     with pytest.raises(Incompatible, match=f"shared_step=on is not possible: .*{end}"):
-        AllReduce(compress=compress, shared_step="on").choices(facts, config, transport)
+        AllReduce(compress=compress, shared_step="on").resolver.choices(facts, config, transport)
 
 
 def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=1, batch=16, steps=5)
     pattern = AllReduce(shared_step="on")
     facts = preflight(Regression(), pattern, config)
-    assert pattern.choices(facts, config, "none") == {}
+    assert pattern.resolver.choices(facts, config, "none") == {}
     assert pattern.notes(facts, config) == ["shared_step=on: one worker has nobody to share it with"]
 
 

@@ -14,7 +14,8 @@ from weft.clusters.base import LinkSpec
 from weft.config import Config, TaskRef
 from weft.cost import UNMEASURED, LinkSpeed, StepCost, all_gather_bytes, all_reduce_bytes, reduce_scatter_bytes
 from weft.driver.planning.plan_builder import make_plan
-from weft.patterns.base import Pattern, tail_numel
+from weft.patterns.aspects import tail_numel
+from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.mesh import Mesh
@@ -49,7 +50,7 @@ def config_of(pattern: Pattern, workers: int) -> Config:
 
 
 def predicted(pattern: Pattern, workers: int, facts: Facts) -> StepPlan:
-    step = pattern.predict(facts, config_of(pattern, workers), ring, "shm")
+    step = pattern.costs.step_time(facts, config_of(pattern, workers), ring, "shm")
     assert step is not None
     assert step.whole_s == sum(step.seconds.values())
     return step
@@ -145,8 +146,8 @@ def test_tensor_across_hosts_is_said_in_the_plan(pattern: SplitPattern) -> None:
 
 def test_who_was_not_measured_predicts_nothing() -> None:
     facts = facts_of(step_s=0.0)
-    assert Sharded().predict(facts, config_of(Sharded(), 2), ring, "shm") is None
-    assert AllReduce().predict(facts_of(), config_of(AllReduce(), 2), ring, "shm") is None
+    assert Sharded().costs.step_time(facts, config_of(Sharded(), 2), ring, "shm") is None
+    assert AllReduce().costs.step_time(facts_of(), config_of(AllReduce(), 2), ring, "shm") is None
 
 
 # -- fewer workers
@@ -168,7 +169,7 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
 ) -> None:
     facts = on_link(SNAIL, **known)
     step = predicted(pattern, workers, facts)
-    joined_s = pattern.shares(workers) * 1.6 + 0.1  # one worker computes all shares
+    joined_s = pattern.workload.num_local_batches(workers) * 1.6 + 0.1  # one worker computes all shares
     advice = advised(pattern, workers, facts)
     assert f"than {workers}: {joined_s:.3g} s a step instead of {step.whole_s:.3g} s" in advice
     assert "For speed use --pattern allreduce --workers 1" in advice

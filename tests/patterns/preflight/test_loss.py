@@ -331,9 +331,11 @@ def test_a_norm_over_the_batch_takes_one_image_and_not_one_row(shape: tuple[int,
 
 def test_asked_wherever_a_batch_is_cut_also_into_micro_batches() -> None:
     cut = [weft.AllReduce(accumulate=2), weft.LocalSGD(within=weft.AllReduce(accumulate=2)), weft.Sharded(accumulate=2)]
-    assert all(pattern.cuts_batches(1) for pattern in cut)
-    assert weft.Pipeline().cuts_batches(2)
-    assert not any(pattern.cuts_batches(1) for pattern in (weft.AllReduce(), weft.Sharded(), weft.Federated()))
+    assert all(pattern.workload.splits_batches(1) for pattern in cut)
+    assert weft.Pipeline().workload.splits_batches(2)
+    assert not any(
+        pattern.workload.splits_batches(1) for pattern in (weft.AllReduce(), weft.Sharded(), weft.Federated())
+    )
 
 
 class Counting(Regression):

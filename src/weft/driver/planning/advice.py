@@ -51,7 +51,7 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
 
 def needs_its_workers(pattern: Pattern, config: Config) -> bool:
     """Whether workers are there for something else than speed: they have data of their own, come and go, lie or outvote liars, or are under test."""
-    has_own_data = pattern.deals is not None or config.partition != "shuffle"
+    has_own_data = pattern.workload.num_clients is not None or config.partition != "shuffle"
     outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
     is_tested = config.attackers or config.faults or config.check_equivalence
     return bool(has_own_data or config.max_workers or config.min_workers > 1 or outvotes or is_tested)

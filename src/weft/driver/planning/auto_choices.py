@@ -125,19 +125,19 @@ def resolve(
     asked = config.pattern_options.get("compress") == AUTO or (known is not None and known.compress != "")
     between = len(link.hosts) > 1 and config.collective == AUTO  # whose choice depends on the way between hosts
     settled = known.pipeline if known is not None else None
-    if settled is not None and settled.of != pattern.settles(facts, config.workers):
+    if settled is not None and settled.of != pattern.placement.key(facts, config.workers):
         settled = None  # of another layout
     here = known if known is not None and (known.world, known.transport) == (link.world, link.transport) else None
     if here is not None and settled is not None:
         return _settled(config, facts, link, here, "as recorded")
-    if settled is not None and pattern.keeps(config.workers):
+    if settled is not None and pattern.recovery.extra_state(config.workers):
         # also over another transport: what is held back is of these cuts
         return _settled(config, facts, link, Measured(world=link.world, transport=link.transport, pipeline=settled))
-    neighbours = pattern.neighbours(facts, config)
+    neighbours = pattern.placement.links_to_measure(facts, config)
     if here is not None and not neighbours:
         here = msgspec.structs.replace(here, pipeline=None, neighbours={})  # in another layout places were others
         return _settled(config, facts, link, here, "as recorded")
-    predicts = pattern.splits and facts.between_hosts  # within a host it is known well enough
+    predicts = pattern.capabilities.splits_model and facts.between_hosts  # within a host it is known well enough
     speed_matters = between or predicts or (known is not None and known.bytes_per_s > 0)
     kept = known.compress if known is not None and known.compress != NONE else ""
     why_kept = "chosen when the run began, and kept with what it holds back" if kept else ""
@@ -162,7 +162,7 @@ def resolve(
     )
     found = measure(order, link, session, observer, lambda _: None, aside)
     speed = found.among(among_leaders)
-    between_s = facts.step_s / pattern.exchanges_per_step(facts, config)
+    between_s = facts.step_s / pattern.costs.exchanges_per_step(facts, config)
     if kept:
         choice = Choice(kept, why_kept)
     elif not asked:
@@ -204,7 +204,9 @@ def _settled(config: Config, facts: Facts, link: LinkSpec, measured: Measured | 
     if facts.pipeline is not None:
         measured = measured or Measured(world=link.world, transport=link.transport)
         pipeline = msgspec.structs.replace(facts.pipeline, speeds=measured.neighbours)
-        facts = pattern.settle(msgspec.structs.replace(facts, pipeline=pipeline), link.world, measured.pipeline)
+        facts = pattern.placement.choose(
+            msgspec.structs.replace(facts, pipeline=pipeline), link.world, measured.pipeline
+        )
         assert facts.pipeline is not None
         if facts.pipeline.settled != measured.pipeline:
             measured = msgspec.structs.replace(measured, pipeline=facts.pipeline.settled)
@@ -221,11 +223,11 @@ def with_compress(config: Config, compress: str) -> Config:
 
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
     """What `auto` may become for this task, and, in words, what it may not."""
-    lost = [c for c in pattern.auto_compress if parse(c).takes_momentum and facts.momentum is None]
+    lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.momentum is None]
     words = [
         f"{', '.join(lost)} left out: {facts.optimizer} has no momentum to take before it ({facts.momentum_stays})"
     ]
-    return [c for c in pattern.auto_compress if c not in lost], words if lost else []
+    return [c for c in pattern.capabilities.auto_codecs if c not in lost], words if lost else []
 
 
 #: What `weft probe` times, the gentlest first.

@@ -73,7 +73,7 @@ def announce(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -
         raise ConfigError(
             f"check_equivalence={steps} is more than the {total_steps} steps of the run: give at most {total_steps}."
         )
-    if why := pattern.differs(facts, steps):
+    if why := pattern.why_not_equivalent(facts, steps):
         raise Incompatible(f"check_equivalence={steps} is not possible: {why}.")
     tolerance = tolerance_of(config, loop_of(pattern, microbatches_of(facts)), facts)
     return {

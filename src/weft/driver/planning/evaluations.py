@@ -39,9 +39,13 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
     """Each epoch, or more often in a run of few; in whole periods of the pattern, where an evaluation changes nothing of the training."""
     every = total / EVALUATIONS
     if facts.train_examples:
-        epoch = config.steps_per_epoch(facts.train_examples) * config.batch / pattern.examples_per_update(facts, config)
+        epoch = (
+            config.steps_per_epoch(facts.train_examples)
+            * config.batch
+            / pattern.workload.examples_per_update(facts, config)
+        )
         every = min(every, epoch)
-    period = pattern.period(facts, config)
+    period = pattern.recovery.sync_period(facts, config)
     return max(1, round(every / period)) * period
 
 

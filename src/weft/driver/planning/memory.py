@@ -19,7 +19,7 @@ class Shortage:
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
     """The predicted bytes of a worker, by purpose."""
-    memory = pattern.memory(facts, config.workers, transport)
+    memory = pattern.costs.worker_memory(facts, config.workers, transport)
     if training := facts.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
     return memory
@@ -32,7 +32,9 @@ def shortage_of(
     if facts.device != "cpu":
         return None
     here = -(-config.workers // max(1, len(hosts)))
-    return memory_shortage(memory_of(pattern, facts, config, transport), here, facts.memory_left, pattern.splits)
+    return memory_shortage(
+        memory_of(pattern, facts, config, transport), here, facts.memory_left, pattern.capabilities.splits_model
+    )
 
 
 def memory_shortage(each: Mapping[str, int], workers: int, left: int, split: bool) -> Shortage | None:

@@ -34,7 +34,7 @@ def make_plan(
 ) -> Plan:
     """``specs``: the links, the first of all workers; ``why``: their transport; ``tried_s``: what a step has taken in a trial, 0 if there was none."""
     transport = specs[0].transport
-    step = pattern.predict(facts, config, bytes_by(specs), transport, tried_s)
+    step = pattern.costs.step_time(facts, config, bytes_by(specs), transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
     choices |= how_messages_travel(specs)
     if config.balance == "auto":
@@ -48,22 +48,24 @@ def make_plan(
         answers=pattern.answers,
         cluster=config.cluster,
         steps=total_steps,
-        epochs=pattern.epochs_in(total_steps, facts.train_examples, facts, config) if facts.train_examples else None,
-        batch=round(pattern.examples_per_update(facts, config)),
+        epochs=pattern.workload.epochs_in(total_steps, facts.train_examples, facts, config)
+        if facts.train_examples
+        else None,
+        batch=round(pattern.workload.examples_per_update(facts, config)),
         num_parameters=sum(math.prod(p.shape) for p in facts.params),
         num_trainable=sum(math.prod(p.shape) for p in facts.params if p.trainable),
         train_examples=facts.train_examples,
         test_examples=facts.test_examples,
         dtype=facts.casting.dtype,
-        period=pattern.period(facts, config),
-        fitting=pattern.fitting(facts, config),
+        period=pattern.recovery.sync_period(facts, config),
+        fitting=pattern.resolver.suggested_options(facts, config),
         metric_goals=facts.metric_goals,
         members=plan_members(config, facts, pattern, transport),
-        links=pattern.links(facts, config, bytes_by(specs), transport),
+        links=pattern.costs.traffic(facts, config, bytes_by(specs), transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=checkpoint_policy(config, save_every, total_steps),
-        choices=choices | pattern.choices(facts, config, transport),
+        choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
             *pattern.notes(facts, config),
             *([facts.unsaved] if facts.unsaved else []),
@@ -88,7 +90,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
             examples_per_step=examples[m] if m < len(examples) else 0,
             memory=memory
             if role.name == "worker"
-            else pattern.memory_of(role.name, m, facts, config.workers, transport),
+            else pattern.costs.process_memory(role.name, m, facts, config.workers, transport),
         )
         for m, role in numbered(pattern.roles(config.workers))
     ]
@@ -100,8 +102,8 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
     if facts.clients:
         return []
-    num = pattern.shares(config.workers)
-    shares = (pattern.share_of(rank, config.workers) for rank in range(config.workers))
+    num = pattern.workload.num_local_batches(config.workers)
+    shares = (pattern.workload.local_batch_of(rank, config.workers) for rank in range(config.workers))
     return [config.batch * (share + 1) // num - config.batch * share // num for share in shares]
 
 

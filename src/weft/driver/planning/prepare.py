@@ -117,7 +117,7 @@ def choose(
         raise ConfigError(short.text)
     notes: list[str] = []
     if resolved.is_new and not short and pays(resolved, transport.links, total - done):
-        if only_plan and resolved.pattern.tries != "always":
+        if only_plan and resolved.pattern.placement.trial_mode != "always":
             notes = ["before the run, steps of what may be quickest are tried: to try them here, too, -o trial=always"]
         else:
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
@@ -129,9 +129,9 @@ def choose(
 def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     """With the pattern as it suits this task, and the steps of the run. Refuses what the pattern cannot do. ``done``: steps made before."""
     config, facts = resolved.config, resolved.facts
-    pattern = resolved.pattern.suited_to(facts, config)
+    pattern = resolved.pattern.resolver.resolved(facts, config)
     pattern.check(facts, config)
-    total = pattern.updates(facts, config)
+    total = pattern.workload.total_updates(facts, config)
     if done > total:
         raise ConfigError(
             f"the run has made {done:,} steps, and would have ended after {total:,}: ask for as many at least."
@@ -146,12 +146,12 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
-    save_every = save_interval(config, total, pattern.period(facts, config))
+    save_every = save_interval(config, total, pattern.recovery.sync_period(facts, config))
     plan = make_plan(config, facts, pattern, links, total, save_every, choices.transport.why, notes, resolved.tried_s)
     if choices.short:
         plan.notes.insert(0, choices.short.text)
     plan.choices.update({**choices.in_words, **shown})
-    if config.attackers and (borne := pattern.liars_borne(config)) and config.attackers > borne:
+    if config.attackers and (borne := pattern.recovery.byzantine_tolerance(config)) and config.attackers > borne:
         too_many = f"attackers={config.attackers} are more than the {borne} that -o combine= bears here, so training may fail: raise combine.f, or give each more honest neighbours"
         warnings = [*warnings, too_many]
     return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])

@@ -32,12 +32,15 @@ def step_seconds(pattern: Pattern, facts: Facts, config: Config, transport: str)
     here, pieces = facts.per_host or workers, getattr(getattr(pattern, "within", pattern), "accumulate", 1)
     own_s = LOOP_S + pieces * timed.fixed_s + timed.example_s * config.batch / workers
     is_shared = isinstance(pattern, AllReduce) and not pattern.unshared(facts, workers, transport)
-    own_s += timed.optimizer_s / (workers if is_shared or not pattern.workers_step else 1)
+    own_s += timed.optimizer_s / (workers if is_shared or not pattern.capabilities.workers_run_optimizer else 1)
     if workers == 1:
         return own_s
-    links = pattern.links(facts, config, partial(cost.all_reduce_bytes, transport), transport)
-    nbytes, exchanges = sum(link.bytes_per_step for link in links), pattern.exchanges_per_step(facts, config)
-    own_s += exchanges * EXCHANGE_S * (1 if pattern.workers_step else 2) + nbytes / cost.ADD_BYTES_PER_S
+    links = pattern.costs.traffic(facts, config, partial(cost.all_reduce_bytes, transport), transport)
+    nbytes, exchanges = sum(link.bytes_per_step for link in links), pattern.costs.exchanges_per_step(facts, config)
+    own_s += (
+        exchanges * EXCHANGE_S * (1 if pattern.capabilities.workers_run_optimizer else 2)
+        + nbytes / cost.ADD_BYTES_PER_S
+    )
     busy_s = own_s * max(1.0, here / facts.cores)
     if transport in cost.SAME_MEMORY:
         return busy_s

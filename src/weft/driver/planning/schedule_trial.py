@@ -57,17 +57,17 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
     """The predicted seconds of a step; 0 if the pattern predicts none."""
     links = links_of(resolved.pattern, resolved.facts, resolved.speed)
-    step = resolved.pattern.predict(resolved.facts, resolved.config, bytes_by(links), links[0].transport)
+    step = resolved.pattern.costs.step_time(resolved.facts, resolved.config, bytes_by(links), links[0].transport)
     return step.whole_s if step is not None else 0.0
 
 
 def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
     """Whether there is a choice, and the run is so long that a trial of all is a small part of it. If always asked for, it does."""
     pattern = resolved.pattern
-    if pattern.tries == "never" or steps < 2:
+    if pattern.placement.trial_mode == "never" or steps < 2:
         return False
-    contenders = pattern.contenders(resolved.facts, resolved.config.workers)
-    if pattern.tries == "always":
+    contenders = pattern.placement.candidates(resolved.facts, resolved.config.workers)
+    if pattern.placement.trial_mode == "always":
         return bool(contenders)
     step_s = predicted_s(resolved, links_of)
     trial_s = START_S + len(contenders) * (
@@ -81,9 +81,11 @@ def decide(
 ) -> Resolved:
     """With the quickest of the pattern's contenders. ``steps``: that are left of the run. One that fails is left out, and told; MemberFailed or
     DeadlineExceeded if it is what would have been chosen without a trial."""
-    contenders = resolved.pattern.contenders(resolved.facts, resolved.config.workers)
+    contenders = resolved.pattern.placement.candidates(resolved.facts, resolved.config.workers)
     step_s = predicted_s(resolved, links_of)
-    until = time.monotonic() + (NO_END_S if resolved.pattern.tries == "always" else PART * steps * step_s)
+    until = time.monotonic() + (
+        NO_END_S if resolved.pattern.placement.trial_mode == "always" else PART * steps * step_s
+    )
     took: dict[int, list[float]] = {}  # by turn
     waiting, alone, longest = list(range(len(contenders))), False, 0.0
     each, turns = math.ceil(TURN_S / step_s) if step_s else 1, TURNS if len(contenders) > 1 else LEAST
@@ -114,7 +116,7 @@ def decide(
                 raise
             say(
                 "warning",
-                f"{resolved.pattern.name_of(contenders[among[0]])} is left out, since its trial failed: {error}",
+                f"{resolved.pattern.placement.describe(contenders[among[0]])} is left out, since its trial failed: {error}",
             )
             found = []
         took |= zip(among, found, strict=False)
@@ -131,7 +133,7 @@ def try_out(
     told: tuple[list[int], float] = [], 0.0  # who went on, and when it was
 
     def say(going: Sequence[int], what: str) -> None:
-        text = f"trying {', '.join(resolved.pattern.name_of(order.contenders[k]) for k in going)}: {what}"
+        text = f"trying {', '.join(resolved.pattern.placement.describe(order.contenders[k]) for k in going)}: {what}"
         observer.on_event(Event(kind="trying", role="driver", values={"text": text}))
 
     def hear(said: dict[str, Any]) -> None:
@@ -152,7 +154,7 @@ def try_out(
         msgspec.to_builtins(order),
         links_beside(resolved, order, links_of),
         hear,
-        doing=f"in a trial of {', '.join(map(resolved.pattern.name_of, order.contenders))} (-o trial=never leaves trials out)",
+        doing=f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never leaves trials out)",
         silence_s=math.inf,  # a model may be slow; the user sees it, and can interrupt
     )
     return took
@@ -215,7 +217,7 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
     order = sorted(seconds, key=seconds.__getitem__)
     said = [
         format_time(seconds[order[0]]),
-        *(f"{resolved.pattern.name_of(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
+        *(f"{resolved.pattern.placement.describe(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
     ]
     first = contenders[order[0]]
     settled = msgspec.structs.replace(first, why=f"tried before the run, a step took {'; '.join(said)}; {first.why}")

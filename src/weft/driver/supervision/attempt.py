@@ -82,7 +82,7 @@ class Attempt:
     def watch(self) -> FailedAttempt | None:
         """Start all processes and wait until none is left. None: all ended well, at the end of the run or because they were to stop."""
         run = self.run
-        run.log.begin_attempt(len(self.members), run.prepared.pattern.lead(run.prepared.config.workers))
+        run.log.begin_attempt(len(self.members), run.prepared.pattern.leader(run.prepared.config.workers))
         run.session.start(self.members, run.prepared.links)
         self.heard_s = time.monotonic()
         while self.alive or (self.failures.awaits_answers and not self.killed):

@@ -207,7 +207,7 @@ def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
         pattern=config.pattern,
         patterns=registry.PATTERNS,
         balance=config.balance,
-        can_balance=prepared.pattern.balances and not parse_partitioner(config.partition).fixed,
+        can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
         saving_s=totals.saving_s,
     )
     return diagnose([spent for _, spent in sorted(totals.spent.items())], setting).text

@@ -62,7 +62,7 @@ class Interrupts:
 
 def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
     """The step nearest to this part of a run, after step ``done``, at which a pause changes nothing; 0: there is none."""
-    every = prepared.pattern.pauses_every(prepared.facts, prepared.config) or prepared.save_every
+    every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.save_every
     if part is None or not every:
         return 0
     step = every * max(round(part * prepared.total_steps / every), done // every + 1)

@@ -34,7 +34,7 @@ def supervise(
     Raises MemberFailed if a process fails and the run may not begin again; Interrupted if the user stopped it.
     """
     config, started = prepared.config, time.monotonic()
-    totals = Totals(prepared.total_steps, prepared.pattern.lead(config.workers))
+    totals = Totals(prepared.total_steps, prepared.pattern.leader(config.workers))
     with RunLog(folder, observer, totals) as log:
         tell_plan(prepared, log)
         interrupts.training = True

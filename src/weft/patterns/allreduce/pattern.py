@@ -14,19 +14,18 @@ from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, cut_buckets
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import (
+from weft.patterns.aspects import (
     HELD_BACK,
-    Group,
+    Capabilities,
+    CostModel,
     Kept,
-    Pattern,
-    Role,
-    check_accumulate,
-    check_autocast,
-    check_clip_norm,
-    differs_by,
+    OptionResolver,
+    Recovery,
     tail_numel,
 )
+from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
+from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm, differs_by
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
@@ -59,6 +58,15 @@ class AllReduce(Pattern):
     worker: ClassVar[str] = "weft.patterns.allreduce.worker"
     preflight: ClassVar[str] = "weft.patterns.allreduce.preflight"
     tier: ClassVar[Literal["stable"]] = "stable"
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        supports_balancing=True,
+        supports_robust_aggregation=True,
+        step_may_write=("task", "model", "frozen"),
+        supports_optimizer_modes=True,
+        step_may_read=("calls",),
+        saves_attributes=True,
+        auto_codecs=("bf16", "int8", "powersgd:4", "topk:0.01"),
+    )
     summary: ClassVar[str] = (
         "synchronous data parallelism: same result as one process on the global batch; fast links, equal workers"
     )
@@ -69,13 +77,6 @@ class AllReduce(Pattern):
         "what travels": "gradients",
         "how combined": "mean weighted by examples, summed in rank order",
     }
-    balances: ClassVar[bool] = True
-    bears_liars: ClassVar[bool] = True
-    beside_step: ClassVar[tuple[str, ...]] = ("task", "model", "frozen")
-    evaluates_optimizer: ClassVar[bool] = True
-    step_reads: ClassVar[tuple[str, ...]] = ("calls",)
-    keeps_attributes: ClassVar[bool] = True
-    auto_compress: ClassVar[tuple[str, ...]] = ("bf16", "int8", "powersgd:4", "topk:0.01")
 
     accumulate: int = field(default=1, metadata={"doc": "micro-batches per step: less memory, same result"})
     clip_norm: float | None = field(default=None, metadata={"doc": "largest global L2 norm of the averaged gradient"})
@@ -115,7 +116,7 @@ class AllReduce(Pattern):
             )
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        return (self.trains(workers, "holds the whole model, trains on its share of each batch"),)
+        return (self.worker_role(workers, "holds the whole model, trains on its share of each batch"),)
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
@@ -135,25 +136,8 @@ class AllReduce(Pattern):
             )
         check_accumulate(self.accumulate, config.batch, config.workers)
 
-    @property
-    def wants_momentum(self) -> bool:
-        if self.combine.robust or self.compress == AUTO:
-            return True
-        return self.compress != NONE and parse(self.compress).takes_momentum
-
-    @property
-    def clips(self) -> bool:
-        return self.clip_norm is not None
-
-    def liars_borne(self, config: Config) -> int:
-        return self.combine.bears(config.workers)
-
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return f"combine={self.combine.rule} is no mean" if self.combine.robust else differs_by(self.compress)
-
-    def suited_to(self, facts: Facts, config: Config) -> AllReduce:
-        """Who is to lie has to send something."""
-        return self.alone() if config.attackers else self
 
     def unshared(self, facts: Facts, workers: int, transport: str) -> str:
         """Why each worker steps all parameters; empty: they share the step."""
@@ -203,31 +187,6 @@ class AllReduce(Pattern):
         """Bytes of each, in the order in which they leave."""
         sizes = [p.nbytes for p in facts.params if p.trainable and not p.sparse]
         return [sum(sizes[k] for k in part) for part in cut_buckets(sizes, self.bucket_bytes(config))]
-
-    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        if config.workers == 1:
-            return {}
-        alone, after = self.unshared(facts, config.workers, transport), self.unoverlapped(facts, config, transport)
-        if alone and self.shared_step == "on":
-            raise refusal("shared_step", alone, config, transport, SHARING)
-        if after and self.overlap == "on":
-            raise refusal("overlap", after, config, transport, OVERLAPPING)
-        shared = f"on ({'asked for; ' * (self.shared_step == 'on')}parameters live once for all workers, each of which steps its part)"
-        overlapped = f"on ({'asked for; ' * (self.overlap == 'on')}{len(self.buckets(facts, config))} buckets, the last parameters' first)"
-        return {
-            "shared_step": f"off ({alone})" if alone else shared,
-            "overlap": f"off ({after})" if after else overlapped,
-        }
-
-    def links(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        if not self.unshared(facts, config.workers, transport):
-            return [self.shared_link(facts, config.workers, bytes_for, transport)]
-        buckets = self.buckets(facts, config) if not self.unoverlapped(facts, config, transport) else []
-        steps = config.total_steps(facts.train_examples)
-        plan = self.among(facts, config.workers, bytes_for, transport, steps, buckets[:-1])
-        return [plan] if plan else []
 
     def among(
         self,
@@ -286,36 +245,6 @@ class AllReduce(Pattern):
         trained = [p for p in facts.params if p.trainable]
         return [replace(group, nbytes=group.nbytes + sum(p.nbytes for p in trained) + 2 * LINE * len(trained))]
 
-    def writer_for(self, rank: int) -> int:
-        return rank if self.compress != NONE or self.combine.robust else 0
-
-    def keeps(self, workers: int) -> list[Kept]:
-        if self.combine.robust and workers > 1:
-            joined = f"the momenta of the {workers} workers are joined: the optimizer goes on with their mean"
-            return [Kept(HELD_BACK, f"momentum of {workers}{' clipped' * self.clips}", joined)]
-        if self.compress == NONE or workers == 1:
-            return []
-        of = "clipped gradients" if self.clips else "gradients"  # of the former the momentum stays with the optimizer
-        return [Kept(HELD_BACK, f"{self.compress} of {of}", parse(self.compress).dropped("gradients"))]
-
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        parts = 1 if self.unshared(facts, workers, transport) else workers
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
-        copies = 1 if workers == 1 else 2  # autograd's and the flat buffers'
-        compressed = self.compress != NONE and workers > 1
-        kept = {"error feedback": CompressionPlan(self.compress, facts).kept_bytes()} if compressed else {}
-        return (
-            kept
-            | {
-                "parameters": sum(p.nbytes for p in facts.params) - trained + trained // parts,
-                "gradients": copies * trained,
-                "optimizer": facts.optimizer_bytes // parts,
-                "activations": facts.activation_bytes // self.accumulate,
-                "buffers": sum(b.nbytes for b in facts.buffers),
-            }
-            | ({"each worker's gradient": 3 * workers * trained} if self.combine.robust and workers > 1 else {})
-        )
-
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
         if facts.running:
@@ -347,3 +276,103 @@ class AllReduce(Pattern):
         if frozen := sum(not p.trainable for p in facts.params):
             result.append(f"{frozen} frozen parameter(s): not exchanged, not optimised")
         return result
+
+    @property
+    def costs(self) -> AllReduceCosts:
+        return AllReduceCosts(self)
+
+    @property
+    def recovery(self) -> AllReduceRecovery:
+        return AllReduceRecovery(self)
+
+    @property
+    def resolver(self) -> AllReduceResolver:
+        return AllReduceResolver(self)
+
+
+class AllReduceCosts(CostModel[AllReduce]):
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        pattern = self.pattern
+        if not pattern.unshared(facts, config.workers, transport):
+            return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
+        buckets = pattern.buckets(facts, config) if not pattern.unoverlapped(facts, config, transport) else []
+        steps = config.total_steps(facts.train_examples)
+        plan = pattern.among(facts, config.workers, bytes_for, transport, steps, buckets[:-1])
+        return [plan] if plan else []
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        parts = 1 if pattern.unshared(facts, workers, transport) else workers
+        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        copies = 1 if workers == 1 else 2  # autograd's and the flat buffers'
+        compressed = pattern.compress != NONE and workers > 1
+        kept = {"error feedback": CompressionPlan(pattern.compress, facts).kept_bytes()} if compressed else {}
+        return (
+            kept
+            | {
+                "parameters": sum(p.nbytes for p in facts.params) - trained + trained // parts,
+                "gradients": copies * trained,
+                "optimizer": facts.optimizer_bytes // parts,
+                "activations": facts.activation_bytes // pattern.accumulate,
+                "buffers": sum(b.nbytes for b in facts.buffers),
+            }
+            | ({"each worker's gradient": 3 * workers * trained} if pattern.combine.robust and workers > 1 else {})
+        )
+
+
+class AllReduceRecovery(Recovery[AllReduce]):
+    def byzantine_tolerance(self, config: Config) -> int:
+        return self.pattern.combine.bears(config.workers)
+
+    def writer_for(self, rank: int) -> int:
+        return rank if self.pattern.compress != NONE or self.pattern.combine.robust else 0
+
+    def extra_state(self, workers: int) -> list[Kept]:
+        pattern = self.pattern
+        if pattern.combine.robust and workers > 1:
+            joined = f"the momenta of the {workers} workers are joined: the optimizer goes on with their mean"
+            return [Kept(HELD_BACK, f"momentum of {workers}{' clipped' * pattern.resolver.clips_gradients}", joined)]
+        if pattern.compress == NONE or workers == 1:
+            return []
+        of = (
+            "clipped gradients" if pattern.resolver.clips_gradients else "gradients"
+        )  # of the former the momentum stays with the optimizer
+        return [Kept(HELD_BACK, f"{pattern.compress} of {of}", parse(pattern.compress).dropped("gradients"))]
+
+
+class AllReduceResolver(OptionResolver[AllReduce]):
+    @property
+    def needs_momentum(self) -> bool:
+        pattern = self.pattern
+        if pattern.combine.robust or pattern.compress == AUTO:
+            return True
+        return pattern.compress != NONE and parse(pattern.compress).takes_momentum
+
+    @property
+    def clips_gradients(self) -> bool:
+        return self.pattern.clip_norm is not None
+
+    def resolved(self, facts: Facts, config: Config) -> AllReduce:
+        """Who is to lie has to send something."""
+        return self.pattern.alone() if config.attackers else self.pattern
+
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        pattern = self.pattern
+        if config.workers == 1:
+            return {}
+        alone, after = (
+            pattern.unshared(facts, config.workers, transport),
+            pattern.unoverlapped(facts, config, transport),
+        )
+        if alone and pattern.shared_step == "on":
+            raise refusal("shared_step", alone, config, transport, SHARING)
+        if after and pattern.overlap == "on":
+            raise refusal("overlap", after, config, transport, OVERLAPPING)
+        shared = f"on ({'asked for; ' * (pattern.shared_step == 'on')}parameters live once for all workers, each of which steps its part)"
+        overlapped = f"on ({'asked for; ' * (pattern.overlap == 'on')}{len(pattern.buckets(facts, config))} buckets, the last parameters' first)"
+        return {
+            "shared_step": f"off ({alone})" if alone else shared,
+            "overlap": f"off ({after})" if after else overlapped,
+        }

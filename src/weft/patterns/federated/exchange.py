@@ -10,7 +10,7 @@ from torch import Tensor
 from weft.comm.link import Link
 from weft.config import FIRST_PART
 from weft.errors import TaskError
-from weft.patterns.base import CLIENTS, OWN, PAST, SERVED, UNSENT
+from weft.patterns.aspects import CLIENTS, OWN, PAST, SERVED, UNSENT
 from weft.patterns.federated.aggregation import combine_robustly
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica

@@ -20,7 +20,7 @@ FORECAST = 1000  # rounds that are played beforehand to tell how long all take, 
 
 def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     """What the run would take on such devices."""
-    number = options.updates(facts, config)
+    number = options.workload.total_updates(facts, config)
     tally, seconds = foretold(options, facts, config)
     part, dropped = number / tally.rounds, tally.dropped
     asked, most = tally.reported + dropped.total(), tally.times.max() * part * moved(options, facts)[1] / 1e6
@@ -40,7 +40,7 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
 
 
 def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> list[Round]:
-    return list(islice(calendar(options, facts, config), min(options.updates(facts, config), FORECAST)))
+    return list(islice(calendar(options, facts, config), min(options.workload.total_updates(facts, config), FORECAST)))
 
 
 def foretold(options: FederatedOptions, facts: Facts, config: Config) -> tuple[Tally, float]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
@@ -29,12 +29,27 @@ import numpy as np
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.data.partition import parse as parse_partitioner
 from weft.errors import ConfigError, Incompatible, TaskError
-from weft.patterns.base import CLIENTS, OWN, PAST, SERVED, SET_BY_STEPS, UNSENT, Group, Kept, Role, tail_numel
+from weft.patterns.aspects import (
+    CLIENTS,
+    OWN,
+    PAST,
+    SERVED,
+    UNSENT,
+    Capabilities,
+    CostModel,
+    Kept,
+    OptionResolver,
+    Recovery,
+    Workload,
+    tail_numel,
+)
+from weft.patterns.base import Group, Role
 from weft.patterns.facts import Facts
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
 from weft.patterns.federated.rounds import mean_stragglers, moved
-from weft.patterns.federated.settings import DEALT, FederatedOptions
+from weft.patterns.federated.settings import DEALT, ROUNDS, FederatedOptions
+from weft.patterns.option_checks import SET_BY_STEPS
 from weft.patterns.report_sections import Section
 from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.plan import LinkPlan
@@ -52,10 +67,12 @@ IN_MEMORY_BYTES = 1 << 30  # of what a worker's clients keep; what is beyond lie
 @dataclass(frozen=True)
 class Federated(FederatedOptions):
     name: ClassVar[str] = "federated"
-    step_reads: ClassVar[tuple[str, ...]] = ("calls", "loss")
     worker: ClassVar[str] = "weft.patterns.federated.worker"
     preflight: ClassVar[str] = "weft.patterns.federated.preflight"
     tier: ClassVar[Literal["beta"]] = "beta"
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        step_may_read=("calls", "loss"), supports_robust_aggregation=True
+    )
     summary: ClassVar[str] = (
         "federated learning, simulated: clients train on their own examples, a server joins them; data that may not move"
     )
@@ -67,29 +84,9 @@ class Federated(FederatedOptions):
         "how combined": "mean weighted by examples, then a step of the server's optimizer",
     }
 
-    bears_liars: ClassVar[bool] = True
-
     def roles(self, workers: int) -> tuple[Role, ...]:
         does = "simulates its share of the clients, and holds a copy of the server"
-        return (self.trains(workers, does),)
-
-    def left_open(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
-        """To how many clients examples are dealt, where neither the user nor the task tells."""
-        dealt = parse_partitioner(partition).fixed
-        if self.clients or (getattr(task, "client_of", None) is not None and not dealt):
-            return {}, ""
-        clients = max(DEALT, self.sample, self.buffer)
-        how = f"as --partition {partition} says" if dealt else "at random"
-        return {"clients": clients}, (
-            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N sets another number"
-        )
-
-    def shares(self, workers: int) -> int:
-        """A client's batch is its own: no worker has a part of it."""
-        return 1
-
-    def share_of(self, rank: int, workers: int) -> int:
-        return 0
+        return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
         prefixes = ["", "worst_"] if facts.judged else [""]
@@ -147,52 +144,13 @@ class Federated(FederatedOptions):
                 f"{config.workers} workers cannot share the {self.drawn(num)} clients of a round: use {self.drawn(num)} workers at most."
             )
 
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return "clients step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         (group,) = super().groups(facts, workers)
         nbytes = group.nbytes * (1 + self.corrects)
         return [Group(group.name, group.members, nbytes)]
-
-    def links(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        if config.workers == 1:
-            return []
-        trained = sum(facts.gradient_bytes.values())
-        tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
-        each = trained * self.drawn(len(facts.clients)) * self.combine.robust
-        nbytes = bytes_for(trained * (1 + self.corrects) + facts.running_bytes + tail + each, config.workers)
-        what = "the sum of each worker's client updates" + ", and of their corrections" * self.corrects
-        return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
-
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
-        kept = 2 if self.server.rule != "sgd" else int(self.server.momentum > 0)
-        rows = 1 if self.unstacked(facts, self.rounds or FEW) else -(-self.rows(facts) // workers)
-        result = {
-            "parameters": sum(p.nbytes for p in facts.params) + trained,  # where clients begin, and where one is
-            "gradients": trained + trained * (workers > 1),  # in sum, of this worker and of all
-            "optimizer": kept * trained,
-            "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer_bytes + facts.activation_bytes),
-            "buffers": 2 * sum(b.nbytes for b in facts.buffers),
-        }
-        if self.combine.robust:
-            result["client updates"] = 3 * trained * self.drawn(len(facts.clients))
-        played = -(-len(facts.clients) // workers)
-        if self.buffer:  # versions of the server's parameters with which clients are still under way
-            under_way = self.under_way(len(facts.clients))
-            result["versions"] = trained * min(under_way, 3 * -(-under_way // self.buffer))
-        if self.corrects:
-            result["corrections"] = trained * (3 + 2 * rows) + min(trained * played, IN_MEMORY_BYTES)
-        if self.leaves_unsent:
-            large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
-            result["unsent"] = min(large * played, IN_MEMORY_BYTES)
-        if self.personal.stays:
-            own = sum(p.nbytes for p in facts.params if p.name in facts.own) if self.personal.parts else trained
-            result["clients' own"] = min((own + facts.running_bytes) * played, IN_MEMORY_BYTES)
-        return result
 
     def unstacked(self, facts: Facts, rounds: int) -> str:
         """Why clients are trained one after the other in a run of so many; empty: side by side."""
@@ -214,24 +172,6 @@ class Federated(FederatedOptions):
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
         return max(1, min(self.drawn(len(facts.clients)), STACK_BYTES // max(1, each)))
 
-    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        sizes = sorted(facts.clients)
-        of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
-        alone = self.unstacked(facts, self.updates(facts, config))
-        if alone and self.stack == "on":
-            raise Incompatible(
-                f"stack=on cannot be: {alone}. Leave it out: clients are then trained one after the other."
-            )
-        own = {"personal": f"{self.personal}: {', '.join(facts.own)}"} if self.personal.parts else {}
-        if self.devices:
-            own["devices"] = forecast(self, facts, config)
-        name = "round" if not self.buffer else f"step of the server, {self.under_way(len(sizes))} under way"
-        return own | {
-            "algorithm": self.algorithm,
-            "clients": f"{self.drawn(len(sizes))} of {len(sizes)} in a {name} ({of})",
-            "stack": f"off ({alone})" if alone else f"on (up to {self.rows(facts)} clients are trained side by side)",
-        }
-
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = moved(self, facts)
         result = [f"deployed, a client of a round would receive {received:,} bytes and send {sent:,}"]
@@ -248,35 +188,168 @@ class Federated(FederatedOptions):
             result.append(f"{frozen} frozen parameter(s): neither sent nor trained")
         return result
 
+    def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
+        return sections(self, events)
+
     @property
-    def leaves(self) -> str:
-        if self.personal.parts:
-            return f"with personal={self.personal.rule} a part of it stays with each client, and the server never trained its own: use personal=tune or ditto"
+    def costs(self) -> FederatedCosts:
+        return FederatedCosts(self)
+
+    @property
+    def workload(self) -> FederatedWorkload:
+        return FederatedWorkload(self)
+
+    @property
+    def recovery(self) -> FederatedRecovery:
+        return FederatedRecovery(self)
+
+    @property
+    def resolver(self) -> FederatedResolver:
+        return FederatedResolver(self)
+
+
+class FederatedCosts(CostModel[Federated]):
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        pattern = self.pattern
+        if config.workers == 1:
+            return []
+        trained = sum(facts.gradient_bytes.values())
+        tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
+        each = trained * pattern.drawn(len(facts.clients)) * pattern.combine.robust
+        nbytes = bytes_for(trained * (1 + pattern.corrects) + facts.running_bytes + tail + each, config.workers)
+        what = "the sum of each worker's client updates" + ", and of their corrections" * pattern.corrects
+        return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
+        rows = 1 if pattern.unstacked(facts, pattern.rounds or FEW) else -(-pattern.rows(facts) // workers)
+        result = {
+            "parameters": sum(p.nbytes for p in facts.params) + trained,  # where clients begin, and where one is
+            "gradients": trained + trained * (workers > 1),  # in sum, of this worker and of all
+            "optimizer": kept * trained,
+            "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer_bytes + facts.activation_bytes),
+            "buffers": 2 * sum(b.nbytes for b in facts.buffers),
+        }
+        if pattern.combine.robust:
+            result["client updates"] = 3 * trained * pattern.drawn(len(facts.clients))
+        played = -(-len(facts.clients) // workers)
+        if pattern.buffer:  # versions of the server's parameters with which clients are still under way
+            under_way = pattern.under_way(len(facts.clients))
+            result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
+        if pattern.corrects:
+            result["corrections"] = trained * (3 + 2 * rows) + min(trained * played, IN_MEMORY_BYTES)
+        if pattern.leaves_unsent:
+            large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
+            result["unsent"] = min(large * played, IN_MEMORY_BYTES)
+        if pattern.personal.stays:
+            own = sum(p.nbytes for p in facts.params if p.name in facts.own) if pattern.personal.parts else trained
+            result["clients' own"] = min((own + facts.running_bytes) * played, IN_MEMORY_BYTES)
+        return result
+
+
+class FederatedWorkload(Workload[Federated]):
+    def num_local_batches(self, workers: int) -> int:
+        """A client's batch is its own: no worker has a part of it."""
+        return 1
+
+    def local_batch_of(self, rank: int, workers: int) -> int:
+        return 0
+
+    @property
+    def num_clients(self) -> int | None:
+        return self.pattern.clients
+
+    @property
+    def fixed_updates(self) -> int | None:
+        return self.pattern.rounds or None
+
+    def examples_per_update(self, facts: Facts, config: Config) -> float:
+        each = [self.pattern.examples_of(n, config.batch) for n in facts.clients]
+        return self.pattern.drawn(len(each)) * sum(each) / len(each)
+
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
+        """A client's last, smaller batch is counted by its examples."""
+        return updates * self.examples_per_update(facts, config) / examples
+
+
+class FederatedRecovery(Recovery[Federated]):
+    @property
+    def why_model_incomplete(self) -> str:
+        if self.pattern.personal.parts:
+            return f"with personal={self.pattern.personal.rule} a part of it stays with each client, and the server never trained its own: use personal=tune or ditto"
         return ""
 
     def writer_for(self, rank: int) -> int:
-        return rank if self.each_keeps else 0
+        return rank if self.pattern.each_keeps else 0
 
-    def keeps(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[Kept]:
+        pattern = self.pattern
         result = []
-        if self.server.remembers:
-            result.append(Kept(SERVED, self.server.rule, "the state of the server's optimizer is dropped"))
-        if self.buffer:
-            what = f"{self.buffer} of {self.sample} of {self.clients}, {self.devices!r}"
+        if pattern.server.remembers:
+            result.append(Kept(SERVED, pattern.server.rule, "the state of the server's optimizer is dropped"))
+        if pattern.buffer:
+            what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
             result.append(Kept(PAST, what, "what clients under way had begun with is dropped: they begin anew"))
-        if self.corrects:
-            what = f"{'SCAFFOLD' if self.control else 'FedDyn'} of {self.clients}"
-            result.append(Kept(CLIENTS, what, f"what {self.corrected} keeps for each client is dropped"))
-        if self.personal.stays:
-            what = f"{self.personal.rule} of {self.clients}"
-            result.append(Kept(OWN, what, f"what {self.personal} has for each client is dropped"))
-        if self.leaves_unsent:
-            what = f"{self.compress} of {self.clients}"
-            result.append(Kept(UNSENT, what, parse(self.compress).dropped("client updates")))
+        if pattern.corrects:
+            what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
+            result.append(Kept(CLIENTS, what, f"what {pattern.corrected} keeps for each client is dropped"))
+        if pattern.personal.stays:
+            what = f"{pattern.personal.rule} of {pattern.clients}"
+            result.append(Kept(OWN, what, f"what {pattern.personal} has for each client is dropped"))
+        if pattern.leaves_unsent:
+            what = f"{pattern.compress} of {pattern.clients}"
+            result.append(Kept(UNSENT, what, parse(pattern.compress).dropped("client updates")))
         return result
 
-    def sections(self, events: Iterable[Event]) -> Sequence[Section]:
-        return sections(self, events)
+
+class FederatedResolver(OptionResolver[Federated]):
+    def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
+        """To how many clients examples are dealt, where neither the user nor the task tells."""
+        pattern = self.pattern
+        dealt = parse_partitioner(partition).fixed
+        if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
+            return {}, ""
+        clients = max(DEALT, pattern.sample, pattern.buffer)
+        how = f"as --partition {partition} says" if dealt else "at random"
+        return {"clients": clients}, (
+            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N sets another number"
+        )
+
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        pattern = self.pattern
+        sizes = sorted(facts.clients)
+        of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
+        alone = pattern.unstacked(facts, pattern.workload.total_updates(facts, config))
+        if alone and pattern.stack == "on":
+            raise Incompatible(
+                f"stack=on cannot be: {alone}. Leave it out: clients are then trained one after the other."
+            )
+        own = {"personal": f"{pattern.personal}: {', '.join(facts.own)}"} if pattern.personal.parts else {}
+        if pattern.devices:
+            own["devices"] = forecast(pattern, facts, config)
+        name = "round" if not pattern.buffer else f"step of the server, {pattern.under_way(len(sizes))} under way"
+        return own | {
+            "algorithm": pattern.algorithm,
+            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} in a {name} ({of})",
+            "stack": f"off ({alone})"
+            if alone
+            else f"on (up to {pattern.rows(facts)} clients are trained side by side)",
+        }
+
+    def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
+        pattern = self.pattern
+        if pattern.workload.total_updates(facts, config) >= ROUNDS:
+            return {}
+        sample, batches = min(pattern.drawn(len(facts.clients)), ROUNDS), config.total_steps(facts.train_examples)
+        drawn: dict[str, Any] = {"sample": sample} if sample < len(facts.clients) else {}
+        shorter = replace(pattern, **drawn)
+        if shorter.workload.total_updates(facts, config) >= ROUNDS:
+            return drawn
+        return drawn | {"local_steps": max(1, batches // (ROUNDS * sample))}
 
 
 def factors(

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import ALONE, AUTO, NONE, parse
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.base import Pattern
-from weft.patterns.facts import Facts
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 
 if TYPE_CHECKING:
-    from weft.config import Config
+    pass
 
 DEALT = 10  # clients, where nobody says how many
 ROUNDS = 10  # of a run, at the least, where nobody says how much clients train in one
@@ -176,14 +175,6 @@ class FederatedOptions(Pattern):
                 raise ConfigError(f"{name}={strength} is not possible: 0 (none) or a positive number, such as 0.01.")
 
     @property
-    def deals(self) -> int | None:
-        return self.clients
-
-    @property
-    def length(self) -> int | None:
-        return self.rounds or None
-
-    @property
     def corrects(self) -> bool:
         """Clients keep what corrects them from round to round."""
         return self.control or self.dynamic > 0
@@ -210,24 +201,6 @@ class FederatedOptions(Pattern):
         """How many it draws in these steps; 0: in all."""
         passes, more = divmod(steps or self.steps_of(examples, batch), -(-examples // batch))
         return passes * examples + more * batch
-
-    def examples_per_update(self, facts: Facts, config: Config) -> float:
-        each = [self.examples_of(n, config.batch) for n in facts.clients]
-        return self.drawn(len(each)) * sum(each) / len(each)
-
-    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """A client's last, smaller batch is counted by its examples."""
-        return updates * self.examples_per_update(facts, config) / examples
-
-    def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
-        if self.updates(facts, config) >= ROUNDS:
-            return {}
-        sample, batches = min(self.drawn(len(facts.clients)), ROUNDS), config.total_steps(facts.train_examples)
-        drawn: dict[str, Any] = {"sample": sample} if sample < len(facts.clients) else {}
-        shorter = replace(self, **drawn)
-        if shorter.updates(facts, config) >= ROUNDS:
-            return drawn
-        return drawn | {"local_steps": max(1, batches // (ROUNDS * sample))}
 
     @property
     def corrected(self) -> str:

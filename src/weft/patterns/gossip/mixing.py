@@ -17,7 +17,7 @@ from weft.comm.link import SoloLink, tell_all
 from weft.config import part_of
 from weft.data.sampler import Draw
 from weft.errors import CommError, TaskError
-from weft.patterns.base import OWN
+from weft.patterns.aspects import OWN
 from weft.patterns.gossip.compressed_mixing import CompressedMixing, large_ones
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
 from weft.patterns.gossip.outer_step import OuterStep

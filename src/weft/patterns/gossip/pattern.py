@@ -26,7 +26,16 @@ from weft.codecs.spec import parse as parse_codec
 from weft.codecs.spec import usages as usages_of_codecs
 from weft.comm.link import WORLD
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import INNER, OWN, Group, Kept, Pattern, Role, check_accumulate, check_autocast, check_clip_norm
+from weft.patterns.aspects import (
+    INNER,
+    OWN,
+    Capabilities,
+    CostModel,
+    Kept,
+    OptionResolver,
+    Recovery,
+)
+from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.gossip.graph import (
     AGREED,
@@ -41,6 +50,7 @@ from weft.patterns.gossip.graph import (
     usages,
 )
 from weft.patterns.gossip.report import about_peers
+from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.plan import LinkPlan
@@ -61,12 +71,14 @@ class Gossip(Pattern):
     name: ClassVar[str] = "gossip"
     worker: ClassVar[str] = "weft.patterns.gossip.worker"
     tier: ClassVar[Literal["beta"]] = "beta"
-    beside_step: ClassVar[tuple[str, ...]] = ("model",)
-    step_reads: ClassVar[tuple[str, ...]] = ("calls", "loss")
-    keeps_attributes: ClassVar[bool] = True
-    meets: ClassVar[bool] = True
-    bears_liars: ClassVar[bool] = True
-    grows: ClassVar[bool] = True
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        step_may_write=("model",),
+        step_may_read=("calls", "loss"),
+        saves_attributes=True,
+        has_peer_collectives=True,
+        supports_robust_aggregation=True,
+        is_elastic=True,
+    )
     summary: ClassVar[str] = (
         "decentralised training: peers mix their models with neighbours in a graph; no server, few bytes"
     )
@@ -165,17 +177,12 @@ class Gossip(Pattern):
     def roles(self, workers: int) -> tuple[Role, ...]:
         does = "holds a model of its own, trains on its share of each batch, mixes with its neighbours"
         if workers == 1 or self.graph.startswith("file:"):  # the others could not choose whom to talk to instead
-            return (self.trains(workers, does),)
+            return (self.worker_role(workers, does),)
         entry = "weft.patterns.gossip.membership:take_part"
         return (Role("worker", workers, entry, does, spared=True, returns=True, imports=(self.worker,)),)
 
     def graph_of(self, workers: int, config: Config) -> Graph:
         return make_graph(self.chosen_graph, workers, config.seed)
-
-    def left_open(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
-        """The whole path of a graph's file: a resume may start elsewhere."""
-        path = parse(self.chosen_graph).path
-        return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
 
     def among(self, peers: int) -> Gossip:
         """As so many go on with it, after some have come or gone."""
@@ -235,38 +242,11 @@ class Gossip(Pattern):
                 "-o graph=complete, more --workers, or a smaller combine.f."
             )
 
-    def liars_borne(self, config: Config) -> int:
-        """Wherever in the graph they stand."""
-        return self.combine.bears(self.graph_of(config.workers, config).fewest)
-
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return "gossip's peers step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
-
-    def period(self, facts: Facts, config: Config) -> int:
-        return self.every
-
-    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
-        return 1 / self.every
-
-    @property
-    def clips(self) -> bool:
-        return self.clip_norm is not None
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return [Group(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
-
-    def writer_for(self, rank: int) -> int:
-        return rank
-
-    def keeps(self, workers: int) -> list[Kept]:
-        if workers == 1:
-            return []
-        joined = f"the optimizers of the {workers} peers are joined: all begin with the mean of their states"
-        apart = f"all go on from the mean of the {workers} peers' models"
-        return [
-            Kept(INNER, f"{workers} of 1", joined),
-            Kept(OWN, f"peers {workers} {self.rule} {self.compress} {self.outer}", apart),
-        ]
 
     def mixed_bytes(self, facts: Facts) -> int:
         """What a peer sends to a neighbour in a round."""
@@ -275,49 +255,7 @@ class Gossip(Pattern):
             trained = CompressionPlan(self.compress, facts, of_gradients=False).payload_bytes()
         return trained * (2 if self.rule == "tracking" else 1) + facts.running_bytes
 
-    def links(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        workers = config.workers
-        if workers == 1:
-            return []
-        graph, once = self.graph_of(workers, config), self.mixed_bytes(facts)
-        tail = 8 * (1 + graph.rounds_to_hear)
-        mean, most = graph.sent
-        partners = f"{most} neighbour{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbours on average"
-        often = "each step" if self.every == 1 else f"every {self.every} steps"
-        what = f"parameters, {once:,} bytes to {partners} {often}; at evaluations and saves the mean of all"
-        if self.rule == "adpsgd":  # an offer and its answer take two steps at least
-            mean, tail = min(2, self.every) * (workers - 1) / workers, 0
-            what = f"parameters, {once:,} bytes to a neighbour whenever both are ready; at evaluations and saves the mean of all"
-        total = config.total_steps(facts.train_examples)
-        means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
-        return [
-            LinkPlan(
-                members=f"neighbours in the graph {self.chosen_graph}, of {workers} peers",
-                transport=transport,
-                bytes_per_step=round(
-                    (1 - self.drop) * mean * (once + tail) / self.every + means * bytes_for(once, workers) / total
-                ),
-                what=what,
-            )
-        ]
-
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
-        result = {
-            "parameters": sum(p.nbytes for p in facts.params),
-            "gradients": trained,
-            "optimizer": facts.optimizer_bytes,
-            "activations": facts.activation_bytes // self.accumulate,
-        }
-        if workers > 1:
-            copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[self.rule]
-            copies += 2 * (self.compress != NONE) + 2 * (self.outer != Outer())
-            result["mixing"] = copies * trained
-        return result
-
-    def sections(self, events: Iterable[Event]) -> Sequence[Section]:
+    def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         return about_peers(self.chosen_graph, events)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
@@ -335,7 +273,7 @@ class Gossip(Pattern):
             result = ["nobody waits: a peer that falls behind skips batches, and `skipped` tells which part of all was"]
         if self.combine.robust:
             result.append(
-                f"combined by {self.combine}, which bears {self.liars_borne(config)} among the neighbours of each peer"
+                f"combined by {self.combine}, which bears {self.recovery.byzantine_tolerance(config)} among the neighbours of each peer"
             )
         if self.drop:
             result.append(
@@ -358,3 +296,98 @@ class Gossip(Pattern):
         )
         result.append(f"Ctrl-C takes effect {when} (twice: at once)")
         return result
+
+    @property
+    def costs(self) -> GossipCosts:
+        return GossipCosts(self)
+
+    @property
+    def recovery(self) -> GossipRecovery:
+        return GossipRecovery(self)
+
+    @property
+    def resolver(self) -> GossipResolver:
+        return GossipResolver(self)
+
+
+class GossipCosts(CostModel[Gossip]):
+    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
+        return 1 / self.pattern.every
+
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        pattern = self.pattern
+        workers = config.workers
+        if workers == 1:
+            return []
+        graph, once = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
+        tail = 8 * (1 + graph.rounds_to_hear)
+        mean, most = graph.sent
+        partners = f"{most} neighbour{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbours on average"
+        often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"
+        what = f"parameters, {once:,} bytes to {partners} {often}; at evaluations and saves the mean of all"
+        if pattern.rule == "adpsgd":  # an offer and its answer take two steps at least
+            mean, tail = min(2, pattern.every) * (workers - 1) / workers, 0
+            what = f"parameters, {once:,} bytes to a neighbour whenever both are ready; at evaluations and saves the mean of all"
+        total = config.total_steps(facts.train_examples)
+        means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
+        return [
+            LinkPlan(
+                members=f"neighbours in the graph {pattern.chosen_graph}, of {workers} peers",
+                transport=transport,
+                bytes_per_step=round(
+                    (1 - pattern.drop) * mean * (once + tail) / pattern.every + means * bytes_for(once, workers) / total
+                ),
+                what=what,
+            )
+        ]
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        result = {
+            "parameters": sum(p.nbytes for p in facts.params),
+            "gradients": trained,
+            "optimizer": facts.optimizer_bytes,
+            "activations": facts.activation_bytes // pattern.accumulate,
+        }
+        if workers > 1:
+            copies = {"atc": 1, "dpsgd": 1, "tracking": 3, "push-sum": 2, "adpsgd": 3}[pattern.rule]
+            copies += 2 * (pattern.compress != NONE) + 2 * (pattern.outer != Outer())
+            result["mixing"] = copies * trained
+        return result
+
+
+class GossipRecovery(Recovery[Gossip]):
+    def byzantine_tolerance(self, config: Config) -> int:
+        """Wherever in the graph they stand."""
+        return self.pattern.combine.bears(self.pattern.graph_of(config.workers, config).fewest)
+
+    def sync_period(self, facts: Facts, config: Config) -> int:
+        return self.pattern.every
+
+    def writer_for(self, rank: int) -> int:
+        return rank
+
+    def extra_state(self, workers: int) -> list[Kept]:
+        pattern = self.pattern
+        if workers == 1:
+            return []
+        joined = f"the optimizers of the {workers} peers are joined: all begin with the mean of their states"
+        apart = f"all go on from the mean of the {workers} peers' models"
+        return [
+            Kept(INNER, f"{workers} of 1", joined),
+            Kept(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", apart),
+        ]
+
+
+class GossipResolver(OptionResolver[Gossip]):
+    def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
+        """The whole path of a graph's file: a resume may start elsewhere."""
+        path = parse(self.pattern.chosen_graph).path
+        return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
+
+    @property
+    def clips_gradients(self) -> bool:
+        return self.pattern.clip_norm is not None

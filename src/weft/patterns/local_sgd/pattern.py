@@ -21,7 +21,18 @@ from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.comm.link import WORLD
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.base import HELD_BACK, INNER, OUTER, Group, Kept, Pattern, Role, own_rows_numel
+from weft.patterns.aspects import (
+    HELD_BACK,
+    INNER,
+    OUTER,
+    Capabilities,
+    CostModel,
+    Kept,
+    OptionResolver,
+    Recovery,
+    own_rows_numel,
+)
+from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.patterns.training.optimizers.outer_optimizer import Outer
@@ -39,9 +50,9 @@ class LocalSGD(Pattern):
     name: ClassVar[str] = "localsgd"
     worker: ClassVar[str] = "weft.patterns.local_sgd.worker"
     tier: ClassVar[Literal["stable"]] = "stable"
-    beside_step: ClassVar[tuple[str, ...]] = ("model",)
-    step_reads: ClassVar[tuple[str, ...]] = ("calls", "loss")
-    keeps_attributes: ClassVar[bool] = True
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        step_may_write=("model",), step_may_read=("calls", "loss"), saves_attributes=True, auto_codecs=("bf16", "int8")
+    )
     summary: ClassVar[str] = (
         "workers train alone for some steps, then average (local SGD, SlowMo, DiLoCo): slow links, or uneven workers"
     )
@@ -55,7 +66,6 @@ class LocalSGD(Pattern):
     nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {
         "within": (("allreduce",), "the workers of an island must hold equal replicas after each step")
     }
-    auto_compress: ClassVar[tuple[str, ...]] = ("bf16", "int8")
 
     every: int | Literal["epoch"] = field(default=20, metadata={"doc": "steps between exchanges"})
     outer: Outer = field(default=Outer(), metadata={"doc": "what is done with the mean; or outer.lr= and so on"})
@@ -107,36 +117,19 @@ class LocalSGD(Pattern):
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         does = "holds the whole model, trains on its share of each batch, averages with the others now and then"
-        return (self.trains(workers, does),)
-
-    @property
-    def goes_by_rate(self) -> bool:
-        return self.start == "lr_drop"
+        return (self.worker_role(workers, does),)
 
     def begins(self, facts: Facts) -> int:
         """Updates made together before the workers part."""
         return self.start if self.start != "lr_drop" else facts.rate_drops_at or 0
 
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.begins(facts) >= steps:
             return ""
         return (
             f"from step {self.begins(facts) + 1} on localsgd's workers step by their own gradients (every={self.every}), "
             "which is another algorithm than one process's: check --pattern allreduce"
         )
-
-    def period(self, facts: Facts, config: Config) -> int:
-        return config.steps_per_epoch(facts.train_examples or 1) if self.every == "epoch" else self.every
-
-    def pauses_every(self, facts: Facts, config: Config) -> int:
-        """Workers average for a checkpoint, so it has to come where they do so anyway."""
-        period = self.period(facts, config)
-        shifts = self.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
-        return 0 if shifts else period
-
-    def fitting(self, facts: Facts, config: Config) -> dict[str, Any]:
-        total = config.total_steps(facts.train_examples)
-        return {"every": max(1, total // LEAST_ROUNDS)} if total < LEAST_ROUNDS * self.period(facts, config) else {}
 
     def check(self, facts: Facts, config: Config) -> None:
         self.within.check(facts, config)
@@ -149,7 +142,7 @@ class LocalSGD(Pattern):
             raise ConfigError(
                 "every=epoch needs a training set of known length, and this stream tells none: give a number."
             )
-        if self.goes_by_rate and facts.rate_drops_at is None:
+        if self.resolver.needs_lr_drop and facts.rate_drops_at is None:
             raise ConfigError(
                 f"start=lr_drop: in the {total} steps of this run the task's schedule never brings the learning rate to half of its "
                 "highest, so the workers would never part. Give a number of steps, start=N."
@@ -172,64 +165,9 @@ class LocalSGD(Pattern):
             ]
         return result
 
-    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
-        return self.rounds(facts, config) / config.total_steps(facts.train_examples)
-
-    def writer_for(self, rank: int) -> int:
-        return rank if self.compress != NONE else rank - rank % self.island
-
-    def keeps(self, workers: int) -> list[Kept]:
-        apart, kept = workers // self.island, []
-        if apart > 1:
-            who = "workers" if self.island == 1 else "islands"
-            joined = f"the optimizers of the {apart} {who} are joined: all begin with the mean of their states"
-            kept.append(Kept(INNER, f"{apart} of {self.island}", joined))
-        if self.outer.momentum:
-            kept.append(Kept(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
-        if self.compress != NONE and workers > 1:
-            kept.append(Kept(HELD_BACK, f"{self.compress} of deltas", parse(self.compress).dropped("parameter deltas")))
-        return kept
-
-    def links(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        result: list[LinkPlan] = []
-        workers, total = config.workers, config.total_steps(facts.train_examples)
-        if self.island > 1 and (inside := self.inner.among(facts, self.island, bytes_for, transport)):
-            islands = [f"{first}-{first + self.island - 1}" for first in range(0, workers, self.island)]
-            who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
-            apart = round(inside.bytes_per_step * (total - self.begins(facts)) / total)
-            result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=apart))
-        if workers == 1:
-            return result
-        running = facts.running_bytes
-        nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * own_rows_numel(workers)
-        once, rounds = bytes_for(nbytes, workers), self.rounds(facts, config)
-        if self.compress != NONE:
-            beside = running + 8 * own_rows_numel(workers)
-            once = CompressionPlan(self.compress, facts, of_gradients=False).bytes_sent(
-                beside, workers, bytes_for, transport
-            )
-        dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
-        how = f", compressed by {self.compress} but for small tensors" if self.compress != NONE else ""
-        what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
-        sent = once * rounds
-        if (begins := self.begins(facts)) and (together := self.inner.among(facts, workers, bytes_for, transport)):
-            what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes a step"
-            sent += together.bytes_per_step * begins
-        return [
-            *result,
-            LinkPlan(
-                members=f"all {workers} workers",
-                transport=transport,
-                bytes_per_step=round(sent / total),
-                what=what,
-            ),
-        ]
-
     def rounds(self, facts: Facts, config: Config) -> int:
         """How often the workers meet: a period after they part or last met; before an evaluation or a save; at the end."""
-        total, period = config.total_steps(facts.train_examples), self.period(facts, config)
+        total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
         count, step = 0, self.begins(facts)
         while step < total:
@@ -238,19 +176,10 @@ class LocalSGD(Pattern):
             count += 1
         return count
 
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        result = self.inner.alone().memory(facts, self.island, transport)
-        trained = sum(p.nbytes for p in facts.params if p.trainable)
-        if self.compress != NONE and workers > 1:
-            result["error feedback"] = CompressionPlan(self.compress, facts, of_gradients=False).kept_bytes()
-        if self.start and workers > 1:
-            result["gradients"] += trained  # flat buffers of all workers, beside those of the island
-        return result | {"last average": trained * (3 if self.outer.momentum else 2)}  # where from, delta, momentum
-
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
         if begins := self.begins(facts):
-            why = " (then the learning rate is half of its highest, or less)" if self.goes_by_rate else ""
+            why = " (then the learning rate is half of its highest, or less)" if self.resolver.needs_lr_drop else ""
             result.append(f"together, as allreduce, until step {begins}{why}; then apart")
         if facts.running:
             result.append(
@@ -266,7 +195,7 @@ class LocalSGD(Pattern):
             result.append(
                 "all workers train as one: averaging changes nothing, --pattern allreduce does the same and sends less"
             )
-        period = self.period(facts, config)
+        period = self.recovery.sync_period(facts, config)
         if self.begins(facts) + period > (total := config.total_steps(facts.train_examples)):
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
@@ -287,3 +216,115 @@ class LocalSGD(Pattern):
         """``within``, which can be no other pattern (``nests``)."""
         assert isinstance(self.within, AllReduce)
         return self.within
+
+    @property
+    def costs(self) -> LocalSGDCosts:
+        return LocalSGDCosts(self)
+
+    @property
+    def recovery(self) -> LocalSGDRecovery:
+        return LocalSGDRecovery(self)
+
+    @property
+    def resolver(self) -> LocalSGDResolver:
+        return LocalSGDResolver(self)
+
+
+class LocalSGDCosts(CostModel[LocalSGD]):
+    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
+        return self.pattern.rounds(facts, config) / config.total_steps(facts.train_examples)
+
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        pattern = self.pattern
+        result: list[LinkPlan] = []
+        workers, total = config.workers, config.total_steps(facts.train_examples)
+        if pattern.island > 1 and (inside := pattern.inner.among(facts, pattern.island, bytes_for, transport)):
+            islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
+            who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
+            apart = round(inside.bytes_per_step * (total - pattern.begins(facts)) / total)
+            result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=apart))
+        if workers == 1:
+            return result
+        running = facts.running_bytes
+        nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * own_rows_numel(workers)
+        once, rounds = bytes_for(nbytes, workers), pattern.rounds(facts, config)
+        if pattern.compress != NONE:
+            beside = running + 8 * own_rows_numel(workers)
+            once = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
+                beside, workers, bytes_for, transport
+            )
+        dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
+        how = f", compressed by {pattern.compress} but for small tensors" if pattern.compress != NONE else ""
+        what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
+        sent = once * rounds
+        if (begins := pattern.begins(facts)) and (
+            together := pattern.inner.among(facts, workers, bytes_for, transport)
+        ):
+            what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes a step"
+            sent += together.bytes_per_step * begins
+        return [
+            *result,
+            LinkPlan(
+                members=f"all {workers} workers",
+                transport=transport,
+                bytes_per_step=round(sent / total),
+                what=what,
+            ),
+        ]
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        result = pattern.inner.alone().costs.worker_memory(facts, pattern.island, transport)
+        trained = sum(p.nbytes for p in facts.params if p.trainable)
+        if pattern.compress != NONE and workers > 1:
+            result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
+        if pattern.start and workers > 1:
+            result["gradients"] += trained  # flat buffers of all workers, beside those of the island
+        return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # where from, delta, momentum
+
+
+class LocalSGDRecovery(Recovery[LocalSGD]):
+    def sync_period(self, facts: Facts, config: Config) -> int:
+        return (
+            config.steps_per_epoch(facts.train_examples or 1) if self.pattern.every == "epoch" else self.pattern.every
+        )
+
+    def pause_period(self, facts: Facts, config: Config) -> int:
+        """Workers average for a checkpoint, so it has to come where they do so anyway."""
+        period = self.sync_period(facts, config)
+        shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
+        return 0 if shifts else period
+
+    def writer_for(self, rank: int) -> int:
+        return rank if self.pattern.compress != NONE else rank - rank % self.pattern.island
+
+    def extra_state(self, workers: int) -> list[Kept]:
+        pattern = self.pattern
+        apart, kept = workers // pattern.island, []
+        if apart > 1:
+            who = "workers" if pattern.island == 1 else "islands"
+            joined = f"the optimizers of the {apart} {who} are joined: all begin with the mean of their states"
+            kept.append(Kept(INNER, f"{apart} of {pattern.island}", joined))
+        if pattern.outer.momentum:
+            kept.append(Kept(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
+        if pattern.compress != NONE and workers > 1:
+            kept.append(
+                Kept(HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas"))
+            )
+        return kept
+
+
+class LocalSGDResolver(OptionResolver[LocalSGD]):
+    @property
+    def needs_lr_drop(self) -> bool:
+        return self.pattern.start == "lr_drop"
+
+    def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
+        total = config.total_steps(facts.train_examples)
+        return (
+            {"every": max(1, total // LEAST_ROUNDS)}
+            if total < LEAST_ROUNDS * self.pattern.recovery.sync_period(facts, config)
+            else {}
+        )

@@ -10,7 +10,7 @@ from torch import nn
 from weft.codecs.spec import NONE
 from weft.comm.link import Link, SoloLink
 from weft.config import FIRST_PART, part_of
-from weft.patterns.base import OUTER_MOMENTUM, own_rows_numel
+from weft.patterns.aspects import OUTER_MOMENTUM, own_rows_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.exchange import Exchange, WorkerModel

@@ -17,7 +17,18 @@ import msgspec
 from weft.codecs.spec import NONE, parse
 from weft.config import Settled
 from weft.errors import ConfigError
-from weft.patterns.base import HELD_BACK, Group, Kept, Pattern, Role, check_clip_norm, differs_by
+from weft.patterns.aspects import (
+    HELD_BACK,
+    Capabilities,
+    CostModel,
+    Kept,
+    OptionResolver,
+    Placement,
+    Recovery,
+    Trials,
+    Workload,
+)
+from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.device_mesh import AXES, PIPELINE, TENSOR, Layout
 from weft.patterns.model_parallel.forecast import compatibility, plan_notes
@@ -38,6 +49,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     pair_name,
     pairs_of,
 )
+from weft.patterns.option_checks import check_clip_norm, differs_by
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
@@ -51,9 +63,8 @@ DEGREES = ("degree", "stages", "replicas", *AXES)  # options that count workers
 class SplitPattern(Pattern):
     worker: ClassVar[str] = "weft.patterns.model_parallel.worker"
     preflight: ClassVar[str] = "weft.patterns.model_parallel.preflight"
-    splits: ClassVar[bool] = True
-    on_gpus: ClassVar[bool] = False
     tier: ClassVar[Literal["beta"]] = "beta"
+    capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, supports_gpus=False)
 
     accumulate: int = field(
         default=1, kw_only=True, metadata={"doc": "micro-batches per step: less memory, same result"}
@@ -97,121 +108,31 @@ class SplitPattern(Pattern):
         """Compresses the gradients that copies of a part exchange."""
         return NONE
 
+    @property
+    def trial_mode(self) -> Trials:
+        return "never"
+
     def split(self, facts: Facts, workers: int) -> ModelSplit:
         layout = self.layout(workers)
         return ModelSplit(facts, layout, self.pipelined, self.codec, self.gathers_twice, self.accumulate)
 
-    # -- workers
-
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)
         holds = "its part of the model" if layout.world > layout.data else "the whole model"
-        return (self.trains(workers, f"holds {holds}, trains on its share of each batch"),)
-
-    def shares(self, workers: int) -> int:
-        return self.layout(workers).shares
-
-    def cuts_batches(self, workers: int) -> bool:
-        return super().cuts_batches(workers) or self.layout(workers).pipeline > 1
-
-    def has_microbatches(self, facts: Facts) -> bool:
-        return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)
-
-    def share_of(self, rank: int, workers: int) -> int:
-        return self.layout(workers).share_of(rank)
+        return (self.worker_role(workers, f"holds {holds}, trains on its share of each batch"),)
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return groups(self.split(facts, workers))
-
-    # -- the choice of a pipeline
 
     def chosen(self, facts: Facts, workers: int) -> Chosen | None:
         """Its pipeline, if it has one."""
         return self.split(facts, workers).chosen
 
-    def neighbours(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
-        layout, asked = self.layout(config.workers), self.pipelined
-        far = facts.between_hosts or any(fault.get("step") is None for fault in config.faults)
-        if layout.pipeline == 1 or not goes_by_link(facts, asked, layout.pipeline, far):
-            return {}
-        rows = layout.groups(PIPELINE)
-        return {pair_name(a, b): [(row[a], row[b]) for row in rows] for a, b in pairs_of(layout.pipeline)}
-
-    def settles(self, facts: Facts, workers: int) -> str:
-        if facts.pipeline is None:
-            return ""
-        asked, pipeline = self.pipelined, facts.pipeline
-        return (
-            f"{self.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, schedule={asked.schedule}, "
-            f"stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
-        )
-
-    def settle(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:
-        if facts.pipeline is None:
-            return facts
-        if kept is None:
-            chosen = choose(facts, self.pipelined, self.layout(workers).pipeline)
-            kept = Settled(
-                of=self.settles(facts, workers),
-                schedule=chosen.program.schedule,
-                stages_per_worker=chosen.program.stages_per_rank,
-                items=[len(items) for items in chosen.stages],
-                why=chosen.why,
-            )
-        return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=kept))
-
-    def contenders(self, facts: Facts, workers: int) -> list[Settled]:
-        if facts.pipeline is None or self.tries == "never":
-            return []
-        return contenders(facts, self.pipelined, self.layout(workers).pipeline, self.settles(facts, workers))
-
-    def name_of(self, contender: Settled) -> str:
-        return in_words(find(contender.schedule), contender.stages_per_worker)
-
-    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        if (chosen := self.chosen(facts, config.workers)) is None:
-            return {}
-        how = "auto" if self.pipelined.schedule == AUTO else "asked for"
-        return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
-
-    # -- what differs from one process
-
-    @property
-    def clips(self) -> bool:
-        return self.clip_norm is not None
-
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return differs_by(self.codec)
-
-    def writer_for(self, rank: int) -> int:
-        return rank if self.codec != NONE else 0
-
-    def keeps(self, workers: int) -> list[Kept]:
-        if self.codec == NONE:
-            return []
-        of = f"{self.codec} of gradients over {self.layout(workers)}, {self.pipelined}"
-        return [Kept(HELD_BACK, of, parse(self.codec).dropped("gradients"))]
-
-    # -- checks and plan
 
     def check(self, facts: Facts, config: Config) -> None:
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
-
-    def links(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
-        return link_plans(self.split(facts, config.workers), config, bytes_for, transport)
-
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        return worker_memory(self.split(facts, workers))
-
-    def predict(
-        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
-    ) -> StepPlan | None:
-        if not facts.step_s:
-            return None
-        halves = (
-            (half.split(facts, config.workers // 2), self.name, use) for half, use in self._halves(config.workers)
-        )
-        return step_plan(self.split(facts, config.workers), halves, bytes_for, transport, tried_s)
 
     def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
         """The same pattern with half of the workers on one of its axes, and the options that ask for it. None where that would leave a single worker."""
@@ -230,3 +151,127 @@ class SplitPattern(Pattern):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         return plan_notes.notes(self.split(facts, config.workers))
+
+    @property
+    def costs(self) -> SplitCosts:
+        return SplitCosts(self)
+
+    @property
+    def workload(self) -> SplitWorkload:
+        return SplitWorkload(self)
+
+    @property
+    def recovery(self) -> SplitRecovery:
+        return SplitRecovery(self)
+
+    @property
+    def resolver(self) -> SplitResolver:
+        return SplitResolver(self)
+
+    @property
+    def placement(self) -> SplitPlacement:
+        return SplitPlacement(self)
+
+
+class SplitCosts(CostModel[SplitPattern]):
+    def traffic(self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
+        return link_plans(self.pattern.split(facts, config.workers), config, bytes_for, transport)
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        return worker_memory(self.pattern.split(facts, workers))
+
+    def step_time(
+        self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, tried_s: float = 0.0
+    ) -> StepPlan | None:
+        pattern = self.pattern
+        if not facts.step_s:
+            return None
+        halves = (
+            (half.split(facts, config.workers // 2), pattern.name, use) for half, use in pattern._halves(config.workers)
+        )
+        return step_plan(pattern.split(facts, config.workers), halves, bytes_for, transport, tried_s)
+
+
+class SplitWorkload(Workload[SplitPattern]):
+    def num_local_batches(self, workers: int) -> int:
+        return self.pattern.layout(workers).shares
+
+    def splits_batches(self, workers: int) -> bool:
+        return super().splits_batches(workers) or self.pattern.layout(workers).pipeline > 1
+
+    def has_microbatches(self, facts: Facts) -> bool:
+        return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)
+
+    def local_batch_of(self, rank: int, workers: int) -> int:
+        return self.pattern.layout(workers).share_of(rank)
+
+
+class SplitRecovery(Recovery[SplitPattern]):
+    def writer_for(self, rank: int) -> int:
+        return rank if self.pattern.codec != NONE else 0
+
+    def extra_state(self, workers: int) -> list[Kept]:
+        pattern = self.pattern
+        if pattern.codec == NONE:
+            return []
+        of = f"{pattern.codec} of gradients over {pattern.layout(workers)}, {pattern.pipelined}"
+        return [Kept(HELD_BACK, of, parse(pattern.codec).dropped("gradients"))]
+
+
+class SplitResolver(OptionResolver[SplitPattern]):
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        if (chosen := self.pattern.chosen(facts, config.workers)) is None:
+            return {}
+        how = "auto" if self.pattern.pipelined.schedule == AUTO else "asked for"
+        return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
+
+    @property
+    def clips_gradients(self) -> bool:
+        return self.pattern.clip_norm is not None
+
+
+class SplitPlacement(Placement[SplitPattern]):
+    @property
+    def trial_mode(self) -> Trials:
+        return self.pattern.trial_mode
+
+    def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
+        layout, asked = self.pattern.layout(config.workers), self.pattern.pipelined
+        far = facts.between_hosts or any(fault.get("step") is None for fault in config.faults)
+        if layout.pipeline == 1 or not goes_by_link(facts, asked, layout.pipeline, far):
+            return {}
+        rows = layout.groups(PIPELINE)
+        return {pair_name(a, b): [(row[a], row[b]) for row in rows] for a, b in pairs_of(layout.pipeline)}
+
+    def key(self, facts: Facts, workers: int) -> str:
+        if facts.pipeline is None:
+            return ""
+        asked, pipeline = self.pattern.pipelined, facts.pipeline
+        return (
+            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, schedule={asked.schedule}, "
+            f"stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
+        )
+
+    def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:
+        if facts.pipeline is None:
+            return facts
+        if kept is None:
+            chosen = choose(facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline)
+            kept = Settled(
+                of=self.key(facts, workers),
+                schedule=chosen.program.schedule,
+                stages_per_worker=chosen.program.stages_per_rank,
+                items=[len(items) for items in chosen.stages],
+                why=chosen.why,
+            )
+        return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=kept))
+
+    def candidates(self, facts: Facts, workers: int) -> list[Settled]:
+        if facts.pipeline is None or self.trial_mode == "never":
+            return []
+        return contenders(
+            facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline, self.key(facts, workers)
+        )
+
+    def describe(self, contender: Settled) -> str:
+        return in_words(find(contender.schedule), contender.stages_per_worker)

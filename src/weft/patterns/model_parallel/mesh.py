@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from weft.codecs.spec import NONE
 from weft.errors import Incompatible
-from weft.patterns.base import Trials
+from weft.patterns.aspects import Trials
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import AXES, SEQUENCE, Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec
@@ -84,7 +84,7 @@ class Mesh(SplitPattern):
         return self.compress
 
     @property
-    def tries(self) -> Trials:
+    def trial_mode(self) -> Trials:
         return self.trial
 
     @property

@@ -7,11 +7,12 @@ of workers, each of which holds the whole model, so that gathering stays inside 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from weft.codecs.spec import NONE
 from weft.errors import ConfigError
+from weft.patterns.aspects import Capabilities
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, check_codec
@@ -20,7 +21,7 @@ from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, 
 @dataclass(frozen=True)
 class Sharded(SplitPattern):
     name: ClassVar[str] = "sharded"
-    step_reads: ClassVar[tuple[str, ...]] = ("calls",)
+    capabilities: ClassVar[Capabilities] = replace(SplitPattern.capabilities, step_may_read=("calls",))
     summary: ClassVar[str] = (
         "fully sharded data parallelism (FSDP): same result as one process; for models whose parameters, gradients and optimizer do not "
         "fit into one worker"

@@ -17,17 +17,17 @@ from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import (
+from weft.patterns.aspects import Capabilities, CostModel, OptionResolver, Recovery, Workload
+from weft.patterns.base import Group, Role
+from weft.patterns.facts import Facts
+from weft.patterns.option_checks import (
     OTHER_WRITES,
     SET_BY_STEPS,
     WRITE_IN_PLACE,
-    Group,
-    Role,
     check_accumulate,
     check_autocast,
     differs_by,
 )
-from weft.patterns.facts import Facts
 from weft.patterns.parameter_server import sharding
 from weft.patterns.parameter_server.report import about_lateness
 from weft.patterns.parameter_server.settings import ParameterServerOptions
@@ -59,9 +59,9 @@ LOST_CHANGE = (
 class ParameterServer(ParameterServerOptions):
     name: ClassVar[str] = "ps"
     tier: ClassVar[Literal["beta"]] = "beta"
-    grows: ClassVar[bool] = True
-    on_gpus: ClassVar[bool] = False
-    workers_step: ClassVar[bool] = False
+    capabilities: ClassVar[Capabilities] = Capabilities(
+        is_elastic=True, supports_gpus=False, workers_run_optimizer=False
+    )
     summary: ClassVar[str] = (
         "parameter server: servers hold and step the parameters, workers come and go; uneven workers, many workers"
     )
@@ -72,10 +72,6 @@ class ParameterServer(ParameterServerOptions):
         "what travels": "gradients up, parameters down",
         "how combined": "mean weighted by examples, stepped by the task's optimizer on the servers",
     }
-
-    @classmethod
-    def room_for(cls, workers: int) -> dict[str, Any]:
-        return {"num_shares": workers}
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         return (
@@ -96,28 +92,13 @@ class ParameterServer(ParameterServerOptions):
             ),
         )
 
-    def lead(self, workers: int) -> int:
+    def leader(self, workers: int) -> int:
         return workers
-
-    def shares(self, workers: int) -> int:
-        return self.num_shares or workers
-
-    def suited_to(self, facts: Facts, config: Config) -> ParameterServer:
-        if self.correction != AUTO:
-            return self
-        if self.staleness == 0 or self.start or self.patience or self.ahead:
-            return replace(self, correction="none")
-        keeps_earlier_values = not any(p.sparse for p in facts.params)  # at which `dc` and `ahead` look
-        if keeps_earlier_values and not facts.has_momentum:
-            return replace(self, correction="dc", patience=PATIENCE)
-        start = int(TOGETHER * self.updates(facts, config))
-        ahead = AHEAD if keeps_earlier_values else 0.0
-        return replace(self, correction="rate", start=start, patience=PATIENCE, ahead=ahead)
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
         self.pieces(facts)
-        shares = self.shares(config.workers)
+        shares = self.workload.num_local_batches(config.workers)
         if self.backup_workers >= shares:
             raise ConfigError(
                 f"backup_workers={self.backup_workers} leaves no gradient of {shares} shares: give {shares - 1} at most."
@@ -198,80 +179,12 @@ class ParameterServer(ParameterServerOptions):
         """Pushes of a worker that lie in its memory at once: one that it writes, and those that servers read until their batch is closed."""
         return 2 + (MOST_AHEAD if self.bound is None else min(self.bound, MOST_AHEAD))
 
-    def differs(self, facts: Facts, steps: int) -> str:
+    def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.runs_ahead:
             return f"staleness={self.staleness} steps by late gradients"
         if self.compress_values != NONE:
             return f"compress_values={self.compress_values} computes gradients at rounded parameters"
         return differs_by(self.compress)
-
-    def links(
-        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
-    ) -> list[LinkPlan]:
-        up = sum(facts.gradient_bytes.values())
-        running = facts.running_bytes
-        kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
-        kinds += ["running buffers"] * bool(running) + [
-            "touched rows of sparse parameters, which are not counted here"
-        ] * any(p.sparse for p in facts.params)
-        what = ", ".join(kinds)
-        if self.compress != NONE:
-            what += f", compressed by {self.compress} but for small tensors, which is not counted here"
-        who = f"each of {config.workers} workers with {self.servers} server{'s' * (self.servers != 1)}"
-        return [
-            LinkPlan(
-                members=who,
-                transport=transport,
-                bytes_per_step=up + running,
-                what=f"{what}; {'half' if self.compress_values != NONE else 'all'} of the parameters come back",
-            )
-        ]
-
-    def memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        dense, lent = dense_bytes(facts), transport == "shm"
-        is_read_in_place = lent and self.compress_values == NONE
-        comes_apart = self.servers > 1 and not is_read_in_place  # and is put together in the model's own memory
-        slots = self.under_way if lent and self.compress == NONE else 1
-        with_server = self.borrowed_bytes(facts) if is_read_in_place else 0
-        return {
-            "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
-            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's, and as they go
-            "pushed": (slots - 1) * dense,  # read where they lie, and not given back
-            "activations": facts.activation_bytes // self.accumulate,
-            "buffers": sum(b.nbytes for b in facts.buffers),
-        }
-
-    def memory_of(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        if role != SERVER:
-            return self.memory(facts, workers, transport)
-        whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
-        part, optimizer = trained // self.servers, facts.optimizer_bytes
-        late = (
-            0 if self.staleness == 0 else workers
-        )  # versions that somebody is at work on, shares that wait for others
-        came = 0 if transport == "shm" and self.compress == NONE else workers + late  # else they lie with the workers
-        other = (trained + optimizer) * (self.servers - self.replicas) // self.servers
-        kept = self.replicas + self.runs_ahead + late + (3 if self.predicts else 0)  # held; as read; to look ahead from
-        result = {
-            "parameters": whole + kept * part,  # as built, to cut or to save
-            "gradients": (2 * self.replicas - 1) * part,  # joined, and as one passes them on
-            "pushed": came * part,
-            "optimizer": self.replicas * optimizer // self.servers,
-        }
-        if member == self.lead(workers) and self.servers > 1:
-            result["saving"] = other + max(other and (trained + optimizer) // self.servers, optimizer)
-        return result
-
-    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        if self.staleness == 0 or config.pattern_options.get("correction", AUTO) != AUTO:
-            return {}
-        if self.correction == "none":
-            return {"correction": "none (auto: start, patience or ahead is set)"}
-        options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(self, name))]
-        why = f"{facts.optimizer} {'has' if facts.has_momentum else 'has no'} momentum"
-        if any(p.sparse for p in facts.params):
-            why += ", and of sparse parameters no earlier values are kept"
-        return {"correction": f"{', '.join([self.correction, *options])} (auto: {why})"}
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
@@ -287,8 +200,131 @@ class ParameterServer(ParameterServerOptions):
             )
         return result
 
-    def sections(self, events: Iterable[Event]) -> Sequence[Section]:
+    def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
         return about_lateness(self.staleness, events)
+
+    @property
+    def costs(self) -> ParameterServerCosts:
+        return ParameterServerCosts(self)
+
+    @property
+    def workload(self) -> ParameterServerWorkload:
+        return ParameterServerWorkload(self)
+
+    @property
+    def recovery(self) -> ParameterServerRecovery:
+        return ParameterServerRecovery(self)
+
+    @property
+    def resolver(self) -> ParameterServerResolver:
+        return ParameterServerResolver(self)
+
+
+class ParameterServerCosts(CostModel[ParameterServer]):
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        pattern = self.pattern
+        up = sum(facts.gradient_bytes.values())
+        running = facts.running_bytes
+        kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
+        kinds += ["running buffers"] * bool(running) + [
+            "touched rows of sparse parameters, which are not counted here"
+        ] * any(p.sparse for p in facts.params)
+        what = ", ".join(kinds)
+        if pattern.compress != NONE:
+            what += f", compressed by {pattern.compress} but for small tensors, which is not counted here"
+        who = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
+        return [
+            LinkPlan(
+                members=who,
+                transport=transport,
+                bytes_per_step=up + running,
+                what=f"{what}; {'half' if pattern.compress_values != NONE else 'all'} of the parameters come back",
+            )
+        ]
+
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        dense, lent = dense_bytes(facts), transport == "shm"
+        is_read_in_place = lent and pattern.compress_values == NONE
+        comes_apart = pattern.servers > 1 and not is_read_in_place  # and is put together in the model's own memory
+        slots = pattern.under_way if lent and pattern.compress == NONE else 1
+        with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
+        return {
+            "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
+            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's, and as they go
+            "pushed": (slots - 1) * dense,  # read where they lie, and not given back
+            "activations": facts.activation_bytes // pattern.accumulate,
+            "buffers": sum(b.nbytes for b in facts.buffers),
+        }
+
+    def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        pattern = self.pattern
+        if role != SERVER:
+            return self.worker_memory(facts, workers, transport)
+        whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
+        part, optimizer = trained // pattern.servers, facts.optimizer_bytes
+        late = (
+            0 if pattern.staleness == 0 else workers
+        )  # versions that somebody is at work on, shares that wait for others
+        came = (
+            0 if transport == "shm" and pattern.compress == NONE else workers + late
+        )  # else they lie with the workers
+        other = (trained + optimizer) * (pattern.servers - pattern.replicas) // pattern.servers
+        kept = (
+            pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
+        )  # held; as read; to look ahead from
+        result = {
+            "parameters": whole + kept * part,  # as built, to cut or to save
+            "gradients": (2 * pattern.replicas - 1) * part,  # joined, and as one passes them on
+            "pushed": came * part,
+            "optimizer": pattern.replicas * optimizer // pattern.servers,
+        }
+        if member == pattern.leader(workers) and pattern.servers > 1:
+            result["saving"] = other + max(other and (trained + optimizer) // pattern.servers, optimizer)
+        return result
+
+
+class ParameterServerWorkload(Workload[ParameterServer]):
+    def num_local_batches(self, workers: int) -> int:
+        return self.pattern.num_shares or workers
+
+
+class ParameterServerRecovery(Recovery[ParameterServer]):
+    def elastic_options(self, workers: int) -> dict[str, Any]:
+        return {"num_shares": workers}
+
+
+class ParameterServerResolver(OptionResolver[ParameterServer]):
+    def resolved(self, facts: Facts, config: Config) -> ParameterServer:
+        pattern = self.pattern
+        if pattern.correction != AUTO:
+            return pattern
+        if pattern.staleness == 0 or pattern.start or pattern.patience or pattern.ahead:
+            return replace(pattern, correction="none")
+        keeps_earlier_values = not any(p.sparse for p in facts.params)  # at which `dc` and `ahead` look
+        if keeps_earlier_values and not facts.has_momentum:
+            return replace(pattern, correction="dc", patience=PATIENCE)
+        start = int(TOGETHER * pattern.workload.total_updates(facts, config))
+        ahead = AHEAD if keeps_earlier_values else 0.0
+        return replace(pattern, correction="rate", start=start, patience=PATIENCE, ahead=ahead)
+
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        pattern = self.pattern
+        if pattern.staleness == 0 or config.pattern_options.get("correction", AUTO) != AUTO:
+            return {}
+        if pattern.correction == "none":
+            return {"correction": "none (auto: start, patience or ahead is set)"}
+        options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(pattern, name))]
+        why = f"{facts.optimizer} {'has' if facts.has_momentum else 'has no'} momentum"
+        if any(p.sparse for p in facts.params):
+            why += ", and of sparse parameters no earlier values are kept"
+        return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
+
+    @property
+    def clips_gradients(self) -> bool:
+        return self.pattern.clip_norm is not None
 
 
 def dense_bytes(facts: Facts) -> int:

@@ -9,7 +9,8 @@ from typing import Literal
 from weft.codecs.spec import ALONE, NONE, Spec, parse
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
-from weft.patterns.base import Pattern, check_clip_norm
+from weft.patterns.base import Pattern
+from weft.patterns.option_checks import check_clip_norm
 
 
 @dataclass(frozen=True)
@@ -138,10 +139,6 @@ class ParameterServerOptions(Pattern):
         return parse(self.compress)
 
     @property
-    def clips(self) -> bool:
-        return self.clip_norm is not None
-
-    @property
     def predicts(self) -> bool:
         """What is read to compute gradients is not what is there."""
         return self.ahead > 0
@@ -154,7 +151,7 @@ class ParameterServerOptions(Pattern):
     @property
     def waits(self) -> bool:
         """Nothing of an update is applied before all servers have it joined."""
-        return self.replicas > 1 or self.clips
+        return self.replicas > 1 or self.resolver.clips_gradients
 
     @property
     def bound(self) -> int | None:

@@ -76,7 +76,9 @@ class WorkerModel(Replica):
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
-        own = dataclasses.replace(ctx, resume=None, rank=ctx.rank % pattern.shares(ctx.world))  # a share, to begin with
+        own = dataclasses.replace(
+            ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world)
+        )  # a share, to begin with
         super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
         if ctx.resume is not None:  # servers send tensors only
             load_extra_state(self.model, ctx.resume.parts[FIRST_PART].get("model", {}))

@@ -31,7 +31,10 @@ def why_not(
     total_steps: int,
 ) -> str:
     """Why the task cannot run where it is settled before training which optimizer steps which parameter; empty: it can."""
-    is_settled, has_clients = pattern.splits or not pattern.workers_step, pattern.deals is not None
+    is_settled, has_clients = (
+        pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer,
+        pattern.workload.num_clients is not None,
+    )
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
         return ""

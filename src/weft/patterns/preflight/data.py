@@ -75,12 +75,12 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     owned: list[int] = []
     clients: list[int] = []
     judged = 0
-    if pattern.deals is not None:
+    if pattern.workload.num_clients is not None:
         if streams:
             raise Incompatible(
                 f"pattern {pattern.name!r} asks for each client's examples by number, and the training set of {name} is {streams}: give a dataset with len() and [i]."
             )
-        clients, judged = count_clients(train, test, task, config, pattern.deals)
+        clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
     elif "training" in indexes:
         owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
     elif partitioner.fixed:
@@ -118,10 +118,10 @@ FIRST_OF_SHARDS = 64  # neighbours lie in one part of a file; each other part wo
 
 def without_small(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
     """Clients with fewer examples than the model can train on take no part."""
-    assert pattern.deals is not None
-    if not (told := left_out(data.train, task, config, pattern.deals, least)):
+    assert pattern.workload.num_clients is not None
+    if not (told := left_out(data.train, task, config, pattern.workload.num_clients, least)):
         return data
-    clients, judged = count_clients(data.train, data.test, task, config, pattern.deals, least)
+    clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
     return data._replace(clients=clients, judged=judged, warnings=[told])
 
 

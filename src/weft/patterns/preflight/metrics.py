@@ -39,7 +39,7 @@ def trial_evaluation(
     sums, with_gradients = evaluated_first(task, model, held_out)
     changed = [path.split(".") for path in attributes.changed()]
     keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
-    if with_gradients and pattern.splits:
+    if with_gradients and pattern.capabilities.splits_model:
         raise Incompatible(
             f"{name}.evaluate takes a gradient itself, and where a model is taken apart no worker has all that it goes back through: use --pattern allreduce."
         )

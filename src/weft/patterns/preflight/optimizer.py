@@ -67,7 +67,7 @@ def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
 def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern) -> None:
     """Refuses what an optimizer would do between steps, and a run does not ask it for. After a first step."""
     kind = type(optimizer)
-    if has_modes(optimizer) and not pattern.evaluates_optimizer:
+    if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
             f"{kind.__name__} has train() and eval(), since it evaluates at another point than it trains at, and under pattern {pattern.name!r} nobody holds what that takes: use "
             "--pattern allreduce."
@@ -120,10 +120,10 @@ def momentum_before(
     """plain_momentum, if the pattern may take it of the gradients beforehand; or, in words, why not."""
     if sparse:
         return "some gradients are sparse"
-    if pattern.clips:
+    if pattern.resolver.clips_gradients:
         return "clip_norm bounds gradients, and would bound their momentum, which is longer"
     found = plain_momentum(optimizer)
-    if not isinstance(found, str) and pattern.wants_momentum:
+    if not isinstance(found, str) and pattern.resolver.needs_momentum:
         if (schedule := who_sets_momentum(task, params, found[0] / 2, total_steps)) is not None:
             return f"{schedule} sets it during the run"
     return found
@@ -202,7 +202,7 @@ class BesideStep:
         """Incompatible where workers would not have it, or not alike."""
         in_task = (name for name in self.attributes.changed() if name.startswith("self."))
         for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
-            if where not in pattern.beside_step and (what := next(found, "")):
+            if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
                 raise Incompatible(
                     f"each step of {self.kind} also writes to {what} (a weight average?), and under pattern {pattern.name!r} not every worker makes each step, of the whole model: "
                     "use --pattern allreduce, or leave that out."
@@ -219,7 +219,7 @@ def about_unsaved(attributes: AttributeState, pattern: Pattern) -> str:
     """What to say of state that training has changed since ``attributes`` were made, and that a resumed run would begin anew; empty: there is none."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
-    if pattern.keeps_attributes:
+    if pattern.capabilities.saves_attributes:
         lost = [*attributes.state()[1], *told_beside(state)[1]]
         return about_lost(lost) if lost else ""
     left_out = dict.fromkeys([*attributes.changed(), *attributes.beside_step()])

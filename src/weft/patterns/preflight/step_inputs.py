@@ -78,7 +78,7 @@ class StepInputs:
 
 def check_read(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
     """Incompatible where workers would step in different ways, or by what no loss has set. ``changed``: attributes that the loss changes."""
-    if not found or found in pattern.step_reads:
+    if not found or found in pattern.capabilities.step_may_read:
         return
     if found == LOSS:
         why, cure = "each worker has that of its own part of the batch", "--pattern allreduce with one worker"

@@ -71,15 +71,15 @@ def preflight(
 ) -> Facts:
     """``known``: the indexes of a run that is resumed; its shards must be as they were. ``per_host``: workers that will share this host.
     ``saved_model``: shapes in the checkpoint that it goes on from, by name."""
-    name, left, workers = type(task).__name__, memory_left(), pattern.shares(config.workers)
+    name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known or {})
     samples = [] if data.indexes else samples_of(data.train, data.first)  # an index tells whether files are the same
     seed_everything(key_int(config.seed, "init"))
     model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
-    about_norm = about_joint_norm(model, name, config.workers, pattern.splits)
-    if pattern.splits:
+    about_norm = about_joint_norm(model, name, config.workers, pattern.capabilities.splits_model)
+    if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
     of_pattern = learned_before_step(pattern, task, model, casting, config)
     params = trainable(model, name)
@@ -92,7 +92,7 @@ def preflight(
     check_schedule(schedule, name)
     total_steps = config.total_steps(data.num_train)
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
-    rate_drops_at = rate_drop(task, Parameters(params), total_steps) if pattern.goes_by_rate else None
+    rate_drops_at = rate_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
 
     batches = Batches(data.train, task, device, casting)
     if least := fewest_examples(task, model, batches) if 1 in data.clients else 0:
@@ -100,13 +100,15 @@ def preflight(
     batch_of = partial(batch_like_a_workers, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
     buffers = FirstStep(model, name)
-    is_alone = workers == 1 and bool(pattern.step_reads)  # then the optimizer sees what the loss has left
+    is_alone = workers == 1 and bool(
+        pattern.capabilities.step_may_read
+    )  # then the optimizer sees what the loss has left
     other = None if is_alone else partial(batch_of, -(-config.batch // workers), from_end=True)
     step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
     test_batches = Batches(data.test, task, device, casting)
     held_out = test_batches(np.arange(min(data.num_test, 2)))
     evaluation = trial_evaluation(task, pattern, model, params, held_out)
-    if not pattern.workers_step:
+    if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, batch, before_optimizer)
     running = buffers.written()  # of an evaluation too: what it writes is dropped
 
@@ -119,7 +121,9 @@ def preflight(
         *data.warnings,
     ]
     about_loss, some = "", some_examples(data, batches)
-    if pattern.cuts_batches(config.workers) or pattern.deals is not None:  # clients are weighted by it, too
+    if (
+        pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
+    ):  # clients are weighted by it, too
         about_loss = about_weights(task, model, *some, data.train)
         if not (about_loss or step.writes or hooked_parameter(model)):
             about_loss = about_joined_gradients(task, model, *some, step.remembered)
@@ -130,8 +134,8 @@ def preflight(
         told.append(about_batch_memory(task, model, *some, step.remembered))
         told.append(about_joined_buffers(task, model, *some, running))
     least = least or fewest_examples(task, model, some[0])
-    most = pattern.shares(max(config.workers, config.max_workers))
-    if pattern.deals is None and config.batch < least * most and least > 1:
+    most = pattern.workload.num_local_batches(max(config.workers, config.max_workers))
+    if pattern.workload.num_clients is None and config.batch < least * most and least > 1:
         told.append(
             f"batch={config.batch} leaves some of {most} workers a single example, which BatchNorm cannot normalize. "
             f"They compute it together with a second example. Use --batch {least * most} or more to avoid that."
@@ -192,7 +196,7 @@ def preflight(
         memory_left=left,
         **of_pattern,
     )
-    if pattern.has_microbatches(facts):
+    if pattern.workload.has_microbatches(facts):
         if text := about_repeated_buffers(task, model, *some, running):
             facts.warnings.append(text)
         if step.again:
@@ -208,7 +212,7 @@ def preflight(
         )
     if unsettled:
         raise Incompatible(unsettled)
-    if pattern.splits or getattr(pattern, "compress", None) == AUTO:
+    if pattern.capabilities.splits_model or getattr(pattern, "compress", None) == AUTO:
         seconds = step_seconds(task, model, batch, optimizer)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
     if data.first is None:  # what it takes to read a stream, which workers share, cannot be timed here
@@ -244,7 +248,7 @@ def batch_like_a_workers(
     """The first examples, or the last; the next ones where none of these counts, for their loss may be a mean over nothing."""
     there = (data.num_train or examples) if data.first is None else len(data.first)
     num = min(there, examples)
-    apart = 1 if pattern.deals is None else there // num  # of clients: from all over the set
+    apart = 1 if pattern.workload.num_clients is None else there // num  # of clients: from all over the set
     starts = range(0, there - (num - 1) * apart, num)
     for start in (starts[::-1] if from_end else starts)[:LOOKED_AT]:
         places = start + np.arange(num) * apart

@@ -66,14 +66,18 @@ def trial_step(
     name, before = type(task).__name__, snapshot(params)
     others = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
     # each client has an optimizer of its own, made anew for each round
-    attributes = AttributeState(task, model, optimizer if pattern.deals is None else None)
+    attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
     parameters, saved, options = ModelParameters(model, params, name), SavedBytes(model), options_of(optimizer)
     trained = [
         n for n, p in params.items() if p.requires_grad
     ]  # optimizer() may have frozen some, as it does on each worker
     for p in params.values():
         p.grad = None
-    with saved, NoGradientWithin(name) if pattern.splits else nullcontext(), noting_own_parameters(task, model):
+    with (
+        saved,
+        NoGradientWithin(name) if pattern.capabilities.splits_model else nullcontext(),
+        noting_own_parameters(task, model),
+    ):
         loss = task.loss(model, batch)
     check_loss(loss, task)
     if not (counts := count_examples(task, batch)) > 0:
@@ -83,8 +87,8 @@ def trial_step(
             f"{name}.loss is {loss.item()} on the first batch, before any update: "
             + (missing(batch) or "look at the data and the initial weights.")
         )
-    if any(p.grad is not None for p in params.values()) and "loss" not in pattern.step_reads:
-        if other is not None or pattern.accumulates:
+    if any(p.grad is not None for p in params.values()) and "loss" not in pattern.capabilities.step_may_read:
+        if other is not None or pattern.workload.accumulates:
             raise Incompatible(
                 f"{name}.loss calls backward() itself, and what that adds to gradients is not weighted with what other workers and micro-batches add: return the sum of all losses, "
                 "and leave backward() to the run; or use --workers 1 --pattern allreduce."
@@ -124,7 +128,7 @@ def trial_step(
     if around is not None:
         around.check(pattern)
     unsaved = about_unsaved(attributes, pattern)
-    if pattern.splits:
+    if pattern.capabilities.splits_model:
         check_state(optimizer)
     sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
     remembered = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]

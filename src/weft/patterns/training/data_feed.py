@@ -269,7 +269,10 @@ def readable(dataset: Any, index: Index | None) -> Any:
 def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
     """The feed of the task's training set on this rank. ``taught``: the same set with other labels, where this rank learns those."""
     config, index = ctx.config, ctx.facts.indexes.get("training")
-    place = (ctx.pattern.share_of(ctx.rank, ctx.world), ctx.pattern.shares(ctx.world))
+    place = (
+        ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
+        ctx.pattern.workload.num_local_batches(ctx.world),
+    )
     where = (config.batch, *place, config.seed)
     batches = Batches(readable(train if taught is None else taught, index), ctx.task, ctx.device, ctx.facts.casting)
     if isinstance(train, Shards):
@@ -277,6 +280,8 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
         return Indexed(ShardSampler(index, *where), batches)
     if isinstance(train, IterableDataset):
         return Streamed(train, *where, batches)
-    partitioner = parse_partitioner(config.partition) if ctx.pattern.deals is None else Random()  # clients have dealt
+    partitioner = (
+        parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
+    )  # clients have dealt
     groups = groups_of(train, ctx.task, partitioner)
     return Indexed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)

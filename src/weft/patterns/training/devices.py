@@ -54,7 +54,7 @@ def _why_not(config: Config, pattern: Pattern | None, num: int, workers: int, sh
     """Why GPUs that are there are left alone; empty: they are not."""
     if not num:
         return ""
-    if pattern is not None and not pattern.on_gpus:
+    if pattern is not None and not pattern.capabilities.supports_gpus:
         return f"{pattern.name} runs on CPUs so far"
     if config.link in IN_MAIN_MEMORY:
         return f"link {config.link} moves data in main memory"

@@ -31,7 +31,7 @@ class WorkerModel:
         self.ctx, self.link, self.seed = ctx, ctx.link, ctx.config.seed
         self.attributes: SavedAttributes | None = None
         self.step = 0
-        self.averaged_over = ctx.pattern.shares(ctx.world)  # shares whose gradients will be joined
+        self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # shares whose gradients will be joined
         self.joined = 0.0  # examples that these draw in this step, as far as can be known
         self.drawn = 0.0  # the weight of this worker's share of them
         self.epoch_ended = False

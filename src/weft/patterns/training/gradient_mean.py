@@ -17,7 +17,7 @@ from weft.codecs.spec import NONE, parse
 from weft.comm.link import Link, tell_all
 from weft.config import FIRST_PART
 from weft.errors import TaskError
-from weft.patterns.base import NUM_COLUMNS, tail_numel
+from weft.patterns.aspects import NUM_COLUMNS, tail_numel
 from weft.patterns.training.compressed_buffers import (
     STATE,
     CompressedBuffers,

@@ -70,7 +70,10 @@ class Replica(WorkerModel):
         config, task = ctx.config, ctx.task
         self.task, self.chain = task, list(chain)
         self.accumulate = self.pieces = accumulate  # of a share, which are computed one after the other
-        self.share, self.shares = ctx.pattern.share_of(ctx.rank, ctx.world), ctx.pattern.shares(ctx.world)
+        self.share, self.shares = (
+            ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
+            ctx.pattern.workload.num_local_batches(ctx.world),
+        )
         seed_everything(key_int(config.seed, "data"))
         train, test = ctx.data or task.data()
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
@@ -79,7 +82,7 @@ class Replica(WorkerModel):
         self.parameters = ModelParameters(self.model, self.params, type(task).__name__)
         self.optimizer = self._make_optimizer()
         self.schedule = self._make_schedule()
-        if ctx.pattern.keeps_attributes:
+        if ctx.pattern.capabilities.saves_attributes:
             self.attributes = SavedAttributes(ctx, AttributeState(task, self.model, self.optimizer, self.schedule))
         #: By the optimizer: an exchange may leave it a part of them.
         self.stepped: Mapping[str, nn.Parameter] = self.params
@@ -257,7 +260,7 @@ class Replica(WorkerModel):
         self.link.barrier()  # what rank 0 saves is safe before a task's evaluation can raise
         totals = self.evaluated(self.share, self.shares)
         totals.join(self.link, self.ctx.device)
-        if not self.ctx.pattern.splits:
+        if not self.ctx.pattern.capabilities.splits_model:
             self.draw()
         return totals.summary()
 
@@ -279,7 +282,7 @@ class Replica(WorkerModel):
         pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
         spare = np.arange(min(SPARE, self.num_test))  # to compute with others who have examples left
         seed_torch(key_int(self.seed, "evaluate"))
-        optimizer = self.optimizer if ctx.pattern.evaluates_optimizer else None
+        optimizer = self.optimizer if ctx.pattern.capabilities.supports_optimizer_modes else None
         with aside(self.buffers.running_places), evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer):
             for indices in pieces if longest else ():
                 batch = self.test_batches(indices if len(indices) else spare)
@@ -377,7 +380,10 @@ def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
 
 def draws(pattern: Pattern, world: int) -> list[int]:
     """By rank, whose numbers it draws from Python's and numpy's generators: its share's; for clients each its own."""
-    return [rank if pattern.deals is not None else pattern.share_of(rank, world) for rank in range(world)]
+    return [
+        rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)
+        for rank in range(world)
+    ]
 
 
 def first_names(model: nn.Module) -> dict[str, str]:

@@ -23,7 +23,7 @@ def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Sectio
         pattern = registry.build(config.pattern, config.pattern_options)
     except WeftError as error:
         return [Section(config.pattern, f"Its own section is missing: {error}")]
-    return pattern.sections(events)
+    return pattern.report_sections(events)
 
 
 def render_section(section: Section, key: str) -> Markup:

@@ -79,13 +79,15 @@ def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
 def test_it_is_measured_only_where_the_choice_depends_on_it() -> None:
     facts = facts_of(microbatches=8)
     near, far = msgspec.structs.replace(config_of(2), faults=[]), config_of(2)
-    assert Pipeline().neighbours(facts, near) == {}
-    assert Pipeline().neighbours(facts, far) == {"0-1": [(0, 1)]}
-    assert Pipeline().neighbours(msgspec.structs.replace(facts, between_hosts=True), near) == {"0-1": [(0, 1)]}
-    assert Pipeline(schedule="1f1b").neighbours(facts, far) == {}, "there is nothing to choose"
-    copies = Mesh(data=2, pipeline=2).neighbours(facts, config_of(4))
+    assert Pipeline().placement.links_to_measure(facts, near) == {}
+    assert Pipeline().placement.links_to_measure(facts, far) == {"0-1": [(0, 1)]}
+    assert Pipeline().placement.links_to_measure(msgspec.structs.replace(facts, between_hosts=True), near) == {
+        "0-1": [(0, 1)]
+    }
+    assert Pipeline(schedule="1f1b").placement.links_to_measure(facts, far) == {}, "there is nothing to choose"
+    copies = Mesh(data=2, pipeline=2).placement.links_to_measure(facts, config_of(4))
     assert copies == {"0-1": [(0, 1), (2, 3)]}
-    assert Pipeline().neighbours(facts_of(microbatches=3), config_of(3)).keys() == {"0-1", "1-2", "0-2"}
+    assert Pipeline().placement.links_to_measure(facts_of(microbatches=3), config_of(3)).keys() == {"0-1", "1-2", "0-2"}
 
 
 @pytest.mark.parametrize("speed", SCHEDULES)
@@ -101,7 +103,7 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
     assert found.config.measured is not None
     assert found.config.measured.neighbours == {"0-1": speed}
     assert found.news == msgspec.to_builtins(found.config.measured) | {"ways": []}
-    assert "measured" in found.pattern.choices(found.facts, found.config, "tcp")["schedule"]
+    assert "measured" in found.pattern.resolver.choices(found.facts, found.config, "tcp")["schedule"]
 
 
 def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -271,7 +273,7 @@ def test_a_choice_is_of_frozen_facts() -> None:
     """The same for the driver and each worker: of equal facts, however they came."""
     facts = facts_of(microbatches=8)
     sent = msgspec.convert(msgspec.to_builtins(facts), Facts, strict=False)
-    settled = Pipeline().settle(facts, 2, None)
+    settled = Pipeline().placement.choose(facts, 2, None)
     back = msgspec.convert(msgspec.to_builtins(settled), Facts, strict=False)
     assert choose(sent, Pipelined(), 2) == choose(facts, Pipelined(), 2)
     assert choose(back, Pipelined(), 2) == choose(settled, Pipelined(), 2)

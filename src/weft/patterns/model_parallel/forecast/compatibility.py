@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from weft.config import Config
 from weft.errors import Incompatible
-from weft.patterns.base import OTHER_WRITES, SET_BY_STEPS, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
+from weft.patterns.option_checks import OTHER_WRITES, SET_BY_STEPS, WRITE_IN_PLACE, check_accumulate, check_autocast
 
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:

@@ -9,7 +9,7 @@ from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.cost import all_gather_bytes, reduce_scatter_bytes, transport_aside
-from weft.patterns.base import tail_numel
+from weft.patterns.aspects import tail_numel
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from weft.errors import ConfigError
-from weft.patterns.base import Trials
+from weft.patterns.aspects import Trials
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import Layout
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
@@ -53,7 +53,7 @@ class Pipeline(SplitPattern):
         check_pipelined(self.pipelined, self.accumulate)
 
     @property
-    def tries(self) -> Trials:
+    def trial_mode(self) -> Trials:
         return self.trial
 
     @property

@@ -53,7 +53,7 @@ class Coordinator:
 
     def take_up(self) -> None:
         """The work, where nothing is under way."""
-        pattern, shares = self.pattern, self.pattern.shares(self.ctx.world)
+        pattern, shares = self.pattern, self.pattern.workload.num_local_batches(self.ctx.world)
         self.queue = WorkQueue(
             shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
         )
@@ -280,7 +280,7 @@ class Coordinator:
 
     def evaluate(self) -> dict[str, float]:
         """Held-out metrics; the workers each take a part, added up in their order."""
-        self.evaluation.begin(self.pattern.shares(self.ctx.world))
+        self.evaluation.begin(self.pattern.workload.num_local_batches(self.ctx.world))
         self.hand_out()
         while not self.evaluation.is_done:
             self.turn_as_lead()

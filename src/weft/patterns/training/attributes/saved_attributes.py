@@ -19,7 +19,7 @@ class SavedAttributes:
 
     def load(self, resume: Resume) -> None:
         """Those of this worker, where it has saved its own; else those of the first."""
-        own = resume.parts.get(part_of(self.ctx.pattern.writer_for(self.ctx.rank)), {})
+        own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
         saved = own.get(ATTRIBUTES, resume.parts[FIRST_PART].get(ATTRIBUTES))
         self.begins_anew = saved is None
         self.attributes.load(saved or {})

@@ -1,0 +1,261 @@
+"""The optional parts of a pattern, one class per concern. It does not import torch.
+
+Each class has defaults that suit synchronous data parallelism. A pattern subclasses those in which it differs, and
+returns an instance from its property of the same concern. Only ``CostModel`` is required.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+
+from weft.config import Config, Settled
+from weft.patterns.facts import Facts
+from weft.plan import LinkPlan, StepPlan
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+if TYPE_CHECKING:
+    pass
+
+Trials = Literal["auto", "always", "never"]
+#: Weight, loss, stop flag, seconds, buffers first written to, a sum of parameters, in this order: what every rank tells the others beside its gradients.
+NUM_COLUMNS = 6
+
+
+def tail_numel(world: int, num_params: int) -> int:
+    """Numbers (float64) beside the gradients in an exchange: a row per rank, a presence count per parameter."""
+    return world * NUM_COLUMNS + num_params
+
+
+def own_rows_numel(world: int) -> int:
+    """Numbers (float64) beside the deltas in an averaging round: per rank a weight, a stop flag, and how many buffers it was the first to write to."""
+    return 3 * world
+
+
+#: What kinds of state only some patterns have, and leave in their checkpoints.
+HELD_BACK, INNER, OUTER = "held back", "inner", "outer"
+OUTER_MOMENTUM = "outer momentum"  # the key of what is OUTER
+SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past"
+
+
+@dataclass(frozen=True)
+class Kept:
+    """What a checkpoint holds beside what one process would have. A run whose ``kind`` has the same ``layout`` goes on with it;
+    ``otherwise`` says, for the plan, what becomes of it in any other; empty if that loses nothing."""
+
+    kind: str
+    layout: str
+    otherwise: str
+
+
+P_co = TypeVar("P_co", covariant=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capabilities:
+    """What a pattern supports, whatever its options."""
+
+    #: Workers hold parts of one model, and need a process each.
+    splits_model: bool = False
+    supports_gpus: bool = True
+    #: Batch sizes can follow the workers' speeds (``--balance auto``), because each exchange carries their step times.
+    supports_balancing: bool = False
+    #: It has a ``combine`` option with rules that tolerate Byzantine workers or clients.
+    supports_robust_aggregation: bool = False
+    #: Workers may join a running job.
+    is_elastic: bool = False
+    #: Its processes exchange messages through an endpoint, and also run collectives over it.
+    has_peer_collectives: bool = False
+    #: The candidates for ``compress=auto``, least lossy first. List only codecs known to converge like no compression.
+    auto_codecs: tuple[str, ...] = ()
+
+    #: Workers create the task's optimizer. Otherwise servers do.
+    workers_run_optimizer: bool = True
+    #: The optimizer may have ``train()`` and ``eval()`` modes, as schedule-free optimizers do.
+    supports_optimizer_modes: bool = False
+    #: What an optimizer step may write besides its parameters: "task", "model" attributes, or "frozen" parameters.
+    step_may_write: tuple[str, ...] = ()
+    #: Which writes of ``Task.loss`` may affect the step: those equal in all "calls", or also the batch-dependent "loss".
+    step_may_read: tuple[str, ...] = ()
+    #: Checkpoints include the plain attributes of the task, the model and the optimizer.
+    saves_attributes: bool = False
+
+
+class Aspect(Generic[P_co]):
+    def __init__(self, pattern: P_co) -> None:
+        self.pattern = pattern
+
+
+class CostModel(Aspect[P_co], ABC):
+    """Predictions of traffic, memory and time, for the plan and for ``weft compare``."""
+
+    @abstractmethod
+    def traffic(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
+    ) -> list[LinkPlan]:
+        """Return what is sent per step. ``bytes_for(n, world)`` is what one rank sends to all-reduce ``n`` bytes."""
+
+    @abstractmethod
+    def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return the bytes that one worker needs, by purpose."""
+
+    def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return the bytes that process ``member`` needs. Override it if there are roles other than workers."""
+        return self.worker_memory(facts, workers, transport)
+
+    def exchanges_per_step(self, facts: Facts, config: Config) -> float:
+        return 1.0
+
+    def step_time(
+        self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str, tried_s: float = 0.0
+    ) -> StepPlan | None:
+        """Predict the duration of a step, if possible. ``tried_s`` is the duration in a trial, or 0 without one."""
+        return None
+
+
+class Workload(Aspect[P_co]):
+    """How examples are divided among workers, and how many updates a run makes."""
+
+    def num_local_batches(self, workers: int) -> int:
+        """Return the number of parts of a global batch. Workers that hold parts of one model get the same part."""
+        return workers
+
+    def local_batch_of(self, rank: int, workers: int) -> int:
+        return rank
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether the pattern, or the one nested in it, has an ``accumulate`` option above 1."""
+        return int(getattr(getattr(self.pattern, "within", self.pattern), "accumulate", 1)) > 1
+
+    def has_microbatches(self, facts: Facts) -> bool:
+        """Return True if a worker calls the task's loss several times per step."""
+        return self.accumulates
+
+    def splits_batches(self, workers: int) -> bool:
+        """Return True if the loss of a global batch is computed in parts, by several workers or in micro-batches."""
+        return self.num_local_batches(workers) > 1 or self.accumulates
+
+    @property
+    def num_clients(self) -> int | None:
+        """The number of federated clients. 0 means that the task defines them, and None that there are none."""
+        return None
+
+    @property
+    def fixed_updates(self) -> int | None:
+        """The number of updates that the pattern's options set, in place of ``--steps`` or ``--epochs``."""
+        return None
+
+    def examples_per_update(self, facts: Facts, config: Config) -> float:
+        return config.batch
+
+    def total_updates(self, facts: Facts, config: Config) -> int:
+        """Return the number of updates that sample as many examples as the requested number of global batches."""
+        if self.fixed_updates is not None:
+            return self.fixed_updates
+        batches = config.total_steps(facts.train_examples)
+        return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
+
+    def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
+        """Convert ``updates`` to epochs over ``examples`` examples, where the last batch may be short."""
+        batches = updates * self.examples_per_update(facts, config) / config.batch
+        return batches / config.steps_per_epoch(examples)
+
+
+class Recovery(Aspect[P_co]):
+    """When checkpoints are cheap, what they contain, and which faults a run tolerates."""
+
+    def sync_period(self, facts: Facts, config: Config) -> int:
+        """Return the interval in steps at which all replicas are equal, so that saving needs no extra exchange."""
+        return 1
+
+    def pause_period(self, facts: Facts, config: Config) -> int:
+        """Return the interval at which an extra checkpoint does not change the result, or 0 if there is none."""
+        return 1
+
+    def writer_for(self, rank: int) -> int:
+        """Return the rank whose part of a checkpoint holds the local state of ``rank``."""
+        return 0
+
+    def extra_state(self, workers: int) -> list[Kept]:
+        """List the saved state that another pattern, or another number of workers, cannot use as it is."""
+        return []
+
+    @property
+    def why_model_incomplete(self) -> str:
+        """Why checkpoints do not hold a complete model. It is empty if they do."""
+        return ""
+
+    def elastic_options(self, workers: int) -> dict[str, Any]:
+        """Return the options that a run needs in order to grow to ``workers`` workers."""
+        return {}
+
+    def byzantine_tolerance(self, config: Config) -> int | None:
+        """Return the number of Byzantine workers or clients that ``combine`` tolerates, or None if it is unknown."""
+        return None
+
+
+class OptionResolver(Aspect[P_co]):
+    """Options whose values depend on the task, and what the preflight has to measure for them."""
+
+    def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
+        """Return values for options that the user left unset, and an explanation for the plan."""
+        return {}, ""
+
+    def resolved(self, facts: Facts, config: Config) -> P_co:
+        """Return the pattern with its "auto" options decided. Every process of a run must get the same result."""
+        return self.pattern
+
+    def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
+        """Explain each decision for the plan. Raise Incompatible if ``transport`` rules out a requested value."""
+        return {}
+
+    def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
+        """Return options that suit a run of this length better than the defaults."""
+        return {}
+
+    @property
+    def needs_lr_drop(self) -> bool:
+        """Whether the preflight has to find the step at which the learning rate drops."""
+        return False
+
+    @property
+    def needs_momentum(self) -> bool:
+        """Whether the pattern would apply the optimizer's momentum before it compresses or aggregates."""
+        return False
+
+    @property
+    def clips_gradients(self) -> bool:
+        return False
+
+
+class Placement(Aspect[P_co]):
+    """The assignment of pipeline stages to workers. It is chosen once from measurements, and stored with the run."""
+
+    def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
+        """Return the pairs of workers whose link speed affects the choice, by channel name."""
+        return {}
+
+    def key(self, facts: Facts, workers: int) -> str:
+        """Describe what the choice depends on, or return "" if there is no choice. A resume with this key reuses it."""
+        return ""
+
+    def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:
+        """Return ``facts`` with the choice added: ``kept`` if it is given, and otherwise the best predicted one."""
+        return facts
+
+    @property
+    def trial_mode(self) -> Trials:
+        """Whether the candidates are timed before the run."""
+        return "never"
+
+    def candidates(self, facts: Facts, workers: int) -> list[Settled]:
+        """Return the choices to time, best predicted first."""
+        return []
+
+    def describe(self, contender: Settled) -> str:
+        return contender.schedule
