@@ -35,7 +35,7 @@ from weft.config import Config, RunFolder, TaskRef
 from weft.errors import CommError, ConfigError, Incompatible, MemberFailed
 from weft.events import losses_of, read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.facts import ParamFact
+from weft.patterns.facts import OptimizerFacts, ParamFact
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.shard import Pushed, ShardCopy, moved
@@ -341,14 +341,18 @@ def test_by_default_late_gradients_and_momentum_learn(tmp_path: Path, staleness:
 @pytest.mark.parametrize(
     ("options", "facts", "chosen"),
     [
-        ({"staleness": 4}, {"has_momentum": True}, ("rate", 40, 1.0, 0.75)),
-        ({"staleness": "none"}, {"has_momentum": False}, ("dc", 0, 1.0, 0.0)),
-        ({"staleness": 4}, {"has_momentum": True, "params": [TABLE]}, ("rate", 40, 1.0, 0.0)),
-        ({}, {"has_momentum": True}, ("none", 0, 0.0, 0.0)),
-        ({"staleness": 4, "start": 7}, {"has_momentum": True}, ("none", 7, 0.0, 0.0)),
-        ({"staleness": 4, "ahead": 1.0}, {"has_momentum": True}, ("none", 0, 0.0, 1.0)),
-        ({"staleness": 4, "correction": "none"}, {"has_momentum": True}, ("none", 0, 0.0, 0.0)),
-        ({"staleness": 4, "correction": "dc"}, {"has_momentum": True}, ("dc", 0, 0.0, 0.0)),
+        ({"staleness": 4}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("rate", 40, 1.0, 0.75)),
+        ({"staleness": "none"}, {"optimizer": OptimizerFacts(has_momentum=False)}, ("dc", 0, 1.0, 0.0)),
+        ({"staleness": 4}, {"optimizer": OptimizerFacts(has_momentum=True), "params": [TABLE]}, ("rate", 40, 1.0, 0.0)),
+        ({}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("none", 0, 0.0, 0.0)),
+        ({"staleness": 4, "start": 7}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("none", 7, 0.0, 0.0)),
+        ({"staleness": 4, "ahead": 1.0}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("none", 0, 0.0, 1.0)),
+        (
+            {"staleness": 4, "correction": "none"},
+            {"optimizer": OptimizerFacts(has_momentum=True)},
+            ("none", 0, 0.0, 0.0),
+        ),
+        ({"staleness": 4, "correction": "dc"}, {"optimizer": OptimizerFacts(has_momentum=True)}, ("dc", 0, 0.0, 0.0)),
     ],
 )
 def test_the_optimizer_decides_what_late_gradients_need(

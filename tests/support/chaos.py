@@ -26,7 +26,7 @@ from weft.config import Config, TaskRef
 from weft.driver.supervision.job import Job
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns import registry
-from weft.patterns.context import Context
+from weft.patterns.context import Context, ElasticContext
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.work_queue import Share
@@ -412,11 +412,13 @@ def run(
                 device=torch.device("cpu"),
                 link=SoloLink(),
                 stop_requested=lambda: net.now >= stop_s,
-                endpoint=net.wires[rank],  # type: ignore[arg-type]
                 save_every=save_every,
                 tell=told.send,
-                keep=lambda data: net.kept.update({rank: data}),
-                before=net.kept.get(rank, b"") if net.lives[rank] else None,
+                elastic=ElasticContext(
+                    endpoint=net.wires[rank],
+                    remember=lambda data: net.kept.update({rank: data}),
+                    remembered=net.kept.get(rank, b"") if net.lives[rank] else None,
+                ),
             )
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from weft.patterns.facts import Facts, ItemFact, ParamFact, PipelineFacts, TensorFacts
+from weft.patterns.facts import Facts, ItemFact, OptimizerFacts, ParamFact, PipelineFacts, ShardingFacts, TensorFacts
 
 MB = 1 << 20
 NUM_BLOCKS = 8
@@ -45,12 +45,12 @@ def facts_of(
         "buffers": [],
         "train_examples": 1000,
         "test_examples": 10,
-        "optimizer_bytes": 2 * NUM_BLOCKS * 10 * MB,
+        "optimizer": OptimizerFacts(state_bytes=2 * NUM_BLOCKS * 10 * MB),
         "activation_bytes": activation_bytes,
         "sums": {},
         "notes": {},
         "device": "cpu",
-        "blocks": {f"blocks.{k}": 10 * MB for k in range(NUM_BLOCKS)},
+        "sharding": ShardingFacts(block_bytes={f"blocks.{k}": 10 * MB for k in range(NUM_BLOCKS)}),
         "cores": 8.0,
         "hosts": [list(range(k, k + per_host)) for k in range(0, 8, per_host)],
         "step_s": share_s + 0.1,

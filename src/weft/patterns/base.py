@@ -86,7 +86,7 @@ class Pattern(ABC):
     capabilities: ClassVar[Capabilities] = Capabilities()
     #: The module that defines ``make_replica(ctx, pattern)`` and ``make_exchange(replica, pattern)``.
     worker: ClassVar[str] = ""
-    #: An optional module whose ``learn(pattern, tried)`` returns further fields of ``Facts`` after the trial step. It may
+    #: An optional module whose ``learn(pattern, tried, facts)`` adds to the facts after the trial step. It may
     #: also define ``learn_before_step(pattern, task, model, casting, config)``, which sees the untrained model.
     preflight: ClassVar[str] = ""
     #: Options that are patterns themselves, each with the allowed patterns and the reason for that restriction.

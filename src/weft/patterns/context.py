@@ -23,6 +23,21 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 
+@dataclass(frozen=True)
+class ElasticContext:
+    """What a role needs if processes may leave or join during the run, as under ``ps`` and ``gossip``."""
+
+    #: For messages to single processes. ``Context.link`` is then a ``SoloLink``, unless the pattern has peer collectives.
+    endpoint: Endpoint | None = None
+    #: Creates the link of a group of peers that continue together.
+    form_link: Callable[[PeerGroup], Link] | None = None
+    is_joiner: bool = False  # started by `weft join`, and may leave on request
+    is_late: bool = False  # a joiner or a replacement, so the others may have trained already
+    #: Stores bytes for the process that replaces this one if it is killed.
+    remember: Callable[[bytes], None] = lambda data: None
+    remembered: bytes | None = None  # what the predecessor stored, or None without one
+
+
 @dataclass
 class Context:
     """Everything a role gets. Rank, world, clock and seed arrive here, never from the environment."""
@@ -38,20 +53,13 @@ class Context:
     link: Link  # of all workers
     stop_requested: Callable[[], bool]
     groups: Mapping[str, Link] = field(default_factory=dict)  # the smaller groups it stands in, by name
-    endpoint: Endpoint | None = None  # of a pattern whose members exchange frames; ``link`` then joins nobody
     save_every: int = 0  # as the run was told: 0 is only at the end
     pause_at: int = 0  # the step at which it is saved and evaluated, and stops; 0: none
     tell: Callable[..., None] = lambda kind, **values: None  # an event
+    elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
-    joins: bool = False  # it came later, and may leave when it is asked to
-    comes: bool = False  # the others may have trained before it was there
-    form: Callable[[PeerGroup], Link] | None = (
-        None  # joins those of them that go on together, where members come and go
-    )
     data: tuple[Any, Any] | None = None  # the task's, where they have been loaded
-    keep: Callable[[bytes], None] = lambda data: None  # for the one that takes this member's place, if it is killed
-    before: bytes | None = None  # what the one before has kept; None: there was none
     spans: Spans | None = None  # of a traced run
     watch: Callable[[Any, Any, Update], None] | None = (
         None  # with replica and exchange; sees each step's joined update before it is applied

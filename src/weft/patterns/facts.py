@@ -132,6 +132,48 @@ def summed_up(names: Iterable[str]) -> str:
     return ", ".join(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
 
+class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
+    name: str = ""  # of its class
+    state_bytes: int = 0
+    is_elementwise: bool = False  # known to update each element independently
+    is_random: bool = False  # its step samples random numbers
+    has_momentum: bool = False  # it steps by a running sum or mean of gradients, like SGD with momentum and Adam
+    #: Its first moment, if that can be applied before the exchange instead (see ``preflight.optimizer.momentum_before``).
+    momentum: tuple[float, bool] | None = None
+    why_no_momentum: str = ""
+    #: The update after which the learning rate is at most half of its peak. None if it never is.
+    lr_drop_step: int | None = None
+
+
+class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
+    """Unusual writes by the task's code, which some patterns reject. Each is a phrase for messages, or empty."""
+
+    writes_parameter: str = ""  # a method of the task writes to a parameter
+    changes_parameter: str = ""  # the loss leaves a parameter with other values
+    moves_parameter: str = ""  # creating the optimizer gives a parameter new storage
+    reassigns_parameter: str = ""  # the optimizer's step does that, with p.data = ...
+    freezes_parameter: str = ""  # the loss freezes a parameter
+    sets_optimizer_option: str = ""  # the loss sets one, such as the learning rate
+
+
+class AllReduceFacts(msgspec.Struct, frozen=True, kw_only=True):
+    #: Why the workers of a host cannot share one optimizer step. It is empty if they can.
+    why_not_shared_step: str = "not looked at"
+
+
+class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):
+    client_examples: list[int] = []  # the number of training examples of each client
+    evaluated_clients: int = 0  # clients that also have validation examples
+    personal_params: list[str] = []  # parameters that each client keeps to itself
+    is_tensor_dataset: bool = False  # the training set is a TensorDataset with the default collation
+    why_not_vectorized: str = ""  # empty if clients can be trained with vmap, or if that was not checked
+
+
+class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
+    block_bytes: dict[str, int] = {}  # parameter bytes, by block
+    why_not_deferred: str = ""  # why a worker must build the full model before it keeps its shard, if it must
+
+
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """What one trial step taught about the task, before any worker starts."""
 
@@ -139,7 +181,6 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     buffers: list[BufferFact]
     train_examples: int | None  # None: a stream that does not tell its length
     test_examples: int
-    optimizer_bytes: int
     activation_bytes: int
     sums: dict[str, tuple[int, ...]]  # shapes of what the task's evaluation adds up, by name
     metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known
@@ -154,21 +195,10 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []  # what is probably not as the user means it
     about_loss: str = ""  # of these, why the loss of a batch is not the mean of its parts' losses
     owned: list[int] = []  # training examples of each worker, where shards make them unequal
-    clients: list[int] = []  # training examples of each, under a pattern that has clients
     least_examples: int = 1  # in a training batch: 2 if BatchNorm fails on a single example
-    judged: int = 0  # clients that have held-out examples, too
-    own: list[str] = []  # parameters that each client has for itself
     casting: Casting = Casting()
     evaluates_with_gradients: bool = False  # the task takes a gradient itself, also in evaluation
-    plain_tensors: bool = False  # the training set is a TensorDataset, batched as torch does
-    unstacked: str = ""  # why these cannot be trained side by side (federated/client/vectorized.why_not); empty: they can, or nobody asked
-    rate_drops_at: int | None = (
-        None  # updates after which the learning rate is at most half of its highest; None: never
-    )
 
-    optimizer: str = ""  # the class of the task's
-    has_momentum: bool = False  # it steps by a running sum or mean of gradients, as SGD with momentum and Adam do
-    elementwise: bool = False  # it is known to treat each number by itself
     between_hosts: bool = False  # workers talk over a network
     hosts: list[list[int]] = []  # the workers on each, who share its cores, memory and GPUs; empty: nobody looked
     cores: float = 1.0  # of a host, in such as a worker's threads take
@@ -177,29 +207,15 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     optimizer_s: float = 0.0  # of that, in the optimizer
     step_cost: StepCost | None = None  # how a step's seconds grow with its examples; None: it was not timed
     speed: LinkSpeed | None = None  # of the slowest way between two workers, if it was measured
-    momentum: tuple[float, bool] | None = (
-        None  # its first moment, if it could as well be taken beforehand (preflight.momentum_before)
-    )
-    momentum_stays: str = ""  # why it could not, where there is none
-    blocks: dict[
-        str, int
-    ] = {}  # bytes of each, for a pattern that takes the model apart (patterns/model_parallel/blocks.py)
+
+    optimizer: OptimizerFacts = OptimizerFacts()
+    side_effects: SideEffects = SideEffects()
+    allreduce: AllReduceFacts = AllReduceFacts()
+    federated: FederatedFacts = FederatedFacts()
+    sharding: ShardingFacts = ShardingFacts()
     tensor: TensorFacts | None = None  # of a pattern that cuts tensors
     pipeline: PipelineFacts | None = None  # of a pattern that cuts the model into stages
-    made_whole: str = (
-        ""  # why a worker has to make its model whole before it keeps a part (deferred_init.why_not); empty: it has not
-    )
-    writes: str = ""  # which method of the task writes to a parameter, if one does
-    changes: str = ""  # the same of a loss after which the parameter is another than before
-    moves: str = ""  # to which parameter the task's optimizer gives other memory when it is made
-    reassigns: str = ""  # the same of its step (p.data = ...)
-    freezes: str = ""  # which parameter the task's loss freezes
-    sets: str = ""  # which option of the optimizer the task's loss sets
-    step_draws: bool = False  # the optimizer draws random numbers in it
     unsaved: str = ""  # what training changes and this pattern's checkpoints do not hold, in words
-    step_alone: str = (
-        "not looked at"  # why workers of a host cannot share its step (allreduce/preflight.py); empty: they can
-    )
 
     @property
     def running(self) -> list[BufferFact]:

@@ -25,7 +25,7 @@ from weft.driver.planning.schedule_trial import Trial, going_on, group_beside, w
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.context import SafePoint
-from weft.patterns.facts import Facts, ParamFact
+from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
 from weft.patterns.training.compressed_buffers import bytes_per_exchange
 from weft.patterns.training.devices import choose_device, identity, own_device
 from weft.runtime.first_steps import first_steps, joined, own_groups
@@ -130,15 +130,13 @@ def look(seat: Seat) -> None:
         buffers=[],
         train_examples=None,
         test_examples=0,
-        optimizer_bytes=0,
         activation_bytes=0,
         sums={},
         notes={},
         device=device.type,
         why_device=why,
         gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
-        optimizer="AdamW",
-        momentum=(0.9, True),
+        optimizer=OptimizerFacts(state_bytes=0, name="AdamW", momentum=(0.9, True)),
     )
     seat.send({"config": msgspec.to_builtins(config), "facts": msgspec.to_builtins(facts)})
 
@@ -176,7 +174,7 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
         world,
         dtype=getattr(torch, facts.casting.dtype),
         device=device,
-        momentum=Momentum(*facts.momentum) if facts.momentum else None,
+        momentum=Momentum(*facts.optimizer.momentum) if facts.optimizer.momentum else None,
         budget_s=BUDGET_S[order.thorough],
         agree=agree,
     )

@@ -149,7 +149,7 @@ class OneProcess:
         self.step = 0
         self.least = order.facts.least_examples
         self.least_in_piece = 2 if order.facts.running else self.least
-        self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.step_draws
+        self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.optimizer.is_random
         # global batches depend on who owns what, where a worker draws from its own examples only
         fixed = isinstance(train, Shards) or parse_partitioner(config.partition).fixed
         places = [(rank, self.world) for rank in range(self.world)] if fixed else [(0, 1)]

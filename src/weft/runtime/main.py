@@ -26,7 +26,7 @@ from weft.errors import CommError, PeerFailed, RunFolderError
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.base import Pattern
-from weft.patterns.context import Context, Resume
+from weft.patterns.context import Context, ElasticContext, Resume
 from weft.patterns.preflight.data_samples import check_same
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.devices import own_device
@@ -54,7 +54,9 @@ def learn_facts(seat: Seat) -> None:
     if why:
         facts = msgspec.structs.replace(facts, about_data=[why, *facts.about_data])
     if job.run_dir:
-        state_bytes = sum(p.nbytes for p in facts.params) + facts.optimizer_bytes + sum(b.nbytes for b in facts.buffers)
+        state_bytes = (
+            sum(p.nbytes for p in facts.params) + facts.optimizer.state_bytes + sum(b.nbytes for b in facts.buffers)
+        )
         checkpoint.check_writable(Path(job.run_dir) / CHECKPOINTS, state_bytes)
     seat.send({"facts": msgspec.to_builtins(facts), "config": msgspec.to_builtins(config)})
 
@@ -167,19 +169,21 @@ def work(seat: Seat) -> None:
             device=device,
             link=world,
             groups=links,
-            endpoint=endpoint,
             save_every=job.save_every,
             pause_at=job.pause_at,
             tell=reporter.send,
             stop_requested=seat.stop_requested,
             resume=resume,
             scoreboard=scoreboard_of(job, pattern, resume),
-            joins=job.joins is not None,
-            comes=comes,
-            form=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
-            keep=seat.keep,
-            before=seat.before,
             spans=spans,
+            elastic=ElasticContext(
+                endpoint=endpoint,
+                is_joiner=job.joins is not None,
+                is_late=comes,
+                form_link=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
+                remember=seat.keep,
+                remembered=seat.before,
+            ),
         )
         drive(resolve(role.entry)(context), reporter, job, world, context.scoreboard, spans)
 

@@ -16,7 +16,7 @@ from weft.config import Config
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.context import Context, StepReport
-from weft.patterns.facts import BufferFact, Facts, ParamFact
+from weft.patterns.facts import BufferFact, Facts, OptimizerFacts, ParamFact
 from weft.patterns.gossip.mixing import PeerModel
 from weft.patterns.training.collected_gradients import collect
 from weft.patterns.training.optimizers.optimizer_state import dtype_name
@@ -47,15 +47,13 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
         ],
         train_examples=0,
         test_examples=0,
-        optimizer_bytes=0,
         activation_bytes=0,
         sums={},
         notes={},
         device=next((p.device.type for p in model.parameters()), "cpu"),
-        optimizer="optimizer",
-        momentum_stays="it is the script's own",
         hosts=hosts,
         between_hosts=len(hosts) > 1,
+        optimizer=OptimizerFacts(state_bytes=0, name="optimizer", why_no_momentum="it is the script's own"),
     )
     pattern = registry.build(config.pattern, config.pattern_options)
     if not pattern.capabilities.splits_model:

@@ -16,7 +16,7 @@ from weft.driver.planning.advice import advise
 from weft.driver.planning.plan_builder import make_plan
 from weft.patterns import registry
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.facts import Facts, ParamFact
+from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
 from weft.patterns.preflight import step_cost
 from weft.patterns.preflight.trial import preflight
 
@@ -32,7 +32,7 @@ def config_of(pattern: str = "allreduce", workers: int = 4, **settings: Any) -> 
 
 def small(cost: StepCost, cores: float = 2.0, **known: Any) -> Facts:
     params = [ParamFact("weight", (8, 8), "float32", 256, True, False)]
-    return facts_of(params=params, optimizer_bytes=0, step_cost=cost, cores=cores, **known)
+    return facts_of(params=params, step_cost=cost, cores=cores, optimizer=OptimizerFacts(state_bytes=0), **known)
 
 
 def advised(facts: Facts, *args: Any, transport: str = "shm", **settings: Any) -> str:

@@ -24,7 +24,7 @@ from weft.comm.trace_spans import SECOND_THREAD
 from weft.config import Config, TaskRef
 from weft.errors import Incompatible, MemberFailed, PeerLost
 from weft.events import read_events
-from weft.patterns.facts import Facts, ParamFact
+from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
 from weft.testing import kill
 
 OVERLAPPED: dict[str, Any] = {"cluster": "local", "link": "tcp", "pattern": AllReduce(overlap="on")}
@@ -268,12 +268,12 @@ def test_auto_is_on_between_hosts(between_hosts: bool, size: int, why: str) -> N
         buffers=[],
         train_examples=1,
         test_examples=1,
-        optimizer_bytes=0,
         activation_bytes=0,
         sums={},
         notes={},
         device="cpu",
         between_hosts=between_hosts,
+        optimizer=OptimizerFacts(state_bytes=0),
     )
     config = Config(task=TaskRef(name="t"), pattern="allreduce", workers=2)
     assert AllReduce().resolver.choices(facts, config, "gloo")["overlap"] == why

@@ -337,7 +337,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
     got = [outcome.get() for outcome in run(2)(fn)]
     assert sum(state for _, state in got) == 2 * got[0][0]  # two moments of each number
     assert all(abs(state - got[0][0]) <= 32 for _, state in got)
-    assert pattern.costs.worker_memory(facts, 2, "shm")["optimizer"] == facts.optimizer_bytes // 2
+    assert pattern.costs.worker_memory(facts, 2, "shm")["optimizer"] == facts.optimizer.state_bytes // 2
 
 
 class Diverges(Regression):
@@ -456,7 +456,7 @@ class Overlapping(Regression):
 def test_where_it_would_be_another_step_each_steps_for_itself(task: weft.Task, why: str) -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5)
     facts = preflight(task, AllReduce(), config)
-    assert facts.step_alone.startswith(why)
+    assert facts.allreduce.why_not_shared_step.startswith(why)
     assert why in AllReduce().resolver.choices(facts, config, "shm")["shared_step"]
     with pytest.raises(Incompatible, match=f"shared_step=on is not possible: {why}"):
         AllReduce(shared_step="on").resolver.choices(facts, config, "shm")

@@ -223,9 +223,9 @@ def with_compress(config: Config, compress: str) -> Config:
 
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
     """What `auto` may become for this task, and, in words, what it may not."""
-    lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.momentum is None]
+    lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.optimizer.momentum is None]
     words = [
-        f"{', '.join(lost)} left out: {facts.optimizer} has no momentum to take before it ({facts.momentum_stays})"
+        f"{', '.join(lost)} left out: {facts.optimizer.name} has no momentum to take before it ({facts.optimizer.why_no_momentum})"
     ]
     return [c for c in pattern.capabilities.auto_codecs if c not in lost], words if lost else []
 

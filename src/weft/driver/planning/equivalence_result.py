@@ -108,9 +108,14 @@ def cause(found: Equivalence, facts: Facts, loop: Loop) -> str:
             "looks at the batch as a whole (a contrastive loss, a norm over the batch), it depends on the shares"
         )
         return f"One process that takes the batch share by share gets what the workers get: {about_loss}.{rounding}"
-    if len(found.steps) > 1 and not facts.elementwise and not facts.pipeline and (facts.tensor or facts.blocks):
+    if (
+        len(found.steps) > 1
+        and not facts.optimizer.is_elementwise
+        and not facts.pipeline
+        and (facts.tensor or facts.sharding.block_bytes)
+    ):
         return (
-            f"Step 1 was equal, so the gradients are: what differs is how {facts.optimizer} steps parts of parameters (it looks at each as a whole: a norm, a "
+            f"Step 1 was equal, so the gradients are: what differs is how {facts.optimizer.name} steps parts of parameters (it looks at each as a whole: a norm, a "
             f"matrix in low precision). Use an optimizer that treats each number by itself, or --pattern allreduce.{rounding}"
         )
     shares = "also if one process takes each worker's share with that worker's random numbers"

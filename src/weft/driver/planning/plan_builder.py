@@ -100,7 +100,7 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
     """The examples that each worker draws in a step; empty where that depends on the clients that it simulates."""
     if facts.owned:
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
-    if facts.clients:
+    if facts.federated.client_examples:
         return []
     num = pattern.workload.num_local_batches(config.workers)
     shares = (pattern.workload.local_batch_of(rank, config.workers) for rank in range(config.workers))

@@ -121,10 +121,10 @@ class AllReduce(Pattern):
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
         chosen = self.compress not in (NONE, AUTO)  # what auto becomes goes with the optimizer: candidates_of
-        if chosen and facts.momentum is None and parse(self.compress).choice.needs_momentum:
+        if chosen and facts.optimizer.momentum is None and parse(self.compress).choice.needs_momentum:
             raise Incompatible(
-                f"compress={self.compress} takes the momentum before the choice, and the task's {facts.optimizer} has none that could be: "
-                f"{facts.momentum_stays}. Use topk:RATIO, which goes with every optimizer."
+                f"compress={self.compress} takes the momentum before the choice, and the task's {facts.optimizer.name} has none that could be: "
+                f"{facts.optimizer.why_no_momentum}. Use topk:RATIO, which goes with every optimizer."
             )
         if self.combine.robust and config.workers < max(3, self.combine.least):
             raise ConfigError(
@@ -151,7 +151,7 @@ class AllReduce(Pattern):
             return f"compress={self.compress} joins the gradients its own way"
         if self.combine.robust:
             return f"combine={self.combine.rule} looks at each worker's gradient by itself"
-        return facts.step_alone
+        return facts.allreduce.why_not_shared_step
 
     def unoverlapped(self, facts: Facts, config: Config, transport: str) -> str:
         """Why the exchange comes after backward; empty: it begins during backward."""
@@ -240,7 +240,7 @@ class AllReduce(Pattern):
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         (group,) = super().groups(facts, workers)
-        if self.shared_step == "off" or self.compress != NONE or facts.step_alone:
+        if self.shared_step == "off" or self.compress != NONE or facts.allreduce.why_not_shared_step:
             return [group]
         trained = [p for p in facts.params if p.trainable]
         return [replace(group, nbytes=group.nbytes + sum(p.nbytes for p in trained) + 2 * LINE * len(trained))]
@@ -261,9 +261,9 @@ class AllReduce(Pattern):
         if self.combine.robust and config.workers > 1:
             result.append(
                 f"combine={self.combine.rule}: each worker sends the momentum of its gradients, in place of the optimizer's, since in noise liars are hard to tell"
-                if facts.momentum is not None
-                else f"combine={self.combine.rule}: workers send plain gradients, in whose noise liars are hard to tell; momentum would help, and {facts.optimizer} has none to take "
-                f"({facts.momentum_stays})"
+                if facts.optimizer.momentum is not None
+                else f"combine={self.combine.rule}: workers send plain gradients, in whose noise liars are hard to tell; momentum would help, and {facts.optimizer.name} has none to take "
+                f"({facts.optimizer.why_no_momentum})"
             )
         if self.combine.robust and (facts.train_examples or 0) % config.batch:
             result.append(
@@ -314,7 +314,7 @@ class AllReduceCosts(CostModel[AllReduce]):
             | {
                 "parameters": sum(p.nbytes for p in facts.params) - trained + trained // parts,
                 "gradients": copies * trained,
-                "optimizer": facts.optimizer_bytes // parts,
+                "optimizer": facts.optimizer.state_bytes // parts,
                 "activations": facts.activation_bytes // pattern.accumulate,
                 "buffers": sum(b.nbytes for b in facts.buffers),
             }

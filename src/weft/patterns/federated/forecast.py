@@ -26,11 +26,11 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     asked, most = tally.reported + dropped.total(), tally.times.max() * part * moved(options, facts)[1] / 1e6
     text = (
         f"{options.devices.kind}: {number:,} rounds take {lasting(tally.seconds * part)}, the median {lasting(seconds)}; of those asked {dropped['gone'] / asked:.0%} are gone and "
-        f"{dropped['late'] / asked:.0%} too late; {(tally.times > 0).sum()} of {len(facts.clients)} clients take part, and send {most:.3g} MB in all at most"
+        f"{dropped['late'] / asked:.0%} too late; {(tally.times > 0).sum()} of {len(facts.federated.client_examples)} clients take part, and send {most:.3g} MB in all at most"
     )
     if options.buffer:
         return text + f"; what they send is {tally.staleness:.2g} steps of the server late"
-    drawn = options.drawn(len(facts.clients))
+    drawn = options.drawn(len(facts.federated.client_examples))
     try:
         other, _ = foretold(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # it cannot be, and was not asked for
@@ -46,7 +46,7 @@ def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> lis
 def foretold(options: FederatedOptions, facts: Facts, config: Config) -> tuple[Tally, float]:
     """The tally of the simulated first rounds, and the median round's duration in seconds."""
     rounds = first_rounds(options, facts, config)
-    tally = Tally(len(facts.clients))
+    tally = Tally(len(facts.federated.client_examples))
     for each in rounds:
         tally.add(each)
     return tally, sorted(each.seconds for each in rounds)[len(rounds) // 2]

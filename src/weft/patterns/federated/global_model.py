@@ -32,7 +32,9 @@ class GlobalModel:
         self.compression: ClientCompression | None = None
         if pattern.compress_values != NONE:
             spec, seed = parse(pattern.compress_values), key_int(replica.seed, "codec")
-            self.compression = ClientCompression(replica.params, spec, replica.ctx.facts.own, seed=seed)
+            self.compression = ClientCompression(
+                replica.params, spec, replica.ctx.facts.federated.personal_params, seed=seed
+            )
         self.versions: dict[int, list[Tensor]] = {}  # by the number of rounds before them
         self.late: dict[int, int] = {}  # clients of this round that started from an earlier version, and which
         self._uncompressed: list[Tensor] = []

@@ -89,16 +89,16 @@ class Federated(FederatedOptions):
         return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
-        prefixes = ["", "worst_"] if facts.judged else [""]
-        if facts.judged and self.personal.rule != "none" and not self.personal.parts:
+        prefixes = ["", "worst_"] if facts.federated.evaluated_clients else [""]
+        if facts.federated.evaluated_clients and self.personal.rule != "none" and not self.personal.parts:
             prefixes += ["personal_", "personal_worst_"]
         return {prefix + name: goal for prefix in prefixes for name, goal in facts.metric_goals.items()}
 
     def check(self, facts: Facts, config: Config) -> None:
-        num = len(facts.clients)
-        if facts.sets:
+        num = len(facts.federated.client_examples)
+        if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.sets}, and each client of a round begins with an optimizer of its own: {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, and each client of a round begins with an optimizer of its own: {SET_BY_STEPS}"
             )
         if self.sample > num:
             raise ConfigError(
@@ -129,14 +129,14 @@ class Federated(FederatedOptions):
             raise Incompatible(
                 f"clients send dense updates, and {sparse[0]!r} has sparse gradients: make it dense (sparse=False)."
             )
-        if self.personal.rule != "none" and not facts.judged:
+        if self.personal.rule != "none" and not facts.federated.evaluated_clients:
             raise TaskError(
                 f"personal={self.personal.rule} is judged by held-out examples of each client, and the task does not tell whose these are. Write:\n"
                 "    def held_out_client_of(self, index):\n        return self.held_out_owners[index]  # as client_of does of training examples"
             )
-        if self.normalise and facts.optimizer != "SGD":
+        if self.normalise and facts.optimizer.name != "SGD":
             raise Incompatible(
-                f"normalise=True divides by what a client's steps add up to, which is known of SGD, and the task's optimizer is {facts.optimizer}: "
+                f"normalise=True divides by what a client's steps add up to, which is known of SGD, and the task's optimizer is {facts.optimizer.name}: "
                 "leave it out, or use SGD."
             )
         if config.workers > self.drawn(num):
@@ -156,21 +156,21 @@ class Federated(FederatedOptions):
         """Why clients are trained one after the other in a run of so many; empty: side by side."""
         if self.stack == "off":
             return "asked for"
-        if not facts.elementwise:
-            return f"{facts.optimizer} is not known to treat each number by itself"
+        if not facts.optimizer.is_elementwise:
+            return f"{facts.optimizer.name} is not known to treat each number by itself"
         if facts.running:
             return "the model has running buffers, which each client changes"
-        if not facts.plain_tensors:
+        if not facts.federated.is_tensor_dataset:
             return "the training set is no TensorDataset, whose examples are the same each time"
-        if facts.unstacked:
-            return facts.unstacked
-        few = rounds * self.drawn(len(facts.clients)) < FEW
+        if facts.federated.why_not_vectorized:
+            return facts.federated.why_not_vectorized
+        few = rounds * self.drawn(len(facts.federated.client_examples)) < FEW
         return "too few clients to gain from it" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
         """Clients that stand side by side, at most."""
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
-        return max(1, min(self.drawn(len(facts.clients)), STACK_BYTES // max(1, each)))
+        return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = moved(self, facts)
@@ -178,7 +178,7 @@ class Federated(FederatedOptions):
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
                 result.append(f"{name}={by}: {TOO_SMALL}")
-        if not facts.judged:
+        if not facts.federated.evaluated_clients:
             result.append("results of single clients: not told, as the task has no held_out_client_of")
         if facts.running and self.personal.rule != "norms":
             result.append(
@@ -217,7 +217,7 @@ class FederatedCosts(CostModel[Federated]):
             return []
         trained = sum(facts.gradient_bytes.values())
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
-        each = trained * pattern.drawn(len(facts.clients)) * pattern.combine.robust
+        each = trained * pattern.drawn(len(facts.federated.client_examples)) * pattern.combine.robust
         nbytes = bytes_for(trained * (1 + pattern.corrects) + facts.running_bytes + tail + each, config.workers)
         what = "the sum of each worker's client updates" + ", and of their corrections" * pattern.corrects
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
@@ -231,14 +231,14 @@ class FederatedCosts(CostModel[Federated]):
             "parameters": sum(p.nbytes for p in facts.params) + trained,  # where clients begin, and where one is
             "gradients": trained + trained * (workers > 1),  # in sum, of this worker and of all
             "optimizer": kept * trained,
-            "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer_bytes + facts.activation_bytes),
+            "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
         }
         if pattern.combine.robust:
-            result["client updates"] = 3 * trained * pattern.drawn(len(facts.clients))
-        played = -(-len(facts.clients) // workers)
+            result["client updates"] = 3 * trained * pattern.drawn(len(facts.federated.client_examples))
+        played = -(-len(facts.federated.client_examples) // workers)
         if pattern.buffer:  # versions of the server's parameters with which clients are still under way
-            under_way = pattern.under_way(len(facts.clients))
+            under_way = pattern.under_way(len(facts.federated.client_examples))
             result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
         if pattern.corrects:
             result["corrections"] = trained * (3 + 2 * rows) + min(trained * played, IN_MEMORY_BYTES)
@@ -246,7 +246,11 @@ class FederatedCosts(CostModel[Federated]):
             large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
             result["unsent"] = min(large * played, IN_MEMORY_BYTES)
         if pattern.personal.stays:
-            own = sum(p.nbytes for p in facts.params if p.name in facts.own) if pattern.personal.parts else trained
+            own = (
+                sum(p.nbytes for p in facts.params if p.name in facts.federated.personal_params)
+                if pattern.personal.parts
+                else trained
+            )
             result["clients' own"] = min((own + facts.running_bytes) * played, IN_MEMORY_BYTES)
         return result
 
@@ -268,7 +272,7 @@ class FederatedWorkload(Workload[Federated]):
         return self.pattern.rounds or None
 
     def examples_per_update(self, facts: Facts, config: Config) -> float:
-        each = [self.pattern.examples_of(n, config.batch) for n in facts.clients]
+        each = [self.pattern.examples_of(n, config.batch) for n in facts.federated.client_examples]
         return self.pattern.drawn(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
@@ -321,14 +325,18 @@ class FederatedResolver(OptionResolver[Federated]):
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         pattern = self.pattern
-        sizes = sorted(facts.clients)
+        sizes = sorted(facts.federated.client_examples)
         of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
         alone = pattern.unstacked(facts, pattern.workload.total_updates(facts, config))
         if alone and pattern.stack == "on":
             raise Incompatible(
                 f"stack=on cannot be: {alone}. Leave it out: clients are then trained one after the other."
             )
-        own = {"personal": f"{pattern.personal}: {', '.join(facts.own)}"} if pattern.personal.parts else {}
+        own = (
+            {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
+            if pattern.personal.parts
+            else {}
+        )
         if pattern.devices:
             own["devices"] = forecast(pattern, facts, config)
         name = "round" if not pattern.buffer else f"step of the server, {pattern.under_way(len(sizes))} under way"
@@ -344,8 +352,11 @@ class FederatedResolver(OptionResolver[Federated]):
         pattern = self.pattern
         if pattern.workload.total_updates(facts, config) >= ROUNDS:
             return {}
-        sample, batches = min(pattern.drawn(len(facts.clients)), ROUNDS), config.total_steps(facts.train_examples)
-        drawn: dict[str, Any] = {"sample": sample} if sample < len(facts.clients) else {}
+        sample, batches = (
+            min(pattern.drawn(len(facts.federated.client_examples)), ROUNDS),
+            config.total_steps(facts.train_examples),
+        )
+        drawn: dict[str, Any] = {"sample": sample} if sample < len(facts.federated.client_examples) else {}
         shorter = replace(pattern, **drawn)
         if shorter.workload.total_updates(facts, config) >= ROUNDS:
             return drawn

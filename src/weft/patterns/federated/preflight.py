@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from msgspec.structs import replace
 
 from weft.errors import Incompatible
+from weft.patterns.facts import Facts
 from weft.patterns.federated.client.personalization import own_parts
 from weft.patterns.federated.pattern import FEW, Federated
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.exchanged_parameters import trained
 
 
-def learn(pattern: Federated, tried: TriedTask) -> dict[str, Any]:
+def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     task, model = tried.task, tried.model
     if pattern.normalise:
         groups = task.optimizer(trained(model)).param_groups
@@ -22,12 +23,12 @@ def learn(pattern: Federated, tried: TriedTask) -> dict[str, Any]:
                 "normalise=True divides by what a client's steps add up to, and the task's optimizer has groups of different momentum: leave it out, or "
                 "give them the same."
             )
-    found: dict[str, Any] = {}
+    found = facts.federated
     if pattern.personal.parts:
-        found["own"] = own_parts(model, pattern.personal.rule)
+        found = replace(found, personal_params=own_parts(model, pattern.personal.rule))
     played = pattern.rounds * pattern.drawn(pattern.clients)
-    if pattern.stack == "off" or (pattern.stack == "auto" and 0 < played < FEW):
-        return found  # nobody will ask
-    from weft.patterns.federated.client.vectorized import why_not  # torch's tracing takes a second to import
+    if pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < FEW):
+        from weft.patterns.federated.client.vectorized import why_not  # torch's tracing takes a second to import
 
-    return found | {"unstacked": why_not(task, model, tried.batch)}
+        found = replace(found, why_not_vectorized=why_not(task, model, tried.batch))
+    return replace(facts, federated=found)

@@ -126,7 +126,7 @@ class FederatedReplica(Replica):
 
     def evaluate(self) -> dict[str, float]:
         metrics = super().evaluate()
-        if self.ctx.facts.judged:
+        if self.ctx.facts.federated.evaluated_clients:
             metrics |= self.evaluation.evaluate(list(metrics))
         tally = self.selection.tally
         if self.pattern.devices:

@@ -34,7 +34,9 @@ def calendar(options: FederatedOptions, facts: Facts, config: Config) -> Iterato
     """One round after the other, without end."""
     if options.devices:
         return fleet(options, facts, config).rounds()
-    return (draw_round(options, config.seed, number, len(facts.clients)) for number in itertools.count())
+    return (
+        draw_round(options, config.seed, number, len(facts.federated.client_examples)) for number in itertools.count()
+    )
 
 
 def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) -> Round:
@@ -55,7 +57,7 @@ def mean_stragglers(options: FederatedOptions, clients: int) -> float:
 
 
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
-    examples = [options.examples_of(n, config.batch) for n in facts.clients]
+    examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
     needed, under_way = options.drawn(len(examples)), options.under_way(len(examples)) * (options.buffer > 0)
     return Fleet(options.devices, examples, sum(moved(options, facts)), needed, config.seed, under_way)
 
@@ -63,7 +65,9 @@ def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
 def moved(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
     """Bytes that a client of a round receives, and that it sends."""
     running = 0 if options.personal.rule == "norms" else facts.running_bytes
-    shared = msgspec.structs.replace(facts, params=[p for p in facts.params if p.trainable and p.name not in facts.own])
+    shared = msgspec.structs.replace(
+        facts, params=[p for p in facts.params if p.trainable and p.name not in facts.federated.personal_params]
+    )
     whole = sum(p.nbytes for p in shared.params)
     received, sent = (
         whole if by == NONE else CompressionPlan(by, shared, of_gradients=False).payload_bytes()

@@ -34,14 +34,14 @@ FRUITLESS = 10  # times in a row that all are called together and nobody gets a 
 
 def take_part(ctx: Context) -> Iterator[SafePoint]:
     """The role of a peer."""
-    return Membership(ctx).train() if ctx.form is not None else run(ctx, *set_up(ctx))
+    return Membership(ctx).train() if ctx.elastic.form_link is not None else run(ctx, *set_up(ctx))
 
 
 class Membership:
     def __init__(self, ctx: Context) -> None:
-        assert ctx.endpoint is not None
-        assert ctx.form is not None
-        self.ctx, self.endpoint, self.form = ctx, ctx.endpoint, ctx.form
+        assert ctx.elastic.endpoint is not None
+        assert ctx.elastic.form_link is not None
+        self.ctx, self.endpoint, self.form = ctx, ctx.elastic.endpoint, ctx.elastic.form_link
         self.group, self.link = PeerGroup(0, tuple(range(ctx.world))), ctx.link
         self.peer: Peer | None = None
         self.untrained: Peer | None = None  # of one that joins, until it is in
@@ -50,14 +50,14 @@ class Membership:
         self.speaks = True
         self.silent: set[int] = set()  # of all its earlier groups, those that may go on as the other half
         #: One that joined may leave by itself; what others are asked to do, all do.
-        self.asked_to_leave = ctx.stop_requested if ctx.joins else lambda: False
-        if ctx.joins:
+        self.asked_to_leave = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
+        if ctx.elastic.is_joiner:
             self.ctx = dataclasses.replace(ctx, stop_requested=lambda: False)
 
     def train(self) -> Iterator[SafePoint]:
-        if self.ctx.joins:  # nobody waits while it reads its data, or is disturbed if they are others
+        if self.ctx.elastic.is_joiner:  # nobody waits while it reads its data, or is disturbed if they are others
             self.untrained = make_alone(dataclasses.replace(self.ctx, rank=0, resume=None))
-        if self.ctx.comes:
+        if self.ctx.elastic.is_late:
             self.endpoint.reach(self.group.members, wait_s=self.endpoint.deadline_s)
             self._regroup(None)
         fruitless = 0
@@ -139,12 +139,12 @@ class Membership:
         link, before = ctx.link, self.peer
         if before is not None:
             before.go_on_from_own()
-        elif not ctx.comes:  # somebody was lost, or came, before training began
+        elif not ctx.elastic.is_late:  # somebody was lost, or came, before training began
             before = make_alone(ctx)
-        own = Standing(joined=ctx.joins)
+        own = Standing(joined=ctx.elastic.is_joiner)
         if before is not None:
             made = 0 if self.peer is None else 1 + before.step - self.begun
-            own = Standing(before.step, made, before.meta(), ctx.joins, layout_of(before))
+            own = Standing(before.step, made, before.meta(), ctx.elastic.is_joiner, layout_of(before))
         all_told = [msgspec.convert(told, Standing) for told in tell_all(link, msgspec.to_builtins(own))]
         first = max(range(link.world), key=lambda rank: all_told[rank].step)
         step = all_told[first].step
@@ -181,7 +181,7 @@ class Membership:
         members = self.group.members
         if ctx.rank == 0 and self.speaks:
             ctx.tell("view", lead=members[0], members=sorted(members), new=sorted(members[rank] for rank in new))
-        if ctx.rank in new and not ctx.joins:
+        if ctx.rank in new and not ctx.elastic.is_joiner:
             ctx.tell("back")
 
 

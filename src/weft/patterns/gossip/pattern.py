@@ -349,7 +349,7 @@ class GossipCosts(CostModel[Gossip]):
         result = {
             "parameters": sum(p.nbytes for p in facts.params),
             "gradients": trained,
-            "optimizer": facts.optimizer_bytes,
+            "optimizer": facts.optimizer.state_bytes,
             "activations": facts.activation_bytes // pattern.accumulate,
         }
         if workers > 1:

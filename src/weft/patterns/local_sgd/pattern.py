@@ -121,7 +121,7 @@ class LocalSGD(Pattern):
 
     def begins(self, facts: Facts) -> int:
         """Updates made together before the workers part."""
-        return self.start if self.start != "lr_drop" else facts.rate_drops_at or 0
+        return self.start if self.start != "lr_drop" else facts.optimizer.lr_drop_step or 0
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.begins(facts) >= steps:
@@ -142,7 +142,7 @@ class LocalSGD(Pattern):
             raise ConfigError(
                 "every=epoch needs a training set of known length, and this stream tells none: give a number."
             )
-        if self.resolver.needs_lr_drop and facts.rate_drops_at is None:
+        if self.resolver.needs_lr_drop and facts.optimizer.lr_drop_step is None:
             raise ConfigError(
                 f"start=lr_drop: in the {total} steps of this run the task's schedule never brings the learning rate to half of its "
                 "highest, so the workers would never part. Give a number of steps, start=N."

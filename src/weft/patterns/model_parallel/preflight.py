@@ -6,12 +6,13 @@ import copy
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from weft.config import Config
 from weft.data.seeding import key_int
 from weft.errors import Incompatible
-from weft.patterns.facts import Casting
+from weft.patterns.facts import Casting, Facts, ShardingFacts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.optimizer_scope import check_steps_by_parameter
@@ -47,15 +48,16 @@ def learn_before_step(
         # A copy of the task makes it, since the task may keep the model that it made last.
         reason = deferred_init.why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
     torch.set_rng_state(torch_state)
-    return {"made_whole": reason}
+    return {"sharding": ShardingFacts(why_not_deferred=reason)}
 
 
-def learn(pattern: SplitPattern, tried: TriedTask) -> dict[str, Any]:
+def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     task, config, model, batch, held_out = tried.task, tried.config, tried.model, tried.batch, tried.held_out
     layout = pattern.layout(config.workers)
     share = -(-config.batch // layout.shares)
     blocks = find_blocks(task, model, apart=layout.sharded * layout.pipeline > 1)
-    learned: dict[str, Any] = {"blocks": {n: sum(p.nbytes for p in b.parameters()) for n, b in blocks.items()}}
+    block_bytes = {name: sum(p.nbytes for p in block.parameters()) for name, block in blocks.items()}
+    learned: dict[str, Any] = {"sharding": replace(facts.sharding, block_bytes=block_bytes)}
     if layout.world > layout.data:
         check_follows(task, model)
         check_hooks(task, model, in_parts=layout.tensor * layout.sharded > 1)
@@ -87,4 +89,4 @@ def learn(pattern: SplitPattern, tried: TriedTask) -> dict[str, Any]:
             task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
         )
         learned["pipeline"] = learn_chunks(task, model, batch(examples), known, chunks)
-    return learned
+    return replace(facts, **learned)

@@ -120,12 +120,16 @@ class ParameterServer(ParameterServerOptions):
         ):
             if asked:
                 raise Incompatible(f"pattern 'ps' does not go with {what}: use {cure}.")
-        if facts.moves:
-            raise Incompatible(f"{facts.moves}, and the server that steps it has it elsewhere: {WRITE_IN_PLACE}")
-        if facts.sets:
-            raise Incompatible(f"{facts.sets}, and the one that steps is the servers': {SET_BY_STEPS}")
-        if facts.changes:
-            raise Incompatible(f"{facts.changes}, {LOST_CHANGE}")
+        if facts.side_effects.moves_parameter:
+            raise Incompatible(
+                f"{facts.side_effects.moves_parameter}, and the server that steps it has it elsewhere: {WRITE_IN_PLACE}"
+            )
+        if facts.side_effects.sets_optimizer_option:
+            raise Incompatible(
+                f"{facts.side_effects.sets_optimizer_option}, and the one that steps is the servers': {SET_BY_STEPS}"
+            )
+        if facts.side_effects.changes_parameter:
+            raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
         wrong = [f["kind"] for f in config.faults if f["kind"] in ("corrupt", "skip")]
         if wrong:
             raise Incompatible(
@@ -146,7 +150,7 @@ class ParameterServer(ParameterServerOptions):
 
     def borrows(self, facts: Facts) -> bool:
         """Whether workers of a server's host compute with parameters where it has them."""
-        return not (self.runs_ahead or facts.writes)
+        return not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
         """Bytes of the parameters that a worker reads in a server's memory. Only those that lie whole on one server count; others are put together in the worker's."""
@@ -158,7 +162,7 @@ class ParameterServer(ParameterServerOptions):
 
     def cuts(self, facts: Facts) -> bool:
         """Whether a parameter may lie on several servers."""
-        return facts.elementwise or facts.optimizer in ROWWISE
+        return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
         """Each server's. ConfigError if there are more servers than can hold something."""
@@ -196,7 +200,7 @@ class ParameterServer(ParameterServerOptions):
             result.append(f"sparse gradients ({', '.join(sparse)}): workers read and push touched rows only")
         if not self.cuts(facts) and self.servers > 1:
             result.append(
-                f"{facts.optimizer} is not known to treat each number by itself: no parameter is cut between servers (if it looks at several together, use servers=1)"
+                f"{facts.optimizer.name} is not known to treat each number by itself: no parameter is cut between servers (if it looks at several together, use servers=1)"
             )
         return result
 
@@ -264,7 +268,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         if role != SERVER:
             return self.worker_memory(facts, workers, transport)
         whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
-        part, optimizer = trained // pattern.servers, facts.optimizer_bytes
+        part, optimizer = trained // pattern.servers, facts.optimizer.state_bytes
         late = (
             0 if pattern.staleness == 0 else workers
         )  # versions that somebody is at work on, shares that wait for others
@@ -304,7 +308,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         if pattern.staleness == 0 or pattern.start or pattern.patience or pattern.ahead:
             return replace(pattern, correction="none")
         keeps_earlier_values = not any(p.sparse for p in facts.params)  # at which `dc` and `ahead` look
-        if keeps_earlier_values and not facts.has_momentum:
+        if keeps_earlier_values and not facts.optimizer.has_momentum:
             return replace(pattern, correction="dc", patience=PATIENCE)
         start = int(TOGETHER * pattern.workload.total_updates(facts, config))
         ahead = AHEAD if keeps_earlier_values else 0.0
@@ -317,7 +321,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         if pattern.correction == "none":
             return {"correction": "none (auto: start, patience or ahead is set)"}
         options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(pattern, name))]
-        why = f"{facts.optimizer} {'has' if facts.has_momentum else 'has no'} momentum"
+        why = f"{facts.optimizer.name} {'has' if facts.optimizer.has_momentum else 'has no'} momentum"
         if any(p.sparse for p in facts.params):
             why += ", and of sparse parameters no earlier values are kept"
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}

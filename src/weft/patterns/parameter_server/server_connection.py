@@ -30,15 +30,15 @@ class ServerConnection:
     """A worker's side of all conversations."""
 
     def __init__(self, ctx: Context, own: Sequence[Flat]) -> None:
-        assert ctx.endpoint is not None
+        assert ctx.elastic.endpoint is not None
         pattern = cast(ParameterServer, ctx.pattern)
-        self.endpoint, self.flats = ctx.endpoint, own
+        self.endpoint, self.flats = ctx.elastic.endpoint, own
         self.servers = range(ctx.world, ctx.world + len(own))
         self.voter = Voter(first_view(self.servers, pattern.replicas))
         self.detect_s = pattern.detect_s if pattern.replicas > 1 else self.endpoint.deadline_s
         self.replicated = pattern.replicas > 1
-        self.votes = not ctx.joins
-        self.is_leaving = ctx.stop_requested if ctx.joins else lambda: False
+        self.votes = not ctx.elastic.is_joiner
+        self.is_leaving = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
         for server in self.servers:
             self.endpoint.patience[server] = self.detect_s
         shapes = {p.name: p.shape for p in ctx.facts.params}

@@ -66,10 +66,10 @@ class Built:
     """What every worker builds for itself, or a checkpoint's: of it a server's shards are cut, and on the coordinator a whole one is put together again."""
 
     def __init__(self, ctx: Context) -> None:
-        assert ctx.endpoint is not None
-        self.task, self.total_steps, self.endpoint = ctx.task, ctx.total_steps, ctx.endpoint
+        assert ctx.elastic.endpoint is not None
+        self.task, self.total_steps, self.endpoint = ctx.task, ctx.total_steps, ctx.elastic.endpoint
         config = ctx.config
-        self.seed, self.step_draws = config.seed, ctx.facts.step_draws
+        self.seed, self.step_draws = config.seed, ctx.facts.optimizer.is_random
         self.schedule_metric = ctx.facts.schedule_metric
         seed_everything(key_int(config.seed, "data"))
         self.train, _ = self.task.data()  # it may draw what model() draws after it

@@ -31,7 +31,7 @@ class ShareFeeds:
         self._feeds: dict[int, Feed] = {}
         self._next: dict[int, int] = {}  # the batch that each draws next
         self._first: dict[str, Any] = {}  # the cursor where all begin
-        if ctx.joins and ctx.resume is not None and isinstance(train, IterableDataset):
+        if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
                 "nobody can join a run that was resumed and whose data is streamed: where the stream stands is in its checkpoint. Resume it "
                 "with more --workers instead."

@@ -34,7 +34,13 @@ def measure_step_cost(
 ) -> StepCost | None:
     """None where it is not timed. A light model takes a local and a global batch; a heavy one a local batch, once, and a few examples."""
     is_short = config.total_steps(facts.train_examples) < MIN_STEPS
-    if shares == 1 or is_short or facts.device != "cpu" or facts.clients or config.cluster == "inprocess":
+    if (
+        shares == 1
+        or is_short
+        or facts.device != "cpu"
+        or facts.federated.client_examples
+        or config.cluster == "inprocess"
+    ):
         return None
     local, whole = (min(n, facts.train_examples or n) for n in (-(-config.batch // shares), config.batch))
     is_light = shares * facts.activation_bytes + sum(p.nbytes for p in facts.params) <= LIGHT_BYTES

@@ -20,7 +20,7 @@ from weft.data.shards import Index
 from weft.errors import Incompatible
 from weft.machine.resource_limits import memory_left, usable_cores
 from weft.patterns.base import Pattern
-from weft.patterns.facts import BufferFact, Casting, Facts, ParamFact
+from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact, SideEffects
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
 from weft.patterns.preflight.batch_memory import about_batch_memory
 from weft.patterns.preflight.data import Data, load_data, some_examples, without_small
@@ -81,7 +81,7 @@ def preflight(
     about_norm = about_joint_norm(model, name, config.workers, pattern.capabilities.splits_model)
     if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
-    of_pattern = learned_before_step(pattern, task, model, casting, config)
+    before_step = learned_before_step(pattern, task, model, casting, config)
     params = trainable(model, name)
     lay = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
@@ -145,7 +145,6 @@ def preflight(
     beside = min(per_host, int(cores)) - 1 if device.type == "cpu" else 0
     writes = step.writes or evaluation.writes
     tried = TriedTask(task, config, model, optimizer, schedule, batch_of, held_out, beside, bool(step.sparse), writes)
-    of_pattern |= learned_after_step(pattern, tried)
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in params, n in step.sparse)
@@ -159,29 +158,10 @@ def preflight(
         indexes=data.indexes,
         about_data=data.notes,
         owned=data.owned,
-        clients=data.clients,
-        judged=data.judged,
         least_examples=least,
         samples=samples,
-        plain_tensors=batches.tensors is not None,
-        optimizer=type(optimizer).__name__,
-        optimizer_bytes=sum(
-            t.numel() * t.itemsize for s in optimizer.state.values() for t in s.values() if isinstance(t, Tensor)
-        ),
-        elementwise=type(optimizer) in ELEMENTWISE,
-        has_momentum=has_momentum(optimizer),
-        momentum=None if isinstance(momentum, str) else momentum,
-        momentum_stays=momentum if isinstance(momentum, str) else "",
-        rate_drops_at=rate_drops_at,
         activation_bytes=step.activation_bytes,
         unsaved=step.unsaved,
-        step_draws=step.draws,
-        writes=writes,
-        changes=step.changes,
-        moves=moves,
-        reassigns=step.reassigns,
-        sets=step.sets,
-        freezes=step.freezes,
         sums=evaluation.shapes,
         metric_goals=evaluation.goals,
         evaluates_with_gradients=evaluation.with_gradients,
@@ -194,8 +174,35 @@ def preflight(
         gpus=torch.cuda.device_count() if device.type == "cuda" else 0,
         cores=cores,
         memory_left=left,
-        **of_pattern,
+        federated=FederatedFacts(
+            client_examples=data.clients,
+            evaluated_clients=data.judged,
+            is_tensor_dataset=batches.tensors is not None,
+        ),
+        optimizer=OptimizerFacts(
+            name=type(optimizer).__name__,
+            state_bytes=sum(
+                t.numel() * t.itemsize for s in optimizer.state.values() for t in s.values() if isinstance(t, Tensor)
+            ),
+            is_elementwise=type(optimizer) in ELEMENTWISE,
+            has_momentum=has_momentum(optimizer),
+            momentum=None if isinstance(momentum, str) else momentum,
+            why_no_momentum=momentum if isinstance(momentum, str) else "",
+            lr_drop_step=rate_drops_at,
+            is_random=step.draws,
+        ),
+        side_effects=SideEffects(
+            writes_parameter=writes,
+            changes_parameter=step.changes,
+            moves_parameter=moves,
+            reassigns_parameter=step.reassigns,
+            sets_optimizer_option=step.sets,
+            freezes_parameter=step.freezes,
+        ),
+        **before_step,
     )
+    if pattern.preflight:
+        facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
     if pattern.workload.has_microbatches(facts):
         if text := about_repeated_buffers(task, model, *some, running):
             facts.warnings.append(text)
@@ -232,11 +239,6 @@ def learned_before_step(
     module = importlib.import_module(pattern.preflight) if pattern.preflight else None
     learn = getattr(module, "learn_before_step", None)
     return {} if learn is None else dict(learn(pattern, task, model, casting, config))
-
-
-def learned_after_step(pattern: Pattern, tried: TriedTask) -> dict[str, Any]:
-    """The fields of Facts that the pattern finds after the trial step. A preflight module must have ``learn``."""
-    return dict(importlib.import_module(pattern.preflight).learn(pattern, tried)) if pattern.preflight else {}
 
 
 LOOKED_AT = 100  # batches

@@ -46,7 +46,7 @@ def make_buffers(
 
 def take_momentum(replica: WorkerModel) -> Momentum | None:
     """From the task's optimizer, which then keeps none; None if it has none that can be taken."""
-    found = replica.ctx.facts.momentum
+    found = replica.ctx.facts.optimizer.momentum
     if found is None:
         return None
     set_momentum(replica.optimizer.param_groups, 0.0)

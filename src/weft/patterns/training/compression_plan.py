@@ -31,7 +31,7 @@ class CompressionPlan:
 
     @property
     def takes_momentum(self) -> bool:
-        return self.of_gradients and self.facts.momentum is not None and self.spec.takes_momentum
+        return self.of_gradients and self.facts.optimizer.momentum is not None and self.spec.takes_momentum
 
     def bytes_sent(
         self, beside: int, workers: int, bytes_for: Callable[[int, int], int], transport: str, steps: int = 0
@@ -62,7 +62,11 @@ class CompressionPlan:
         if not self.large:
             return [f"{name}: {TOO_SMALL}"]
         result = []
-        optimizer, momentum, stays = self.facts.optimizer, self.facts.momentum, self.facts.momentum_stays
+        optimizer, momentum, stays = (
+            self.facts.optimizer.name,
+            self.facts.optimizer.momentum,
+            self.facts.optimizer.why_no_momentum,
+        )
         if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
             result.append(
                 f"{name} makes {compressed:,} bytes of the {whole:,} that would be sent without it: leave it out, or ask for less"

@@ -239,7 +239,7 @@ class Replica(WorkerModel):
             self.spans.add("optimizer", begun, ended)
 
     def step_optimizer(self) -> None:
-        with drawing_for_step(self.seed, self.step) if self.ctx.facts.step_draws else AS_IS:
+        with drawing_for_step(self.seed, self.step) if self.ctx.facts.optimizer.is_random else AS_IS:
             self.optimizer.step()
 
     def rebalance(self, seconds: Sequence[float]) -> None:

@@ -47,7 +47,7 @@ class PersonalModels:
     def __init__(self, replica: Replica, pattern: Federated, training: LocalTraining) -> None:
         self.training, self.global_model, self.pull = training, training.global_model, pattern.personal.pull
         places = {name: k for k, name in enumerate(replica.params)}
-        names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.own
+        names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.federated.personal_params
         like: dict[str, Tensor] = {name: replica.params[name] for name in names}
         self.places = [places[name] for name in names]  # among all parameters
         self.start = [self.global_model.start[place] for place in self.places]

@@ -18,7 +18,11 @@ class Upload:
         self.replica, self.personal_parts = replica, personal_parts
         self.compression: ClientCompression | None = None
         if pattern.compress != NONE:
-            own, seed, rounds = replica.ctx.facts.own, key_int(replica.seed, "codec"), replica.ctx.total_steps
+            own, seed, rounds = (
+                replica.ctx.facts.federated.personal_params,
+                key_int(replica.seed, "codec"),
+                replica.ctx.total_steps,
+            )
             spec = parse(pattern.compress)
             self.compression = ClientCompression(replica.params, spec, own, seed=seed, rounds=rounds, feedback=True)
 

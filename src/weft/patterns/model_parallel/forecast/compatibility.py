@@ -28,22 +28,22 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         raise Incompatible(
             f"reshard=false is of parameters that are spread over workers, and {layout} spreads none: leave it out, or add workers on that axis."
         )
-    if facts.writes and layout.sharded * layout.pipeline > 1:
+    if facts.side_effects.writes_parameter and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.writes}, of which a worker has a part here, or one copy of several: let the optimizer do it (a step of your own). {OTHER_WRITES}"
+            f"{facts.side_effects.writes_parameter}, of which a worker has a part here, or one copy of several: let the optimizer do it (a step of your own). {OTHER_WRITES}"
         )
-    if facts.sets and layout.pipeline > 1:
+    if facts.side_effects.sets_optimizer_option and layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.sets}, and in a pipeline each stage runs loss several times in a step: {SET_BY_STEPS}"
+            f"{facts.side_effects.sets_optimizer_option}, and in a pipeline each stage runs loss several times in a step: {SET_BY_STEPS}"
         )
-    if facts.freezes and layout.pipeline > 1:
+    if facts.side_effects.freezes_parameter and layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.freezes}, and in a pipeline each stage runs loss several times in a step: freeze it in model(), for the whole run, or use --pattern allreduce."
+            f"{facts.side_effects.freezes_parameter}, and in a pipeline each stage runs loss several times in a step: freeze it in model(), for the whole run, or use --pattern allreduce."
         )
-    if facts.step_draws and layout.sharded < config.workers:
+    if facts.optimizer.is_random and layout.sharded < config.workers:
         raise Incompatible(
-            f"each step of {facts.optimizer} draws random numbers, and {layout} has several workers step copies of one parameter: use --pattern sharded, or --pattern allreduce."
+            f"each step of {facts.optimizer.name} draws random numbers, and {layout} has several workers step copies of one parameter: use --pattern sharded, or --pattern allreduce."
         )
-    if reassigns := facts.moves or facts.reassigns:
+    if reassigns := facts.side_effects.moves_parameter or facts.side_effects.reassigns_parameter:
         raise Incompatible(f"{reassigns}, and {pattern} keeps it where it is: {WRITE_IN_PLACE}")
     check_accumulate(split.accumulate, config.batch, layout.shares)

@@ -28,7 +28,7 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
         "parameters": split.held_bytes(params),
         "gathered": _gathered_bytes(split) if layout.sharded > 1 else 0,
         "gradients": trained * (2 if layout.data > 1 else 1) + _added_gradients(split, place),
-        "optimizer": facts.optimizer_bytes * trained // whole,
+        "optimizer": facts.optimizer.state_bytes * trained // whole,
         "activations": int(activations) // split.accumulate,
         "buffers": sum(b.nbytes for b in facts.buffers),
     }
@@ -50,7 +50,7 @@ def _gathered_bytes(split: ModelSplit) -> int:
     """Memory for gathered parameters at its peak, in backward: parameters and gradients of what belongs to no block and of the largest block, and the
     buffer through which both are exchanged."""
     facts = split.facts
-    in_blocks, largest = sum(facts.blocks.values()), max(facts.blocks.values(), default=0)
+    in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
     rest = sum(p.nbytes for p in facts.params) - in_blocks
     gathered = largest if split.gathers_twice else in_blocks
     return (2 * rest + gathered + largest + max(rest, largest)) // split.layout.tensor

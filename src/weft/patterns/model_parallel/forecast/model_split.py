@@ -63,7 +63,7 @@ class ModelSplit:
         cut = self.facts.tensor.parameters if self.facts.tensor else ()
         total = 0.0
         for p in params:
-            if in_blocks and not any(p.name.startswith(f"{block}.") for block in self.facts.blocks):
+            if in_blocks and not any(p.name.startswith(f"{block}.") for block in self.facts.sharding.block_bytes):
                 continue
             total += p.nbytes / self.layout.sharded / (self.layout.tensor if p.name in cut else 1)
         return int(total)

@@ -27,7 +27,11 @@ def notes(split: ModelSplit) -> list[str]:
 
 def why_made_whole(split: ModelSplit) -> str:
     """Why a worker has to make the whole model before it keeps its part; empty if it does not."""
-    return "stages are told apart once all of it is there" if split.layout.pipeline > 1 else split.facts.made_whole
+    return (
+        "stages are told apart once all of it is there"
+        if split.layout.pipeline > 1
+        else split.facts.sharding.why_not_deferred
+    )
 
 
 def _stages(split: ModelSplit) -> Iterator[str]:
@@ -77,7 +81,7 @@ def _cut_tensors(split: ModelSplit) -> Iterator[str]:
 def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
     if split.layout.sharded == 1:
         return
-    names = list(split.facts.blocks)
+    names = list(split.facts.sharding.block_bytes)
     if names:
         shown = ", ".join(names[:3]) + (f", ... {names[-1]}" if len(names) > 3 else "")
         yield f"gathered block by block: {len(names)} blocks ({shown}); parameters outside them are gathered once a step"

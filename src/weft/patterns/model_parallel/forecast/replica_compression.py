@@ -46,5 +46,6 @@ def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPl
     """How a worker compresses the gradients of its parts of ``params``."""
     parts = [split.held_part(p) for p in trainable(params) if p.name not in split.held_by_several]
     stays = "each worker's keeps that of its part"
-    facts = msgspec.structs.replace(split.facts, params=parts, momentum=None, momentum_stays=stays)
+    optimizer = msgspec.structs.replace(split.facts.optimizer, momentum=None, why_no_momentum=stays)
+    facts = msgspec.structs.replace(split.facts, params=parts, optimizer=optimizer)
     return CompressionPlan(split.codec, facts)

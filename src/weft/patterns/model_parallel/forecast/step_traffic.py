@@ -60,7 +60,7 @@ def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str)
     gathered, reduced = times * in_blocks + rest, split.held_bytes(trainable(facts.params)) * size
     nbytes = all_gather_bytes(transport, gathered // size, size)
     nbytes += reduce_scatter_bytes(transport, reduced, size, bytes_for)
-    return Traffic(nbytes, (times + 1) * len(facts.blocks) + 2)
+    return Traffic(nbytes, (times + 1) * len(facts.sharding.block_bytes) + 2)
 
 
 def _gradients(

@@ -25,11 +25,13 @@ class Replication:
         self.server, self.coordinator, self.take = server, coordinator, take
         self.ctx = ctx = server.ctx
         self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
-        self.voter.be(ctx.before or b"")
+        self.voter.be(ctx.elastic.remembered or b"")
         self.kept = (-1, -1)  # what was promised, and the epoch of the view, as they are kept
         self.outbox.before_sending = self.keep_promise
         self.expected: set[int] = set()  # shards of which we are to be given a copy
-        self.is_blank = ctx.before is not None  # it took the place of one that was killed, and has none of its copies
+        self.is_blank = (
+            ctx.elastic.remembered is not None
+        )  # it took the place of one that was killed, and has none of its copies
         self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # copies that came before their view
         self.is_active = not self.is_blank  # all are ready for the view, and a majority has it
         self.adopted: set[int] = set()  # who has it, as far as we know; empty before all servers are ready
@@ -61,7 +63,7 @@ class Replication:
         """Before anybody hears of a promise it is kept for who may take this one's place."""
         if self.kept != (now := (self.voter.promised, self.server.epoch)):
             self.kept = now
-            self.ctx.keep(bytes(self.voter))
+            self.ctx.elastic.remember(bytes(self.voter))
 
     def is_current(self, message: m.Any) -> bool:
         """Whether it is of an epoch in which this server may still take part."""

@@ -39,7 +39,7 @@ class MessageValidator:
         self.servers = range(ctx.world, ctx.world + len(flats))
         self.total_steps = ctx.total_steps
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
-        held = sum(p.nbytes for p in ctx.facts.params) + ctx.facts.optimizer_bytes + ctx.facts.running_bytes
+        held = sum(p.nbytes for p in ctx.facts.params) + ctx.facts.optimizer.state_bytes + ctx.facts.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
         self.metrics_bytes = Totals(ctx.task, ctx.facts.sums).flat.nbytes
 

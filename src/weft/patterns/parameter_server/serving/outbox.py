@@ -15,8 +15,8 @@ class Outbox:
     """Sends messages to other processes. Those to this server itself wait in ``to_self``."""
 
     def __init__(self, ctx: Context) -> None:
-        assert ctx.endpoint is not None
-        self.ctx, self.rank, self.endpoint = ctx, ctx.rank, ctx.endpoint
+        assert ctx.elastic.endpoint is not None
+        self.ctx, self.rank, self.endpoint = ctx, ctx.rank, ctx.elastic.endpoint
         self.to_self: deque[m.Any] = deque()
         self.before_sending: Callable[[], None] | None = None  # called ahead of each message
         self.seq = self.bytes_sent = self.messages = 0

@@ -35,8 +35,8 @@ class Server:
     """What every server does. ``handlers`` has the method for each kind of message but pushes, which ``hold`` takes."""
 
     def __init__(self, ctx: Context, all_flats: Sequence[Flat]) -> None:
-        assert ctx.endpoint is not None
-        self.ctx, self.endpoint, self.pattern = ctx, ctx.endpoint, cast(ParameterServer, ctx.pattern)
+        assert ctx.elastic.endpoint is not None
+        self.ctx, self.endpoint, self.pattern = ctx, ctx.elastic.endpoint, cast(ParameterServer, ctx.pattern)
         self.rank, self.flats = ctx.rank, all_flats
         self.servers = range(ctx.world, ctx.world + len(all_flats))
         shapes = {p.name: p.shape for p in ctx.facts.params}
@@ -45,7 +45,7 @@ class Server:
         reads = shard_compressors(self.pattern.compress_values, all_flats, shapes, total, seed)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
         self.built = Built(ctx)
-        own = self.voter.view.held_by(self.rank) if ctx.before is None else []
+        own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
         self.shards = {n: ServedShard(n, ShardCopy(self.built, self.flats[n], self.pattern)) for n in own}
         self.built.loaded = None
         self.version = self.built.version
