@@ -13,11 +13,10 @@ from weft.comparison.entries import parse_entries, parse_entry
 from weft.comparison.forecast import examples_needed
 from weft.comparison.goal import asked_goal, goal_warnings, implied_goal, parse_target
 from weft.comparison.length import steps_of, steps_within
-from weft.comparison.measure import read_trial
-from weft.comparison.results import Goal, Trial
 from weft.errors import ConfigError, UnknownName
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
+from weft.report.measurement import Goal, Trial, read_trial
 
 
 def rising(seconds: float, end: float = 0.9) -> Trial:

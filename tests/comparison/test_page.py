@@ -25,10 +25,11 @@ from weft.comparison import table
 from weft.comparison.advice import advise
 from weft.comparison.page import render, repeat, write_page
 from weft.comparison.pictures import FAR, how_far_off
-from weft.comparison.results import Comparison, Goal, Prediction, Row, Trial
+from weft.comparison.results import Comparison, Prediction, Row
 from weft.errors import RunFolderError
 from weft.report.charts import lay_out
 from weft.report.formatting import format_seconds
+from weft.report.measurement import Goal, Trial
 
 GOAL = Goal(metric="accuracy", direction="max", value=0.9, asked=True)
 EVIL = '"><img src=x onerror=alert(1)></script><b>&'

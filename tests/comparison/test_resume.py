@@ -10,10 +10,9 @@ import pytest
 from tests.support.reference import Regression
 
 import weft
-from weft.comparison.folder import code_of
-from weft.comparison.measure import trial_of
-from weft.comparison.results import Trial
 from weft.config import RunFolder
+from weft.driver.task_digest import code_of
+from weft.report.measurement import Trial, trial_of
 
 JOB: dict[str, Any] = {"workers": 1, "batch": 24, "seconds": 2, "checks": False}
 

@@ -9,12 +9,12 @@ from tests.support.comparisons import evaluation, row, trial
 
 import weft
 from weft.comparison.advice import advise
-from weft.comparison.results import Goal
 from weft.comparison.table import time_to_goal
 from weft.comparison.time_limit import TimeLimit, is_far_behind
 from weft.driver import Interrupts
 from weft.errors import ConfigError, Interrupted
 from weft.events import Event
+from weft.report.measurement import Goal
 
 GOAL = Goal(metric="loss", direction="min", value=1.0, asked=True)
 REACHED = row("reached", trial(evaluation(1, loss=0.9), evaluation(4, loss=0.5)))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from weft.comparison.results import Evaluation, Row, Trial
+from weft.comparison.results import Row
+from weft.report.measurement import Evaluation, Trial
 
 
 def evaluation(seconds: float, **metrics: float) -> Evaluation:

@@ -13,9 +13,9 @@ from rich.console import Console
 from tests.support.few_examples import few_examples
 
 import weft
-from weft.comparison.folder import code_of
 from weft.config import Config, TaskRef
 from weft.driver.request import refer
+from weft.driver.task_digest import code_of
 from weft.errors import ConfigError
 from weft.task_loading import load_task
 from weft.tasks.digits import Digits, DigitsMLP

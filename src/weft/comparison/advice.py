@@ -9,8 +9,9 @@ from typing import NamedTuple
 import msgspec
 
 from weft.comparison.goal import is_meaningless
-from weft.comparison.results import Advice, Goal, Row, Spread
+from weft.comparison.results import Advice, Row, Spread
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
+from weft.report.measurement import Goal
 
 LEAST_NOISE = 0.05  # of a duration
 NOISE_OF_ONE, NOISE_S = 0.15, 0.4  # where nothing was repeated: a part of the duration, and seconds

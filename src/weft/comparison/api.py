@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 from weft.clusters.virtual_hosts import why_not
 from weft.comparison.checks import MBIT, with_checks, with_own
 from weft.comparison.entries import ALL, parse_entries
-from weft.comparison.folder import code_of, make_folder, open_folder, save
+from weft.comparison.folder import make_folder, open_folder, save
 from weft.comparison.goal import parse_target
 from weft.comparison.results import Comparison
 from weft.comparison.shaped_network import ShapedNetwork, place_for
 from weft.comparison.trials import Request, Trials, Watcher
 from weft.config import COMPARED
 from weft.driver import Interrupts
+from weft.driver.task_digest import code_of
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import ConfigError, Interrupted
 from weft.machine.resource_limits import usable_cores

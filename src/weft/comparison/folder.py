@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import hashlib
-import inspect
-import re
 import secrets
 import shutil
 from collections.abc import Mapping
@@ -18,14 +15,11 @@ from weft.comparison.results import Comparison
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.serialization.bounded_json import decode_json
-from weft.tasks import TASKS
 
 if TYPE_CHECKING:
-    from weft.task import Task
+    pass
 
 SAVED, PAGE = "comparison.json", "comparison.html"
-#: What a script does when it is run, which workers never do.
-MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE)
 
 
 def open_folder(
@@ -64,31 +58,6 @@ def open_folder(
             f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, and now it is {now.get(other)!r}: choose another --run-dir."
         )
     return folder
-
-
-def code_of(task: Task | str) -> str:
-    """A digest of the file or class that defines it; empty: it comes with Weft, or nobody can tell."""
-    try:
-        if not isinstance(task, str):
-            text = inspect.getsource(type(task))
-        elif task not in TASKS and (path := _file_of(task)):
-            text = MAIN.sub("", path.read_text())
-        else:
-            return ""
-    except (OSError, TypeError, UnicodeDecodeError):
-        return ""
-    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
-
-
-def _file_of(task: str) -> Path | None:
-    """The source file of a task given as "path/to/file.py" or "package.module", with or without ":Class".
-
-    The task is not imported.
-    """
-    from weft.task_loading.task_source import source_of
-
-    place = task.rsplit(":", 1)[0]
-    return Path(place) if place.endswith(".py") else source_of(place)
 
 
 def make_folder(path: Path) -> None:

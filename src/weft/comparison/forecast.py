@@ -13,11 +13,12 @@ from statistics import median
 import msgspec
 
 from weft.comparison.goal import is_meaningless
-from weft.comparison.results import Goal, Prediction, Row, Spread
+from weft.comparison.results import Prediction, Row, Spread
 from weft.cost import GIGABIT, LinkSpeed, all_reduce_bytes, transport_of_frames
 from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError
 from weft.plan import LinkPlan
+from weft.report.measurement import Goal
 
 MBIT = (100, 1_000, 10_000, 100_000)
 WORKERS = (2, 4, 8, 16, 32, 64)

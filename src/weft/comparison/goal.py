@@ -6,8 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import cast
 
-from weft.comparison.results import Direction, Goal, Row, Spread
+from weft.comparison.results import Row, Spread
 from weft.errors import ConfigError
+from weft.report.measurement import Direction, Goal
 
 NEAR = 0.1  # the default goal is this fraction of the best pattern's progress short of its best value
 

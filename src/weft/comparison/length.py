@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from weft.comparison.results import Trial
+from weft.report.measurement import Trial
 
 FIRST_STEPS, GROWS = 10, 4  # of runs that only find out how quick a pattern is
 LONG_ENOUGH_S, PART = 1.0, 0.1  # such a run, or this part of the budget

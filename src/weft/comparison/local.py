@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -11,28 +11,11 @@ from weft.clusters.local import Local
 from weft.config import Config
 from weft.driver import Interrupts, RunResult, make_config, start
 from weft.driver.planning.prepare import Prepared, prepare
-from weft.events import Event
-from weft.plan import Plan
 from weft.report.exporters import Silent
+from weft.report.progress import Progress
 
 if TYPE_CHECKING:
     from weft.task import Task
-
-
-class Progress(Silent):
-    """How far a run is, and what it warns of. ``say`` hears which part of it is done."""
-
-    def __init__(self, say: Callable[[float], None] = lambda part: None, warnings: list[str] | None = None) -> None:
-        self.say, self.warnings, self.steps = say, [] if warnings is None else warnings, 1
-
-    def on_plan(self, plan: Plan) -> None:
-        self.steps = plan.steps
-
-    def on_event(self, event: Event) -> None:
-        if event.kind == "ticks":
-            self.say(event.values["last"] / self.steps)
-        elif event.kind == "warning" and event.values["text"] not in self.warnings:
-            self.warnings.append(event.values["text"])
 
 
 class ThisMachine:

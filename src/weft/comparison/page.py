@@ -12,20 +12,21 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jinja2
 import msgspec
 from markupsafe import Markup
 
 from weft.comparison.folder import PAGE
 from weft.comparison.goal import is_meaningless
 from weft.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
-from weft.comparison.results import Comparison, Goal, Row
+from weft.comparison.results import Comparison, Row
 from weft.comparison.table import MEASURED, STOPPED, time_to_goal
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
 from weft.report.html_elements import html_table, note
+from weft.report.measurement import Goal
+from weft.report.templating import render_template
 from weft.settings.run_settings import SETTINGS
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import weft_command
@@ -53,13 +54,7 @@ def write_page(found: Comparison, folder: Path) -> Path:
 
 
 def render(found: Comparison) -> str:
-    environment = jinja2.Environment(
-        loader=jinja2.ChoiceLoader([jinja2.PackageLoader("weft.comparison"), jinja2.PackageLoader("weft.report")]),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-    )
-    return environment.get_template("comparison.html.j2").render(page=Page(found))
+    return render_template("weft.comparison", "comparison.html.j2", page=Page(found))
 
 
 class Part(NamedTuple):

@@ -9,11 +9,12 @@ from statistics import median
 
 from markupsafe import Markup
 
-from weft.comparison.results import Comparison, Evaluation, Goal, Prediction, Row, Spread, Trial, errors_of, format_link
+from weft.comparison.results import Comparison, Prediction, Row, Spread, errors_of, format_link
 from weft.patterns.report_sections import Chart, Line
 from weft.report.charts import NUM_COLOURS, Flag, line_chart
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import html_table
+from weft.report.measurement import Evaluation, Goal, Trial
 
 FAR = 4  # times as late as the first: what comes later is cut off, so that the others can be told apart
 CALCULATED = "Calculated from the computing that was measured here and from what each pattern sends, for workers with processors of their own; each pattern is taken to need as many examples there as here."

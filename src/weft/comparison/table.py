@@ -13,9 +13,10 @@ from rich.table import Table
 from rich.text import Text
 
 from weft.comparison.checks import MBIT
-from weft.comparison.results import Comparison, Goal, Row, Spread, Trial, errors_of, format_link
+from weft.comparison.results import Comparison, Row, Spread, errors_of, format_link
 from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
+from weft.report.measurement import Goal, Trial
 
 MEASURED = (
     "Times and throughput cover training only, without startup, evaluations and checkpoints. Memory is the peak of a "

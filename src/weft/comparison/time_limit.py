@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from weft.comparison.goal import is_meaningless
-from weft.comparison.local import Progress
-from weft.comparison.measure import TrialReader
-from weft.comparison.results import Goal, Row, Trial
+from weft.comparison.results import Row
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.errors import Interrupted
 from weft.events import Event, read_events
+from weft.report.measurement import Goal, Trial, TrialReader
+from weft.report.progress import Progress
 
 
 def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:

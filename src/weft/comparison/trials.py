@@ -18,9 +18,8 @@ from weft.comparison.folder import is_done, save
 from weft.comparison.forecast import predict
 from weft.comparison.goal import asked_goal, goal_warnings, implied_goal
 from weft.comparison.length import corrected, misses, steps_of, steps_within
-from weft.comparison.local import Progress, ThisMachine
-from weft.comparison.measure import trial_of
-from weft.comparison.results import Comparison, Goal, Row, Trial
+from weft.comparison.local import ThisMachine
+from weft.comparison.results import Comparison, Row
 from weft.comparison.time_limit import TimeLimit, is_far_behind, was_stopped
 from weft.config import RunFolder
 from weft.driver import Interrupts
@@ -31,6 +30,8 @@ from weft.patterns.base import describe_failure
 from weft.patterns.training.compression_plan import TOO_SMALL
 from weft.plan import Plan
 from weft.report.formatting import format_seconds
+from weft.report.measurement import Goal, Trial, trial_of
+from weft.report.progress import Progress
 
 #: In a run; between them the moment of the goal is interpolated. Fewer where they would take more than a part of what training takes.
 EVALUATIONS, LEAST_EVALUATIONS, PART = 20, 3, 0.5

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-import jinja2
 import msgspec
 from markupsafe import Markup, escape
 
@@ -28,6 +27,7 @@ from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
 from weft.report.redaction import Redaction
 from weft.report.summary import SHARES
+from weft.report.templating import render_template
 from weft.serialization.bounded_json import decode_json
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
@@ -69,10 +69,7 @@ def render(folder: RunFolder, ended: bool = False) -> str:
     """``ended``: training is over, though a process may still hold the folder."""
     config, plan, writer = folder.config(), read_plan(folder), None if ended else folder.writer()
     page = Page(folder, config, plan, History(events_of(folder)), writer)
-    environment = jinja2.Environment(
-        loader=jinja2.PackageLoader("weft.report"), autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True
-    )
-    return environment.get_template("report.html.j2").render(page=page)
+    return render_template("weft.report", "report.html.j2", page=page)
 
 
 def read_plan(folder: RunFolder) -> Plan | None:

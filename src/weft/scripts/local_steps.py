@@ -21,6 +21,7 @@ from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
 from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.exchange import PeriodicExchange
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.scripts.hooks import Hook
 from weft.scripts.local_batches import checksum_of_samples
@@ -37,7 +38,7 @@ class LocalTraining(Training):
         self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         pattern = replica.ctx.pattern
         assert isinstance(pattern, LocalSGD | Gossip)
-        self.exchange: PeriodicMean | Mixing
+        self.exchange: PeriodicExchange
         if isinstance(pattern, LocalSGD):
             self.exchange = PeriodicMean(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
             self.outer_optimizer = self.exchange.optimizer
@@ -73,7 +74,7 @@ class LocalTraining(Training):
 
     def _before_exchange(self) -> None:
         self._follow_load()
-        if self._has_anchor and isinstance(self.exchange, PeriodicMean) and any(tell_all(self.link, self._was_rebased)):
+        if self._has_anchor and self.exchange.is_global and any(tell_all(self.link, self._was_rebased)):
             self.exchange.average_anchors()
         self._was_rebased = False
 
@@ -89,9 +90,9 @@ class LocalTraining(Training):
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         super().add_optimizer(optimizer)
-        if len(self.stepping) > 1 and isinstance(self.exchange, Mixing) and self.exchange.rule in ("dpsgd", "tracking"):
+        if len(self.stepping) > 1 and self.exchange.rule_before_step:
             raise Incompatible(
-                f"rule={self.exchange.rule} comes before the step of one optimizer, and the script has several: use rule=atc."
+                f"rule={self.exchange.rule_before_step} comes before the step of one optimizer, and the script has several: use rule=atc."
             )
 
     def set_factor(self, factor: float) -> None:
@@ -103,22 +104,16 @@ class LocalTraining(Training):
         self.replica.check_none_thawed()
         self._has_left = False
         if self.completes_step(optimizer):
-            if self._is_due():
+            if self.exchange.is_due(self.lockstep.steps + 1):
                 own_buffers = self.buffer_check.checksum(self.lockstep.steps // int(self.exchange.every))
                 self.buffer_check.compare(self.lockstep.agree(Call.AVERAGE, own_buffers))
             own = self.replica.gradients()
             if (update := self.exchange.gradients(own)) is not own:
                 put_back(update, self.replica.params)
 
-    def _is_due(self) -> bool:
-        """Whether workers exchange in the step that comes."""
-        if isinstance(self.exchange, Mixing):
-            return (self.lockstep.steps + 1) % self.exchange.every == 0
-        return self.exchange.since + 1 == self.exchange.every
-
     def after_step(self) -> None:
         self.replica.step = self.lockstep.steps
-        meets = isinstance(self.exchange, PeriodicMean) and self._is_due()
+        meets = self.exchange.is_global and self.exchange.is_due(self.lockstep.steps)
         if meets:
             self._before_exchange()
         self.exchange.parameters(self.replica.step)
@@ -167,10 +162,7 @@ class LocalTraining(Training):
         if self._equal_at == self.lockstep.steps:
             return
         self._before_exchange()
-        if isinstance(self.exchange, Mixing):
-            self.exchange.take_mean(1 / self.link.world)
-        else:
-            self.exchange.flush()
+        self.exchange.average()
         self._mark_equal()
 
     def before_forward(self, module: nn.Module) -> None:
@@ -191,7 +183,7 @@ class LocalTraining(Training):
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         self._before_exchange()
         self.exchange.flush()
-        if isinstance(self.exchange, PeriodicMean):
+        if self.exchange.is_global:
             self._mark_equal()
         return self.exchange.state(), self.exchange.own_state()
 
@@ -199,8 +191,7 @@ class LocalTraining(Training):
         self.replica.step = self._equal_at = resume.step
         self._expected, self._was_rebased = None, False
         self.replica.buffers.begin()
-        if isinstance(self.exchange, Mixing) and self.exchange.compressed is not None:
-            self.exchange.take_mean(float(self.link.rank == 0))  # neighbours know the model from before it was loaded
+        self.exchange.announce_model()
         self.exchange.load(resume)
         if self.replica.own is not None:
             self._equal_at = -1

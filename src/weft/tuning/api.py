@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import optuna
 
-from weft.comparison.folder import code_of
 from weft.config import COMPARED
 from weft.driver import Interrupts
+from weft.driver.task_digest import code_of
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
 from weft.machine.resource_limits import usable_cores
 from weft.patterns.base import Pattern

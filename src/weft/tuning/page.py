@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import jinja2
-
 from weft.config import REPORT, RunFolder, write_whole
 from weft.errors import RunFolderError, cure_of
 from weft.report.html import render
 from weft.report.html_elements import html_table
+from weft.report.templating import render_template
 from weft.tuning import pictures, table
 from weft.tuning.results import PAGE, Study
 
 
 def write_page(study: Study) -> None:
     """And the reports of the trials that it recommends; `weft report` writes that of any other."""
-    environment = jinja2.Environment(
-        loader=jinja2.ChoiceLoader([jinja2.PackageLoader("weft.tuning"), jinja2.PackageLoader("weft.report")]),
-        autoescape=True,
-        undefined=jinja2.StrictUndefined,
-        trim_blocks=True,
-    )
-    page = environment.get_template("study.html.j2").render(
-        study=study, pictures=pictures, table=table, html_table=html_table
+    page = render_template(
+        "weft.tuning", "study.html.j2", study=study, pictures=pictures, table=table, html_table=html_table
     )
     try:
         for folder in map(study.run_dir, study.front):

@@ -14,7 +14,6 @@ from weft.clusters import PRELOAD
 from weft.clusters.base import Session
 from weft.clusters.fork_server_client import ProcessSession
 from weft.clusters.local import Local
-from weft.comparison.measure import read_trial
 from weft.config import PLAN, Config, RunFolder
 from weft.driver.launch import resume_with, start, this_launch
 from weft.driver.supervision.stopping import Interrupts
@@ -22,6 +21,7 @@ from weft.errors import Paused
 from weft.events import losses_of, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
+from weft.report.measurement import read_trial
 from weft.report.summary import Curve
 from weft.serialization.bounded_json import decode_json
 from weft.tuning.goals import BYTES, SECONDS

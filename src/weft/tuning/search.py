@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import IO, Any
 
-from weft.comparison.local import Progress
 from weft.config import EVENTS
 from weft.driver.supervision.stopping import Interrupts
 from weft.errors import (
@@ -30,6 +29,7 @@ from weft.errors import (
     cause_of,
     kind_of,
 )
+from weft.report.progress import Progress
 from weft.tuning import halving
 from weft.tuning.definition import Definition
 from weft.tuning.resources import Allocation, Resources

@@ -24,7 +24,7 @@ from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
-from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, all_finite
 from weft.patterns.training.gradient_mean import JoinedMean
 from weft.patterns.training.liars import Liars
@@ -133,10 +133,14 @@ class Confirmation(NamedTuple):
     clock_s: float
 
 
-class Mixing(Exchange):
+class Mixing(PeriodicExchange):
+    every: int
+    is_global = False
+
     def __init__(self, replica: PeerModel, pattern: Gossip) -> None:
         ctx = replica.ctx
         self.replica, self.link, self.every, self.rule = replica, replica.link, pattern.every, pattern.rule
+        self.rule_before_step = self.rule if self.rule in ("dpsgd", "tracking") else ""
         self.alone = JoinedMean(replica, SoloLink(), [ctx.rank])
         self.tracked: TrackedGradient | None = None
         replica.averaged_over = 1
@@ -275,6 +279,16 @@ class Mixing(Exchange):
             self.compressed.begin()
         self._confirm(self.flat.views)
 
+    def is_due(self, step: int) -> bool:
+        return step % self.every == 0
+
+    def average(self) -> None:
+        self.take_mean(1 / self.link.world)
+
+    def announce_model(self) -> None:
+        if self.compressed is not None:
+            self.take_mean(float(self.link.rank == 0))
+
     def _take_mean_of_all(self, weight: float = 1.0) -> None:
         """``weight``: of this peer's model, 1 on average."""
         self._fill()
@@ -326,7 +340,6 @@ class Mixing(Exchange):
         torch._foreach_copy_(list(self.replica.mixed().values()), list(self.flat.views.values()))
 
     def rebase(self) -> None:
-        """Measure the next round's progress from the current parameters."""
         if self.last is not None:
             torch._foreach_copy_(list(self.last.views.values()), list(self.replica.mixed().values()))
 

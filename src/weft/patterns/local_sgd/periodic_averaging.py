@@ -13,7 +13,7 @@ from weft.config import FIRST_PART, part_of
 from weft.patterns.aspects import OUTER_MOMENTUM, own_rows_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
-from weft.patterns.training.exchange import Exchange, WorkerModel
+from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
 from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
@@ -26,12 +26,14 @@ if TYPE_CHECKING:
 WEIGHT, STOP, LATE = range(3)
 
 
-class PeriodicMean(Exchange):
+class PeriodicMean(PeriodicExchange):
     """``island``: the link of the ranks that train as one (None: each for itself), ``size`` of them.
 
     The first meeting comes after exactly ``every`` updates, or where an epoch ends; a flush is a meeting too if anybody has
     moved since the last one, and the count begins anew. So a checkpoint needs to hold nothing of a period.
     """
+
+    is_global = True
 
     def __init__(
         self,
@@ -85,6 +87,12 @@ class PeriodicMean(Exchange):
         if self.replica.epoch_ended if self.every == "epoch" else self.since >= self.every:
             self.meet()
 
+    def is_due(self, step: int) -> bool:
+        return self.since + 1 == self.every
+
+    def average(self) -> None:
+        self.flush()
+
     def flush(self) -> None:
         if self.since:
             self.meet()
@@ -130,12 +138,10 @@ class PeriodicMean(Exchange):
 
     @torch.no_grad()
     def rebase(self) -> None:
-        """Measure progress from the current parameters, which were loaded and not trained."""
         torch._foreach_copy_(list(self.anchor.views.values()), list(self.replica.params.values()))
 
     @torch.no_grad()
     def average_anchors(self) -> None:
-        """Make the anchors equal again after some rank has called ``rebase``. All ranks call this together."""
         self.link.all_reduce(self.anchor.buffers)
         torch._foreach_div_(self.anchor.buffers, self.link.world)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
@@ -106,3 +106,31 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     def load(self, resume: Resume) -> None:
         """Take over from a checkpoint what is not the replica's."""
+
+
+class PeriodicExchange(Exchange):
+    """An exchange of parameters every few steps. A script's loop needs these additional operations."""
+
+    every: int | Literal["epoch"]
+    #: Each round leaves all workers with the same model, and all measure their progress from it.
+    is_global: bool
+    #: The name of the rule if it runs before the optimizer's step, which requires a single optimizer.
+    rule_before_step = ""
+
+    @abstractmethod
+    def is_due(self, step: int) -> bool:
+        """Return True if a round takes place in the update that completes ``step``."""
+
+    @abstractmethod
+    def average(self) -> None:
+        """Give all workers the same model now."""
+
+    @abstractmethod
+    def rebase(self) -> None:
+        """Measure progress from the current parameters, which were loaded and not trained."""
+
+    def average_anchors(self) -> None:
+        """Agree on the point from which progress is measured, after some worker has called ``rebase``."""
+
+    def announce_model(self) -> None:
+        """Tell the other workers about a model that all have just loaded, if they keep a copy of it."""

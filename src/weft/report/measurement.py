@@ -8,13 +8,86 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
+from typing import Literal
 
 import msgspec
 
-from weft.comparison.results import Evaluation, Trial
 from weft.config import RunFolder
 from weft.events import Event, read_events
 from weft.report.summary import SHARES, Summary
+
+Direction = Literal["min", "max"]
+NOT_REACHED = math.inf
+
+
+class Goal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the patterns race for: the first moment at which ``metric`` is ``value`` or better."""
+
+    metric: str
+    direction: Direction
+    value: float
+    asked: bool  # by the user; else it was set from what the patterns came to
+
+    @property
+    def sign(self) -> int:
+        """1 if higher values are better, -1 if lower values are."""
+        return 1 if self.direction == "max" else -1
+
+    def is_reached(self, value: float) -> bool:
+        return value >= self.value if self.direction == "max" else value <= self.value
+
+    def __str__(self) -> str:
+        return f"{self.metric} {self.value:.4g}"
+
+
+class Evaluation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """On held-out data. ``seconds``: since training began; ``bytes``: sent by all processes until then."""
+
+    step: int
+    examples: int
+    seconds: float
+    bytes: int
+    metrics: dict[str, float]
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One run of one entry. ``seconds``: of training, without starting processes."""
+
+    run_dir: str
+    steps: int
+    examples: int
+    seconds: float
+    examples_per_s: float
+    bytes_per_worker: float
+    peak_memory: int  # bytes that a step took at most in a worker; 0: it could not be told
+    time: dict[str, float]  # parts of the workers' time: compute, communication, waiting, data
+    evaluations: list[Evaluation]  # the last is at the end
+    stopped: bool = False  # before the end of its budget, by max_slowdown
+
+    def at_end(self, metric: str) -> float:
+        return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
+
+    def seconds_to(self, goal: Goal) -> float:
+        """Between two evaluations the metric is taken to move evenly. NOT_REACHED if it never came so far."""
+        return self._until(goal, "seconds")
+
+    def examples_to(self, goal: Goal) -> float:
+        return self._until(goal, "examples")
+
+    def bytes_to(self, goal: Goal) -> float:
+        return self._until(goal, "bytes")
+
+    def _until(self, goal: Goal, of: Literal["seconds", "examples", "bytes"]) -> float:
+        before: Evaluation | None = None
+        for each in self.evaluations:
+            value, at = each.metrics.get(goal.metric, math.nan), float(getattr(each, of))
+            if goal.is_reached(value):
+                if before is None:
+                    return at
+                was, begun = before.metrics[goal.metric], float(getattr(before, of))
+                return begun + (at - begun) * (goal.value - was) / (value - was) if value != was else at
+            before = each if math.isfinite(value) else None
+        return NOT_REACHED
 
 
 def training_seconds(ticks: Event) -> float:

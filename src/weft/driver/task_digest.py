@@ -1,0 +1,42 @@
+"""A digest of a task's source, by which studies and comparisons notice that it has changed."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from weft.tasks import TASKS
+
+if TYPE_CHECKING:
+    from weft.task import Task
+
+#: What a script does when it is run, which workers never do.
+MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE)
+
+
+def code_of(task: Task | str) -> str:
+    """A digest of the file or class that defines it; empty: it comes with Weft, or nobody can tell."""
+    try:
+        if not isinstance(task, str):
+            text = inspect.getsource(type(task))
+        elif task not in TASKS and (path := _file_of(task)):
+            text = MAIN.sub("", path.read_text())
+        else:
+            return ""
+    except (OSError, TypeError, UnicodeDecodeError):
+        return ""
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _file_of(task: str) -> Path | None:
+    """The source file of a task given as "path/to/file.py" or "package.module", with or without ":Class".
+
+    The task is not imported.
+    """
+    from weft.task_loading.task_source import source_of
+
+    place = task.rsplit(":", 1)[0]
+    return Path(place) if place.endswith(".py") else source_of(place)

@@ -1,0 +1,29 @@
+"""An observer that reports the fraction of a run that is done, and collects its warnings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from weft.events import Event
+from weft.plan import Plan
+from weft.report.exporters import Silent
+
+if TYPE_CHECKING:
+    pass
+
+
+class Progress(Silent):
+    """How far a run is, and what it warns of. ``say`` hears which part of it is done."""
+
+    def __init__(self, say: Callable[[float], None] = lambda part: None, warnings: list[str] | None = None) -> None:
+        self.say, self.warnings, self.steps = say, [] if warnings is None else warnings, 1
+
+    def on_plan(self, plan: Plan) -> None:
+        self.steps = plan.steps
+
+    def on_event(self, event: Event) -> None:
+        if event.kind == "ticks":
+            self.say(event.values["last"] / self.steps)
+        elif event.kind == "warning" and event.values["text"] not in self.warnings:
+            self.warnings.append(event.values["text"])
