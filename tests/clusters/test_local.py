@@ -12,14 +12,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from weft.clusters.base import Call, Exited, MemberSpec, Output, Seat
+from weft.clusters.base import Call, Exited, MemberSpec, Output, ProcessHandle
 from weft.clusters.local import Local
 
 pytestmark = pytest.mark.multiprocess
 PATIENCE_S = 60.0
 
 
-def speak_and_die(seat: Seat) -> None:
+def speak_and_die(seat: ProcessHandle) -> None:
     """When it is its turn: member 0 at once, member 1 after it."""
     Path(seat.spec.payload["ready"]).touch()
     wait_for(lambda: Path(seat.spec.payload["turn"]).exists())
@@ -27,7 +27,7 @@ def speak_and_die(seat: Seat) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def send_gpu_variables(seat: Seat) -> None:
+def send_gpu_variables(seat: ProcessHandle) -> None:
     seat.send({name: os.environ.get(name) for name in ("PYTORCH_NVML_BASED_CUDA_CHECK", "CUDA_VISIBLE_DEVICES")})
 
 

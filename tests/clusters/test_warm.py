@@ -19,7 +19,7 @@ import torch
 
 import weft
 from weft.clusters import local
-from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Seat, Session
+from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, ProcessHandle, Session
 from weft.clusters.local import Local
 from weft.finished_run.difference import final_parameters
 
@@ -33,15 +33,15 @@ def anew() -> Iterator[None]:
         yield
 
 
-def tell(seat: Seat) -> None:
+def tell(seat: ProcessHandle) -> None:
     seat.send({"variable": os.environ.get("WEFT_TEST_VARIABLE", ""), "directory": os.getcwd(), "path": sys.path})
 
 
-def leave_a_sleeper(seat: Seat) -> None:
+def leave_a_sleeper(seat: ProcessHandle) -> None:
     seat.send({"sleeper": subprocess.Popen(["sleep", "60"]).pid})
 
 
-def linger(seat: Seat) -> None:
+def linger(seat: ProcessHandle) -> None:
     seat.send({"here": os.getpid()})
     time.sleep(60)
 
@@ -96,7 +96,7 @@ def test_runs_share_it_until_the_end() -> None:
         assert session.pid != first
 
 
-def say_who_imported(seat: Seat) -> None:
+def say_who_imported(seat: ProcessHandle) -> None:
     import heavy  # type: ignore[import-not-found]
 
     seat.send({"pid": heavy.PID, "own": os.getpid()})

@@ -24,7 +24,7 @@ from weft.data.sampler import Sampler
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
+from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.report.exporters import Silent
 from weft.testing import raise_error
 
@@ -217,13 +217,13 @@ def test_the_plan_counts_the_meetings(
     tmp_path: Path, pattern: LocalSGD, settings: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met: list[int] = []
-    meet = PeriodicMean.meet
+    meet = PeriodicAveraging.meet
 
-    def counted(self: PeriodicMean) -> None:
+    def counted(self: PeriodicAveraging) -> None:
         met.append(self.link.rank)
         meet(self)
 
-    monkeypatch.setattr(PeriodicMean, "meet", counted)
+    monkeypatch.setattr(PeriodicAveraging, "meet", counted)
     plans: list[Any] = []
 
     class Plans(Silent):

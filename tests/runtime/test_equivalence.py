@@ -29,7 +29,7 @@ from weft.driver import equivalence_check
 from weft.driver.request import make_config
 from weft.errors import ConfigError, Incompatible, MemberFailed, NotEquivalent, RunFolderError, TaskError
 from weft.events import read_events
-from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
 from weft.testing import kill
@@ -243,9 +243,9 @@ def gradient_of_first_batch(task: weft.Task, batch: int) -> dict[str, Tensor]:
 
 
 def scale_one(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, from_step: int = 0) -> None:
-    combined = JoinedMean._combined
+    combined = GradientAllReduce._combined
 
-    def scaled(self: JoinedMean, update: Update, *args: Any) -> Update:
+    def scaled(self: GradientAllReduce, update: Update, *args: Any) -> Update:
         joined = combined(self, update, *args)
         entry = joined.entries[name]
         assert isinstance(entry, Dense)
@@ -253,7 +253,7 @@ def scale_one(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, from_st
             entry.tensor *= factor
         return joined
 
-    monkeypatch.setattr(JoinedMean, "_combined", scaled)
+    monkeypatch.setattr(GradientAllReduce, "_combined", scaled)
 
 
 def test_what_is_shown_is_the_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

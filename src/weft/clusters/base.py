@@ -1,6 +1,6 @@
 """A cluster gives places to members: it starts, signals and ends them, and brings back what they say.
 
-A member runs ``entry(seat)`` where ``entry`` is "module:function"; everything it needs comes through its Seat.
+A member runs ``entry(seat)`` where ``entry`` is "module:function"; everything it needs comes through its ProcessHandle.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class MemberSpec:
         return str(source.get("device", "auto"))
 
 
-class Seat(ABC):
+class ProcessHandle(ABC):
     """What a member sees of its cluster."""
 
     spec: MemberSpec

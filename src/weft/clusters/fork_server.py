@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import msgspec
 
-from weft.clusters.base import LinkSpec, MemberSpec, Seat, resolve
+from weft.clusters.base import LinkSpec, MemberSpec, ProcessHandle, resolve
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.clusters.network_namespace import Standing
 from weft.clusters.respawn_state import Kept
@@ -185,7 +185,7 @@ def where_stands(member: int, standings: Sequence[Standing]) -> Standing | None:
     return standings[member % len(standings)] if standings and member >= 0 else None
 
 
-class ForkedSeat(Seat):
+class ForkedSeat(ProcessHandle):
     def __init__(
         self, spec: MemberSpec, pipe: Pipe, transports: Sequence[GroupTransport], board: Board, kept: Kept, answers: int
     ) -> None:

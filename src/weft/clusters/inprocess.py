@@ -25,7 +25,7 @@ from weft.clusters.base import (
     LinkSpec,
     MemberSpec,
     Message,
-    Seat,
+    ProcessHandle,
     Session,
     SessionEvent,
     resolve,
@@ -124,7 +124,7 @@ def _set_num_threads(number: int) -> None:
     torch.set_num_threads(number)
 
 
-class ThreadSeat(Seat):
+class ThreadSeat(ProcessHandle):
     def __init__(self, spec: MemberSpec, session: InProcessSession, links: Mapping[str, Link | Endpoint]) -> None:
         self.spec, self._session, self._links = spec, session, links
 

@@ -35,7 +35,7 @@ from weft.clusters.base import (
     Listens,
     MemberSpec,
     Message,
-    Seat,
+    ProcessHandle,
     SessionEvent,
     StopAsked,
     StoreSpec,
@@ -167,7 +167,7 @@ def agents() -> tuple[str, ...]:
     return (starter(MARK),) if MARK in os.environ else ()
 
 
-def publish(seat: Seat) -> None:
+def publish(seat: ProcessHandle) -> None:
     """Entry: tell the store where rank 0 listens. Where nobody keeps a store, keep it, for as long as the run lasts."""
     from weft.comm.torch_distributed import connect_store
 
@@ -181,7 +181,7 @@ def publish(seat: Seat) -> None:
         signal.pause()
 
 
-def look_up(seat: Seat) -> None:
+def look_up(seat: ProcessHandle) -> None:
     """Entry: wait until the store tells where rank 0 listens."""
     from weft.comm.torch_distributed import connect_store
 

@@ -245,7 +245,7 @@ class WrappedLink(Link):
         self._link.close()
 
 
-def tell_all(link: Link, value: Any) -> list[Any]:
+def all_gather_object(link: Link, value: Any) -> list[Any]:
     """Every rank's value (plain data), by rank."""
     import torch
 

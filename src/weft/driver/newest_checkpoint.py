@@ -13,7 +13,7 @@ from weft.driver.temporary_workers import call
 from weft.errors import CheckpointError, Incompatible
 from weft.events import Event
 from weft.patterns import registry
-from weft.patterns.base import Pattern, left_behind
+from weft.patterns.base import Pattern, dropped_state
 from weft.report.exporters import Observer
 from weft.utils.run_origin import HASH_SEED, Sample, differing
 
@@ -58,7 +58,7 @@ def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
     """What a run of another pattern or another number of workers goes on with, and what not, for the plan."""
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
-    lost = [kept.otherwise for kept in left_behind(saved, found.world, now, config.workers) if kept.otherwise]
+    lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
     if not lost and (saved.name, found.world) == (now.name, config.workers):
         return []
     of = f"step {found.step} of {saved.name} with {found.world} worker{'s' * (found.world != 1)}"

@@ -43,7 +43,7 @@ SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past
 
 
 @dataclass(frozen=True)
-class Kept:
+class ExtraState:
     """What a checkpoint holds beside what one process would have. A run whose ``kind`` has the same ``layout`` goes on with it;
     ``otherwise`` says, for the plan, what becomes of it in any other; empty if that loses nothing."""
 
@@ -181,7 +181,7 @@ class Recovery(Aspect[P_co]):
         """Return the rank whose part of a checkpoint holds the local state of ``rank``."""
         return 0
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         """List the saved state that another pattern, or another number of workers, cannot use as it is."""
         return []
 

@@ -11,7 +11,7 @@ from weft.comm.link import WORLD
 from weft.patterns.aspects import (
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Placement,
     Recovery,
@@ -161,7 +161,7 @@ def describe_failure(pattern: Pattern, workers: int) -> str:
     return "; ".join(f"a {name}: {fate}" for name, fate in fates.items())
 
 
-def left_behind(saved: Pattern, saved_workers: int, now: Pattern, workers: int) -> list[Kept]:
+def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int) -> list[ExtraState]:
     """Return the state in a checkpoint of ``saved`` that ``now`` cannot resume with."""
     places = {(kept.kind, kept.layout) for kept in now.recovery.extra_state(workers)}
     return [kept for kept in saved.recovery.extra_state(saved_workers) if (kept.kind, kept.layout) not in places]

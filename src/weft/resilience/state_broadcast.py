@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from weft.comm.collectives import as_bytes, byte_view
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint.state import decode, encode
 
 
-def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
+def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
     """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
 
     Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
@@ -24,7 +24,7 @@ def give(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
     tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     kinds = {name: (str(t.dtype).removeprefix("torch."), list(t.shape)) for name, t in flat.items()}
-    tree, kinds, sent = tell_all(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
+    tree, kinds, sent = all_gather_object(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
     if link.rank != root:
         flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}
     link.broadcast([byte_view(tensor) for tensor in flat.values()], root)

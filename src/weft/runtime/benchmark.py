@@ -11,13 +11,13 @@ from typing import Any
 import msgspec
 import torch
 
-from weft.clusters.base import Seat
+from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.error_feedback import Momentum
 from weft.codecs.selection import LinkRow, Way
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.comm import link_benchmark
-from weft.comm.link import WORLD, Link, tell_all
+from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
 from weft.cost import LinkSpeed, all_reduce_bytes
 from weft.driver.planning.auto_choices import Order, pair_name
@@ -36,7 +36,7 @@ ROOM = 2.0  # for another contender: of what one has taken
 BUDGET_S = {False: 0.01, True: 0.3}  # for each codec
 
 
-def measure(seat: Seat) -> None:
+def measure(seat: ProcessHandle) -> None:
     """Entry. The pairs one after the other, while the rest wait; then all at once; then the codecs, all at once too."""
     order = msgspec.convert(seat.spec.payload, Order, strict=False)
     config, rank = order.config, seat.spec.member
@@ -68,7 +68,7 @@ def measure(seat: Seat) -> None:
             seat.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
 
-def try_steps(seat: Seat) -> None:
+def try_steps(seat: ProcessHandle) -> None:
     """Entry. What is to be compared lives side by side in these members, as far as there is memory, and takes its turns one step after the other: a machine's
     pace changes from one second to the next, and so for all. Rank 0 says who goes on."""
     order, begun = msgspec.convert(seat.spec.payload, Trial, strict=False), time.monotonic()
@@ -96,7 +96,7 @@ def try_steps(seat: Seat) -> None:
             took.append([])
             next(runs[-1])  # makes what is made once
             each = (left - memory_left()) / len(runs)
-            if not all(tell_all(links[WORLD], in_time() and memory_left() > ROOM * each)):
+            if not all(all_gather_object(links[WORLD], in_time() and memory_left() > ROOM * each)):
                 break
         going = list(range(len(runs)))
         while going:
@@ -106,20 +106,20 @@ def try_steps(seat: Seat) -> None:
                 for _ in range(order.steps):
                     next(runs[k])
                 took[k].append((time.perf_counter() - since) / order.steps)
-            going = tell_all(links[WORLD], going_on(took, order.turns) if in_time() else [])[0]
+            going = all_gather_object(links[WORLD], going_on(took, order.turns) if in_time() else [])[0]
         say({"seconds": took})
 
 
-def tell_gpus(seat: Seat) -> None:
+def tell_gpus(seat: ProcessHandle) -> None:
     """Entry. Which GPU each worker would take, by rank."""
     config, rank = msgspec.convert(seat.spec.payload["config"], Config, strict=False), seat.spec.member
     with joined(seat, config, [WORLD]) as links:
-        found = tell_all(links[WORLD], identity(rank, seat.spec.payload["hosts"]))
+        found = all_gather_object(links[WORLD], identity(rank, seat.spec.payload["hosts"]))
     if rank == 0:
         seat.send({"gpus": found})
 
 
-def look(seat: Seat) -> None:
+def look(seat: ProcessHandle) -> None:
     """Entry, where there is no task: 25 MB of matrices trained by AdamW stand for one."""
     config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
     payload = seat.spec.payload

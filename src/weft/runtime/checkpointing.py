@@ -11,12 +11,12 @@ from typing import Any, cast
 import msgspec
 
 from weft import events
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.config import CHECKPOINTS, FIRST_PART, Config, part_of
 from weft.driver.supervision.job import Begun, Job
 from weft.errors import CheckpointError
 from weft.patterns import registry
-from weft.patterns.base import Pattern, left_behind
+from weft.patterns.base import Pattern, dropped_state
 from weft.patterns.checkpoint_conversion import without
 from weft.patterns.context import Resume, SafePoint
 from weft.resilience import checkpoint
@@ -34,11 +34,11 @@ def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
     return registry.build(meta["pattern"], meta["pattern_options"])
 
 
-def take_up(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
+def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
     """What a checkpoint, of whatever pattern and world, holds for this rank."""
     manifest = checkpoint.read_manifest(path)
     saved = saved_under(path, manifest.meta)
-    lost = [kept.kind for kept in left_behind(saved, manifest.world, pattern, config.workers)]
+    lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, config.workers)]
     own = pattern.recovery.writer_for(rank)
     alike = manifest.world == config.workers and not lost and saved.recovery.writer_for(rank) == own
     found = checkpoint.load(path, only=(FIRST_PART, part_of(own)) if alike else None)
@@ -96,13 +96,13 @@ def save_jointly(
     staging = ""
     if link.rank == 0:
         staging = str(checkpoint.begin(root, known["step"]))
-    staging = tell_all(link, staging)[0]
+    staging = all_gather_object(link, staging)[0]
     reply: dict[str, Any] = {"parts": [], "error": ""}
     try:
         reply["parts"] = [msgspec.to_builtins(checkpoint.write_part(Path(staging), n, s)) for n, s in parts.items()]
     except CheckpointError as error:
         reply["error"] = f"worker {link.rank}: {error.message}"
-    replies = tell_all(link, reply)
+    replies = all_gather_object(link, reply)
     try:
         if wrong := [r["error"] for r in replies if r["error"]]:
             raise CheckpointError("; ".join(wrong))

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from weft.clusters.base import Seat
+from weft.clusters.base import ProcessHandle
 from weft.comm.link import SoloLink
 from weft.data.partition import Indices
 from weft.data.partition import parse as parse_partitioner
@@ -59,7 +59,7 @@ class Kept(msgspec.Struct, frozen=True):
 # -- the layout's side
 
 
-def take_steps(seat: Seat) -> None:
+def take_steps(seat: ProcessHandle) -> None:
     """Entry. The roles of the run itself, for its first steps."""
     order = msgspec.convert(seat.spec.payload, Order, strict=False)
     rank = seat.spec.member
@@ -102,7 +102,7 @@ def kept(folder: Path, step: int) -> tuple[Kept, Iterator[tuple[str, Tensor]]]:
 # -- one process
 
 
-def compare(seat: Seat) -> None:
+def compare(seat: ProcessHandle) -> None:
     """Entry. Stops at the first step that differs by too much.
 
     A step is made of the layout's gradient, once it has been compared: so rounding does not add up (AdamW makes much of it where a

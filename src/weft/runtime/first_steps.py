@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import torch
 
-from weft.clusters.base import Seat, resolve
+from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
 from weft.config import Config
@@ -30,7 +30,7 @@ def own_groups(config: Config, facts: Facts, rank: int) -> list[Group]:
 
 
 @contextlib.contextmanager
-def joined(seat: Seat, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
+def joined(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
     """This member's links of these groups, by name. A network that is slow from the start (``config.faults``) is."""
     lasting = lasting_faults(config)
     with contextlib.ExitStack() as at_end:
@@ -43,7 +43,7 @@ def joined(seat: Seat, config: Config, names: Iterable[str]) -> Iterator[dict[st
 
 @contextlib.contextmanager
 def first_steps(
-    seat: Seat,
+    seat: ProcessHandle,
     links: Mapping[str, Link],
     config: Config,
     facts: Facts,

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import torch
 
-from weft.clusters.base import Seat, resolve
+from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.endpoint import Endpoint
 from weft.comm.fault_injection import Fault, FaultyLink, strike
 from weft.comm.flight_recorder import recorder
@@ -34,7 +34,7 @@ from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
 from weft.resilience.task_faults import strike_task
-from weft.runtime.checkpointing import begin_with, saved_under, take_up
+from weft.runtime.checkpointing import begin_with, load_checkpoint, saved_under
 from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
 from weft.serialization.bounded_json import decode_json
@@ -42,7 +42,7 @@ from weft.task import Task
 from weft.task_loading import load_task
 
 
-def learn_facts(seat: Seat) -> None:
+def learn_facts(seat: ProcessHandle) -> None:
     """Preflight: one step in a temporary process, so that what is wrong with a task shows before any worker starts."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
@@ -87,7 +87,7 @@ def complete(config: Config, task: Task) -> tuple[Config, str]:
     return msgspec.structs.replace(config, batch=config.batch or defaults.batch), why
 
 
-def find_checkpoint(seat: Seat) -> None:
+def find_checkpoint(seat: ProcessHandle) -> None:
     """The newest good checkpoint, and why newer ones were passed over."""
     found, skipped = checkpoint.newest_good(Path(seat.spec.payload["run_dir"]) / CHECKPOINTS)
     seat.send({"skipped": skipped})
@@ -100,7 +100,7 @@ def find_checkpoint(seat: Seat) -> None:
         seat.send({"path": str(found.path), "step": found.step, **told})
 
 
-def work(seat: Seat) -> None:
+def work(seat: ProcessHandle) -> None:
     """A member of the run proper."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     config, rank = job.config, seat.spec.member
@@ -115,7 +115,7 @@ def work(seat: Seat) -> None:
     reporter = Reporter(seat, Usage(device), config.workers, pattern.leader(config.workers))
     resume: Resume | None = None
     if job.resume_from:
-        resume = take_up(Path(job.resume_from), pattern, config, rank)
+        resume = load_checkpoint(Path(job.resume_from), pattern, config, rank)
         reporter.step = resume.step
     elif job.joins:
         resume = begin_with(job.joins)

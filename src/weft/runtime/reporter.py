@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.base import Seat
+from weft.clusters.base import ProcessHandle
 from weft.events import Event
 from weft.machine.resource_usage import Usage
 from weft.patterns.context import SafePoint, StepReport
@@ -36,7 +36,7 @@ class Reporter:
     """Tells the driver what happens, many steps in one message."""
 
     def __init__(
-        self, seat: Seat, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic
+        self, seat: ProcessHandle, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.seat, self.usage, self.clock, self.step = seat, usage, clock, 0
         self.rank, self.world, self.leads = seat.spec.member, world, seat.spec.member == lead

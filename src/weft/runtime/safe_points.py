@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.comm.trace_spans import Spans
 from weft.driver.supervision.job import Job
 from weft.errors import CommError
@@ -95,7 +95,7 @@ def keep_score(
     with span("evaluate"):
         own = board.after(point.version, point.evaluate())
         # all go by rank 0, for a task's summarise() may give each other numbers
-        scores = msgspec.convert(tell_all(link, own)[0], Scores)
+        scores = msgspec.convert(all_gather_object(link, own)[0], Scores)
     if reporter.leads:
         reporter.send("eval", **as_numbers(scores.metrics))
     point.scored(scores)

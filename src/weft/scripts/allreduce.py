@@ -12,13 +12,13 @@ from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
 from weft.errors import Incompatible
-from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.context import Resume
 from weft.patterns.training.collected_gradients import put_back
 from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.gradient_mean import JoinedMean
-from weft.resilience.state_broadcast import give
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
+from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.lockstep import Call
 from weft.scripts.script_model import GradientWeight, ScriptModel
 from weft.scripts.synchronous import Synchronous
@@ -44,9 +44,9 @@ class AllReduceTraining(Synchronous):
         if why := pattern.unoverlapped(self.facts, self.config, self.link.transport):
             if pattern.overlap == "on":
                 raise Incompatible(f"overlap=on is not possible: {why}. Leave it out (auto).")
-            self.exchange = JoinedMean(replica, self.link, compress=pattern.compress)
+            self.exchange = GradientAllReduce(replica, self.link, compress=pattern.compress)
         else:
-            self.exchange = OverlappedMean(replica, self.link, pattern.bucket_bytes(self.config))
+            self.exchange = OverlappedAllReduce(replica, self.link, pattern.bucket_bytes(self.config))
 
     def set_factor(self, factor: float) -> None:
         super().set_factor(factor)
@@ -109,7 +109,9 @@ class AllReduceTraining(Synchronous):
 
     def take_gradients_of(self, skipper: int) -> None:
         params = self.replica.params
-        given = give(self.link, skipper, {n: p.grad for n, p in params.items()} if self.link.rank == skipper else None)
+        given = broadcast_state(
+            self.link, skipper, {n: p.grad for n, p in params.items()} if self.link.rank == skipper else None
+        )
         for name, p in params.items():
             p.grad = None if given[name] is None else given[name].to(p.device)
         self._unjoined = False

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import msgspec
 import torch
 
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.config import RunFolder
 from weft.driver.request import name_pattern
 from weft.errors import ConfigError, Mismatch, WeftError, to_wire
@@ -85,14 +85,14 @@ class Process:
         config = make_config(request, sys.argv, self.world)
         rendezvous.meet(config.deadline_s, insecure)
         link = rendezvous.link(torch.device("cpu"))
-        patterns = tell_all(link, f"{config.pattern} {config.pattern_options or ''}".strip())
+        patterns = all_gather_object(link, f"{config.pattern} {config.pattern_options or ''}".strip())
         if other := next((rank for rank, each in enumerate(patterns) if each != patterns[0]), 0):
             raise ConfigError(
                 f"rank 0 has the pattern {patterns[0]}, and rank {other} {patterns[other]}: start all alike."
             )
         run_dir = launched.folder if launched and (launched.request.run_dir or not asked.run_dir) else request.run_dir
         folder = open_folder(run_dir, config) if link.rank == 0 else None
-        path = Path(tell_all(link, folder and str(folder.path))[0])
+        path = Path(all_gather_object(link, folder and str(folder.path))[0])
         state = state_of_first(link)
         locks = launched is None or launched.folder != str(path)
         recorder = Recorder(folder or RunFolder(path), config, writes=link.rank == 0, locks=locks)

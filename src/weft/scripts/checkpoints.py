@@ -11,12 +11,12 @@ import torch
 from torch.utils._pytree import tree_map
 
 from weft import events
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.config import FIRST_PART, part_of
 from weft.errors import CheckpointError
 from weft.patterns import registry
 from weft.patterns.aspects import INNER
-from weft.patterns.base import left_behind
+from weft.patterns.base import dropped_state
 from weft.patterns.checkpoint_conversion import without
 from weft.patterns.context import Resume
 from weft.patterns.training.optimizers.optimizer_state import (
@@ -131,7 +131,7 @@ def gpu_generators(training: Training) -> list[torch.Generator]:
 def newest(training: Training, root: Path) -> Path | None:
     """As worker 0 finds it. CheckpointError if there are some, and none is good."""
     found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
-    path, skipped = tell_all(training.link, [found and str(found.path), skipped])[0]
+    path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:
         raise CheckpointError(f"no checkpoint in {root} is good: {'; '.join(skipped)}")
     for why in skipped:
@@ -144,7 +144,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     link, config, recorder = training.link, training.config, training.recorder
     manifest = checkpoint.read_manifest(path)
     before, now = saved_under(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
-    lost = {kept.kind: kept.otherwise for kept in left_behind(before, manifest.world, now, link.world)}
+    lost = {kept.kind: kept.otherwise for kept in dropped_state(before, manifest.world, now, link.world)}
     alike = manifest.world == link.world
     parts = checkpoint.load(path, only=(FIRST_PART, part_of(link.rank)) if alike and not lost else None).parts
     first, own = parts[FIRST_PART], parts[part_of(link.rank if alike else 0)]

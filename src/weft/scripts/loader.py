@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, TensorDataset, get_worker_info
 
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.data.seeding import key_int
 from weft.errors import DataError, Incompatible
 from weft.patterns.training.rng_state import generator_state, set_generator_state
@@ -295,7 +295,9 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
     ``reads``: this process may. A file that a dataset opens at its first example would be shared by the loader's processes.
     """
     looked_at = dataset if reads or type(dataset) is TensorDataset else getattr(dataset, "indices", ())
-    sizes, first, second = zip(*tell_all(link, [len(dataset), sampled(looked_at), sampled(looked_at)]), strict=True)
+    sizes, first, second = zip(
+        *all_gather_object(link, [len(dataset), sampled(looked_at), sampled(looked_at)]), strict=True
+    )
     if len({*sizes}) > 1:
         raise DataError(f"the workers' datasets have {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}")
     if first == second and not are_alike(first):

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.errors import DataError
 from weft.patterns.training.batch_placement import tensors_in
 from weft.patterns.training.equal_copies import SAMPLES
@@ -84,7 +84,7 @@ def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
             f"run.split takes tensors whose examples lie along dim={dim}, and these have {sorted(rows)} there."
         )
     if link.world > 1:
-        shapes = tell_all(link, [None if part is None else [*part.shape] for part in parts])[0]
+        shapes = all_gather_object(link, [None if part is None else [*part.shape] for part in parts])[0]
         parts = [
             part if part is None or link.rank == 0 else part.new_empty(shape) for part, shape in zip(parts, shapes)
         ]

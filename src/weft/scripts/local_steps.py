@@ -13,13 +13,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from weft.codecs.spec import NONE
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.errors import Incompatible
 from weft.patterns.context import Resume
 from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
-from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
+from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.patterns.training.collected_gradients import put_back
 from weft.patterns.training.exchange import PeriodicExchange
 from weft.patterns.training.optimizers.outer_optimizer import Outer
@@ -40,7 +40,7 @@ class LocalTraining(Training):
         assert isinstance(pattern, LocalSGD | Gossip)
         self.exchange: PeriodicExchange
         if isinstance(pattern, LocalSGD):
-            self.exchange = PeriodicMean(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
+            self.exchange = PeriodicAveraging(replica, pattern.every, pattern.outer, 0, None, 1, pattern.compress)
             self.outer_optimizer = self.exchange.optimizer
         else:
             self.exchange = Mixing(replica, pattern)
@@ -74,7 +74,7 @@ class LocalTraining(Training):
 
     def _before_exchange(self) -> None:
         self._follow_load()
-        if self._has_anchor and self.exchange.is_global and any(tell_all(self.link, self._was_rebased)):
+        if self._has_anchor and self.exchange.is_global and any(all_gather_object(self.link, self._was_rebased)):
             self.exchange.average_anchors()
         self._was_rebased = False
 
@@ -197,7 +197,7 @@ class LocalTraining(Training):
             self._equal_at = -1
 
     def go_on(self) -> None:
-        self.replica.go_on_from_own()
+        self.replica.restore_local_model()
         self._expect_load()
 
     def close(self) -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import torch
 
-from weft.comm.link import Link, name_ranks, tell_all
+from weft.comm.link import Link, all_gather_object, name_ranks
 from weft.errors import Mismatch
 from weft.utils.tracebacks import PACKAGE
 
@@ -91,7 +91,7 @@ class Lockstep:
         """That all are about to do the same."""
         if len({each.call for each in positions}) == 1:
             return True
-        lines = tell_all(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
+        lines = all_gather_object(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
         doing: dict[str, list[int]] = {}
         for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
             doing.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)

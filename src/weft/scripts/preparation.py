@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from weft.clusters.base import resolve
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.errors import Incompatible
 from weft.patterns.training.parameters import about_joint_norm, about_max_norm
 from weft.scripts.equivalence.trial import Trial
@@ -76,7 +76,7 @@ def check_alike(model: nn.Module, link: Link) -> None:
     }
     device = next(model.parameters()).device
     gpu = str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else link.rank
-    models, gpus = zip(*tell_all(link, [own, gpu]), strict=True)
+    models, gpus = zip(*all_gather_object(link, [own, gpu]), strict=True)
     for rank, theirs in enumerate(models):
         if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
             raise Incompatible(

@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
-from weft.comm.link import Op, WrappedLink, tell_all
+from weft.comm.link import Op, WrappedLink, all_gather_object
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
 from weft.patterns.model_parallel.replica.dtensors import distributed_like, local, whole
 from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, parts_as_wholes, shard
 from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.training.gradient_mean import Running, learn_late
+from weft.patterns.training.gradient_all_reduce import RunningBuffers, learn_late
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.scripts.hooks import Hook
 from weft.scripts.local_batches import are_alike, checksum_of_samples
@@ -97,7 +97,7 @@ class ShardedTraining(Synchronous):
         sys.excepthook = on_error  # torch's would put the rank before each line
         self.at_end.enter_context(parts_as_wholes())
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
-        self.running = Running(self.replica, self.link)
+        self.running = RunningBuffers(self.replica, self.link)
         self.successors = shard(
             self.modules, self.link.world, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
         )
@@ -223,14 +223,14 @@ class ShardedTraining(Synchronous):
                 p.grad = None
         if late:
             learn_late(replica, self.link)
-            self.running = Running(replica, self.link)
+            self.running = RunningBuffers(replica, self.link)
         if self.running.number:
             self.link.all_reduce(self.running.stage(1 / self.link.world))
             self.running.take(1.0)
 
     def take_gradients_of(self, skipper: int) -> None:
         has_some = any(p.grad is not None and bool(local(p.grad).any()) for p in self.params.values())
-        kept = tell_all(self.link, has_some)[skipper]
+        kept = all_gather_object(self.link, has_some)[skipper]
         if self._before_skip is not None:
             for name, p in self.params.items():
                 p.grad = self._before_skip.get(name) if kept else None

@@ -16,7 +16,7 @@ from weft.comm.link import name_ranks
 from weft.errors import Mismatch
 from weft.patterns.training.equal_copies import numbers_in
 from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.resilience.state_broadcast import give
+from weft.resilience.state_broadcast import broadcast_state
 from weft.scripts.local_batches import are_alike
 from weft.scripts.lockstep import Call, Position
 from weft.scripts.loop_checks import parameters_of
@@ -55,7 +55,7 @@ class Synchronous(Training):
             "options": [options_of(optimizer) for optimizer in self.stepping],
             "others": {name: each.state_dict() for name, each in stateful.items()},
         }
-        state = give(self.link, skipper, own if self.link.rank == skipper else None)
+        state = broadcast_state(self.link, skipper, own if self.link.rank == skipper else None)
         for optimizer, options in zip(self.stepping, state["options"], strict=True):
             for group, values in zip(optimizer.param_groups, options, strict=True):
                 group.update(values)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from weft.clusters.base import Seat, Session
+from weft.clusters.base import ProcessHandle, Session
 from weft.config import TaskRef
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import refer
@@ -117,11 +117,11 @@ def count_gpus(session: Session) -> int:
 # -- in temporary workers, since the launcher imports neither torch nor the task
 
 
-def tell_options(seat: Seat) -> None:
+def tell_options(seat: ProcessHandle) -> None:
     seat.send(option_types(load_class(seat.spec.payload["target"])))
 
 
-def build_tasks(seat: Seat) -> None:
+def build_tasks(seat: ProcessHandle) -> None:
     """Check that at least one task of each group can be built."""
     for group in msgspec.convert(seat.spec.payload["groups"], list[list[TaskRef]], strict=False):
         for task in reversed(group):
@@ -133,7 +133,7 @@ def build_tasks(seat: Seat) -> None:
                     raise
 
 
-def tell_gpus(seat: Seat) -> None:
+def tell_gpus(seat: ProcessHandle) -> None:
     import torch
 
     seat.send({"gpus": torch.cuda.device_count() if torch.cuda.is_available() else 0})

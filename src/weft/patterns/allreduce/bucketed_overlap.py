@@ -20,7 +20,7 @@ from weft.cost import cut_buckets
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.update import Update
 
 
@@ -89,8 +89,8 @@ class BucketBuffers(FlatBuffers):
         self.arrived.clear()
 
 
-class OverlappedMean(JoinedMean):
-    """The same numbers as JoinedMean, but for the order in which more than two ranks are added up."""
+class OverlappedAllReduce(GradientAllReduce):
+    """The same numbers as GradientAllReduce, but for the order in which more than two ranks are added up."""
 
     flat: BucketBuffers
 

@@ -18,7 +18,7 @@ from weft.patterns.aspects import (
     HELD_BACK,
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Recovery,
     tail_numel,
@@ -329,17 +329,19 @@ class AllReduceRecovery(Recovery[AllReduce]):
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.compress != NONE or self.pattern.combine.robust else 0
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         if pattern.combine.robust and workers > 1:
             joined = f"the momenta of the {workers} workers are joined: the optimizer goes on with their mean"
-            return [Kept(HELD_BACK, f"momentum of {workers}{' clipped' * pattern.resolver.clips_gradients}", joined)]
+            return [
+                ExtraState(HELD_BACK, f"momentum of {workers}{' clipped' * pattern.resolver.clips_gradients}", joined)
+            ]
         if pattern.compress == NONE or workers == 1:
             return []
         of = (
             "clipped gradients" if pattern.resolver.clips_gradients else "gradients"
         )  # of the former the momentum stays with the optimizer
-        return [Kept(HELD_BACK, f"{pattern.compress} of {of}", parse(pattern.compress).dropped("gradients"))]
+        return [ExtraState(HELD_BACK, f"{pattern.compress} of {of}", parse(pattern.compress).dropped("gradients"))]
 
 
 class AllReduceResolver(OptionResolver[AllReduce]):

@@ -18,18 +18,18 @@ from weft.comm.link import Link
 from weft.config import FIRST_PART, part_of
 from weft.errors import TaskError
 from weft.patterns.context import Resume
+from weft.patterns.training.byzantine import ByzantineWorkers, fill, flattened
 from weft.patterns.training.compressed_buffers import STATE, take_momentum, taken_velocity
 from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.liars import Liars, fill, flattened
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
 
 
-class RobustMean(JoinedMean):
+class RobustMean(GradientAllReduce):
     """All workers count alike: one that lies may say that it has many examples."""
 
     def __init__(self, replica: Replica, link: Link, combine: Combine) -> None:
-        self.combine, self.liars = combine, Liars.among_workers(replica.ctx.config)
+        self.combine, self.liars = combine, ByzantineWorkers.among_workers(replica.ctx.config)
         super().__init__(replica, link)
         if combine.robust:
             self.writers = range(link.world)

@@ -20,11 +20,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.errors import TaskError
 from weft.patterns.allreduce.pattern import LINE
 from weft.patterns.training.flat_buffers import FlatBuffers, fills_its_memory, flat_buffer, movable
-from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_large
 from weft.patterns.training.optimizers.optimizer_state import LARGE, described, optimizer_state_by_name, scalar
 from weft.patterns.training.replica import Replica
@@ -141,7 +141,7 @@ class SharedBuffers(FlatBuffers):
         return whole
 
 
-class SharedMean(JoinedMean):
+class SharedMean(GradientAllReduce):
     """The task's optimizer, with its groups, rates and schedule, is left this rank's slices to step and their state to keep."""
 
     flat: SharedBuffers
@@ -218,7 +218,7 @@ class SharedMean(JoinedMean):
     def optimizer_state(self) -> dict[str, Any]:
         """As one process would have it; on rank 0, whole. All call together."""
         own = optimizer_state_by_name(self.replica.optimizer, self.replica.stepped)
-        told = tell_all(self.link, {name: described(state) for name, state in own["state"].items()})
+        told = all_gather_object(self.link, {name: described(state) for name, state in own["state"].items()})
         known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(told) for n, kinds in each.items()}
         keys = sorted({key for kinds in known.values() for key, kind in kinds.items() if kind == LARGE})
         states: dict[str, dict[str, Any]] = {

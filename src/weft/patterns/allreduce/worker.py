@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from weft.patterns.allreduce.bucketed_overlap import OverlappedMean
+from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
 from weft.patterns.allreduce.shared_optimizer import SharedMean
 from weft.patterns.context import Context
 from weft.patterns.training.equal_copies import EqualCopies
 from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm
 
@@ -21,14 +21,14 @@ def make_replica(ctx: Context, pattern: AllReduce) -> Replica:
 
 def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     facts, config, link = replica.ctx.facts, replica.ctx.config, replica.link
-    mean: JoinedMean
+    mean: GradientAllReduce
     if link.world > 1 and (pattern.combine.robust or config.attackers):
         mean = RobustMean(replica, link, pattern.combine)
     elif not pattern.unshared(facts, link.world, link.transport):
         mean = SharedMean(replica, link)
     elif not pattern.unoverlapped(facts, config, link.transport):
-        mean = OverlappedMean(replica, link, pattern.bucket_bytes(config))
+        mean = OverlappedAllReduce(replica, link, pattern.bucket_bytes(config))
     else:
-        mean = JoinedMean(replica, link, compress=pattern.compress)
+        mean = GradientAllReduce(replica, link, compress=pattern.compress)
     mean.equal_copies = EqualCopies(replica, has_copy=not isinstance(mean, SharedMean))
     return mean

@@ -18,7 +18,7 @@ from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated, factors
 from weft.patterns.federated.server_optimizer import lengths
-from weft.patterns.training.liars import Liars
+from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.running_buffers import fill_lowest
 
 
@@ -121,7 +121,9 @@ class BufferMean:
                 buffer.copy_(total / weight if buffer.is_floating_point() else total)
 
 
-def combine_robustly(rule: Combine, per_client: Tensor, clients: Sequence[int], liars: Liars, number: int) -> Tensor:
+def combine_robustly(
+    rule: Combine, per_client: Tensor, clients: Sequence[int], liars: ByzantineWorkers, number: int
+) -> Tensor:
     """Make one update of ``per_client``, which is ``UpdateSum.per_client`` of these ``clients`` in round ``number``, counted from 0."""
     sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
     updates = liars.believed(sent)

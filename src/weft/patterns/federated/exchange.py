@@ -15,7 +15,7 @@ from weft.patterns.federated.aggregation import combine_robustly
 from weft.patterns.federated.client_state import ClientState
 from weft.patterns.federated.replica import FederatedReplica
 from weft.patterns.federated.server_optimizer import set_options
-from weft.patterns.training.gradient_mean import JoinedMean
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     optimizer_state_by_name,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from weft.patterns.context import Resume
 
 
-class ClientMean(JoinedMean):
+class ClientMean(GradientAllReduce):
     """Combines the client updates of all workers into the gradient by which the server steps."""
 
     def __init__(self, replica: FederatedReplica, link: Link) -> None:

@@ -37,7 +37,7 @@ from weft.patterns.aspects import (
     UNSENT,
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Recovery,
     Workload,
@@ -290,23 +290,23 @@ class FederatedRecovery(Recovery[Federated]):
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.each_keeps else 0
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         result = []
         if pattern.server.remembers:
-            result.append(Kept(SERVED, pattern.server.rule, "the state of the server's optimizer is dropped"))
+            result.append(ExtraState(SERVED, pattern.server.rule, "the state of the server's optimizer is dropped"))
         if pattern.buffer:
             what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
-            result.append(Kept(PAST, what, "what clients under way had begun with is dropped: they begin anew"))
+            result.append(ExtraState(PAST, what, "what clients under way had begun with is dropped: they begin anew"))
         if pattern.corrects:
             what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
-            result.append(Kept(CLIENTS, what, f"what {pattern.corrected} keeps for each client is dropped"))
+            result.append(ExtraState(CLIENTS, what, f"what {pattern.corrected} keeps for each client is dropped"))
         if pattern.personal.stays:
             what = f"{pattern.personal.rule} of {pattern.clients}"
-            result.append(Kept(OWN, what, f"what {pattern.personal} has for each client is dropped"))
+            result.append(ExtraState(OWN, what, f"what {pattern.personal} has for each client is dropped"))
         if pattern.leaves_unsent:
             what = f"{pattern.compress} of {pattern.clients}"
-            result.append(Kept(UNSENT, what, parse(pattern.compress).dropped("client updates")))
+            result.append(ExtraState(UNSENT, what, parse(pattern.compress).dropped("client updates")))
         return result
 
 

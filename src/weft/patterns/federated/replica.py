@@ -34,8 +34,8 @@ from weft.patterns.federated.device_simulation import HOUR_S
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server
+from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
 from weft.patterns.training.client_data import clients_of, held_out_of
-from weft.patterns.training.liars import LABEL_FLIP, Liars
 from weft.patterns.training.optimizers.elementwise_optimizers import plain_step
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
@@ -44,7 +44,7 @@ from weft.patterns.update import Dense, Update
 class FederatedReplica(Replica):
     """The server's model on one worker, which also simulates a part of the clients."""
 
-    buffers_settled = "what clients give back was settled before training"
+    why_buffers_fixed = "what clients give back was settled before training"
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
@@ -59,7 +59,7 @@ class FederatedReplica(Replica):
         self.personal = PersonalModels(self, pattern, self.local_training) if pattern.personal.stays else None
         personal_parts = self.personal if pattern.personal.parts else None
         self.upload = Upload(self, pattern, personal_parts)
-        self.liars = Liars(ctx.config.attack, ctx.config.attackers, len(examples))
+        self.liars = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, len(examples))
         rows = pattern.drawn(len(examples)) if pattern.combine.robust or self.liars else 0
         self.update_sum = UpdateSum(pattern, self.global_model, rows, self.corrections)
         self.evaluation = ClientEvaluation(self, pattern, held_out, self.local_training, self.personal)
@@ -82,7 +82,7 @@ class FederatedReplica(Replica):
         if config.attack != LABEL_FLIP:
             return train
         examples = clients_of(train, self.task, config, self.pattern.clients, self.ctx.facts.least_examples)
-        return Liars(config.attack, config.attackers, len(examples)).taught_clients(train, examples)
+        return ByzantineWorkers(config.attack, config.attackers, len(examples)).taught_clients(train, examples)
 
     @torch.no_grad()
     def gradients(self) -> Update:

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import msgspec
 
-from weft.comm.link import Link, SoloLink, tell_all
+from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.comm.regroup import PeerGroup, regroup
 from weft.config import FIRST_PART
 from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
@@ -26,7 +26,7 @@ from weft.patterns.training.loop import run, set_up
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
 from weft.patterns.training.replica import own_state
 from weft.resilience.scoreboard import Scoreboard, Scores
-from weft.resilience.state_broadcast import give
+from weft.resilience.state_broadcast import broadcast_state
 
 WAIT_S = 0.2
 FRUITLESS = 10  # times in a row that all are called together and nobody gets a step further
@@ -111,7 +111,9 @@ class Membership:
         is_orphaned = not self._can_save({*self.group.members, *self.silent})
         until = time.monotonic() + self.endpoint.deadline_s
         # A collective, so that peers that joined learn of a stop, and a lost peer is noticed.
-        while (is_orphaned or link.world < ctx.config.min_workers) and not any(tell_all(link, ctx.stop_requested())):
+        while (is_orphaned or link.world < ctx.config.min_workers) and not any(
+            all_gather_object(link, ctx.stop_requested())
+        ):
             if self.asked_to_leave():
                 return False
             if is_orphaned:
@@ -138,14 +140,14 @@ class Membership:
         """From the mean of all models, at the step of whoever is furthest."""
         link, before = ctx.link, self.peer
         if before is not None:
-            before.go_on_from_own()
+            before.restore_local_model()
         elif not ctx.elastic.is_late:  # somebody was lost, or came, before training began
             before = make_alone(ctx)
         own = Standing(joined=ctx.elastic.is_joiner)
         if before is not None:
             made = 0 if self.peer is None else 1 + before.step - self.begun
             own = Standing(before.step, made, before.meta(), ctx.elastic.is_joiner, layout_of(before))
-        all_told = [msgspec.convert(told, Standing) for told in tell_all(link, msgspec.to_builtins(own))]
+        all_told = [msgspec.convert(told, Standing) for told in all_gather_object(link, msgspec.to_builtins(own))]
         first = max(range(link.world), key=lambda rank: all_told[rank].step)
         step = all_told[first].step
         if step < 0:
@@ -154,7 +156,7 @@ class Membership:
             raise CommError("nobody of those that are there has trained: the run has to begin again", ())
         state = own_state(before) if before is not None else None
         if any(told.step < 0 for told in all_told):
-            state = give(link, first, state)
+            state = broadcast_state(link, first, state)
         assert state is not None
         if self.untrained is not None:
             check_layout(layout_of(self.untrained), all_told[first].layout)
@@ -189,11 +191,13 @@ def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
     """All go on from the newest evaluation that any of them has counted, and with one learning rate where that follows a metric."""
     if not board.every:
         return
-    board.scores = max(msgspec.convert(tell_all(link, board.scores), list[Scores]), key=lambda scores: scores.step)
+    board.scores = max(
+        msgspec.convert(all_gather_object(link, board.scores), list[Scores]), key=lambda scores: scores.step
+    )
     if isinstance(schedule, MetricSchedule):
-        steps = tell_all(link, schedule.evaluated_at)
+        steps = all_gather_object(link, schedule.evaluated_at)
         newest = steps.index(max(steps))
-        schedule.load_state_dict(give(link, newest, schedule.state_dict() if link.rank == newest else None))
+        schedule.load_state_dict(broadcast_state(link, newest, schedule.state_dict() if link.rank == newest else None))
 
 
 def size_and_first(members: Collection[int]) -> tuple[int, int]:

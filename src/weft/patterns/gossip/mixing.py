@@ -13,7 +13,7 @@ from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
 from weft.comm.collectives import as_bytes
-from weft.comm.link import SoloLink, tell_all
+from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
 from weft.data.sampler import Draw
 from weft.errors import CommError, TaskError
@@ -24,10 +24,10 @@ from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
 from weft.patterns.gossip.simulated_network import SimulatedNetwork
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
+from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, all_finite
-from weft.patterns.training.gradient_mean import JoinedMean
-from weft.patterns.training.liars import Liars
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.patterns.training.pictures import has_picture, show
@@ -71,7 +71,7 @@ class PeerModel(WorkerModel):
         return {name: b for name, b in self.running.items() if not b.is_floating_point()}
 
     @torch.no_grad()
-    def go_on_from_own(self) -> None:
+    def restore_local_model(self) -> None:
         if self.own is not None:
             for name, tensor in (self.mixed() | self.integers()).items():
                 tensor.copy_(self.own.get(name, tensor))  # older checkpoints have no integers
@@ -81,7 +81,7 @@ class PeerModel(WorkerModel):
 class Peer(PeerModel, Replica):
     """One that trains a task."""
 
-    buffers_settled = "by then peers have settled what they mix"
+    why_buffers_fixed = "by then peers have settled what they mix"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -89,7 +89,7 @@ class Peer(PeerModel, Replica):
         self.module_classes = {name: type(module).__name__ for name, module in self.model.named_modules()}
 
     def gradients(self) -> Update:
-        self.go_on_from_own()
+        self.restore_local_model()
         return super().gradients()
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
@@ -141,7 +141,7 @@ class Mixing(PeriodicExchange):
         ctx = replica.ctx
         self.replica, self.link, self.every, self.rule = replica, replica.link, pattern.every, pattern.rule
         self.rule_before_step = self.rule if self.rule in ("dpsgd", "tracking") else ""
-        self.alone = JoinedMean(replica, SoloLink(), [ctx.rank])
+        self.alone = GradientAllReduce(replica, SoloLink(), [ctx.rank])
         self.tracked: TrackedGradient | None = None
         replica.averaged_over = 1
         if ctx.world == 1:
@@ -157,7 +157,7 @@ class Mixing(PeriodicExchange):
         if self.rule == "tracking":
             self.tracked = TrackedGradient(replica.params)
         self.weight = 1.0  # of push-sum: this peer's part of the mean, 1 on average
-        self.liars = Liars.among_workers(ctx.config)
+        self.liars = ByzantineWorkers.among_workers(ctx.config)
         self.robust: RobustMixing | None = None
         if pattern.combine.robust or self.liars:
             self.robust = RobustMixing(self.link, pattern.combine, self.liars)
@@ -309,7 +309,7 @@ class Mixing(PeriodicExchange):
         for flat in self.flat.buffers:
             digest = zlib.crc32(as_bytes(flat.cpu()), digest)
         mine = Confirmation(away, digest, replica.skipped_steps, replica.clock_s if self.network.delay_s else 0.0)
-        told = [Confirmation(*each) for each in tell_all(self.link, mine)]
+        told = [Confirmation(*each) for each in all_gather_object(self.link, mine)]
         if len(digests := {each.digest for each in told}) > 1:
             raise CommError(f"peers hold {len(digests)} different models after they took the mean of all: {told}", ())
         norm = math.fsum(map(_square, self.flat.buffers))

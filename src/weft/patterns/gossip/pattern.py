@@ -31,7 +31,7 @@ from weft.patterns.aspects import (
     OWN,
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Recovery,
 )
@@ -370,15 +370,15 @@ class GossipRecovery(Recovery[Gossip]):
     def writer_for(self, rank: int) -> int:
         return rank
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         if workers == 1:
             return []
         joined = f"the optimizers of the {workers} peers are joined: all begin with the mean of their states"
         apart = f"all go on from the mean of the {workers} peers' models"
         return [
-            Kept(INNER, f"{workers} of 1", joined),
-            Kept(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", apart),
+            ExtraState(INNER, f"{workers} of 1", joined),
+            ExtraState(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", apart),
         ]
 
 

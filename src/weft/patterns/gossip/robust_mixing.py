@@ -9,11 +9,11 @@ from torch import Tensor
 
 from weft.aggregate.combine import Combine
 from weft.comm.link import Link
-from weft.patterns.training.liars import Liars, fill, flattened
+from weft.patterns.training.byzantine import ByzantineWorkers, fill, flattened
 
 
 class RobustMixing:
-    def __init__(self, link: Link, combine: Combine, liars: Liars) -> None:
+    def __init__(self, link: Link, combine: Combine, liars: ByzantineWorkers) -> None:
         self.link, self.combine, self.liars = link, combine, liars
 
     def mix(

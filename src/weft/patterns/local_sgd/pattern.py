@@ -27,7 +27,7 @@ from weft.patterns.aspects import (
     OUTER,
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Recovery,
     own_rows_numel,
@@ -300,18 +300,20 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.compress != NONE else rank - rank % self.pattern.island
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         apart, kept = workers // pattern.island, []
         if apart > 1:
             who = "workers" if pattern.island == 1 else "islands"
             joined = f"the optimizers of the {apart} {who} are joined: all begin with the mean of their states"
-            kept.append(Kept(INNER, f"{apart} of {pattern.island}", joined))
+            kept.append(ExtraState(INNER, f"{apart} of {pattern.island}", joined))
         if pattern.outer.momentum:
-            kept.append(Kept(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
+            kept.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))
         if pattern.compress != NONE and workers > 1:
             kept.append(
-                Kept(HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas"))
+                ExtraState(
+                    HELD_BACK, f"{pattern.compress} of deltas", parse(pattern.compress).dropped("parameter deltas")
+                )
             )
         return kept
 

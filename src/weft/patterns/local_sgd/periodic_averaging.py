@@ -15,7 +15,7 @@ from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
-from weft.patterns.training.gradient_mean import JoinedMean, Running, learn_late, nothing_counts
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce, RunningBuffers, learn_late, zero_weight_error
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.update import Update
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 WEIGHT, STOP, LATE = range(3)
 
 
-class PeriodicMean(PeriodicExchange):
+class PeriodicAveraging(PeriodicExchange):
     """``island``: the link of the ranks that train as one (None: each for itself), ``size`` of them.
 
     The first meeting comes after exactly ``every`` updates, or where an epoch ends; a flush is a meeting too if anybody has
@@ -48,11 +48,11 @@ class PeriodicMean(PeriodicExchange):
         ctx, self.outer = replica.ctx, outer
         self.replica, self.link, self.every, self.start = replica, replica.link, every, start
         first = ctx.rank - ctx.rank % size
-        self.inner = JoinedMean(replica, island or SoloLink(), range(first, first + size))
+        self.inner = GradientAllReduce(replica, island or SoloLink(), range(first, first + size))
         self.size = size
         self.writers = range(0, ctx.world, size if compress == NONE else 1)
         self.apart = replica.step >= start
-        self.together = None if self.apart else JoinedMean(replica, self.link)
+        self.together = None if self.apart else GradientAllReduce(replica, self.link)
         # what all agreed on last, flat and by name; how far this rank went from there; the step along their mean
         with torch.no_grad():
             self.delta = make_buffers(replica.params, self.link, compress, seed=replica.seed)
@@ -65,7 +65,7 @@ class PeriodicMean(PeriodicExchange):
         )
         self.tail = flat_buffer(self.link, own_rows_numel(ctx.world), torch.float64, ctx.device)
         self.rows = self.tail.view(ctx.world, 3)
-        self.running = Running(replica, self.link)
+        self.running = RunningBuffers(replica, self.link)
         self._set_out()
 
     def gradients(self, update: Update) -> Update:
@@ -108,7 +108,7 @@ class PeriodicMean(PeriodicExchange):
         if scale != 1.0:
             torch._foreach_mul_(deltas, scale)
         if self.running.number != len(replica.running):
-            self.running = Running(replica, self.link)
+            self.running = RunningBuffers(replica, self.link)
         self.tail.zero_()
         self.rows[self.link.rank, WEIGHT] = self.weight
         self.rows[self.link.rank, STOP] = float(replica.ctx.stop_requested())
@@ -117,7 +117,7 @@ class PeriodicMean(PeriodicExchange):
         weights, stops, late_buffers = self.rows.T.tolist()
         self.stop = any(stops)
         if sum(weights) <= 0:
-            raise nothing_counts(sum(weights), f"in {self.since} steps")
+            raise zero_weight_error(sum(weights), f"in {self.since} steps")
         correction = self.expected / sum(weights)  # 1 unless the task counts examples its own way
         if correction != 1.0:
             torch._foreach_mul_(self.delta.buffers, correction)
@@ -131,7 +131,7 @@ class PeriodicMean(PeriodicExchange):
         self._count_anew()
 
     def _join_late_buffers(self, scale: float, correction: float) -> None:
-        late = Running(self.replica, self.link, only=learn_late(self.replica, self.link))
+        late = RunningBuffers(self.replica, self.link, only=learn_late(self.replica, self.link))
         if staged := late.stage(scale):
             self.link.all_reduce(staged)
         late.take(correction)

@@ -7,7 +7,7 @@ from typing import cast
 
 from weft.patterns.context import Context
 from weft.patterns.local_sgd.pattern import ISLAND, LocalSGD
-from weft.patterns.local_sgd.periodic_averaging import PeriodicMean
+from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.replica import Replica
 
@@ -18,7 +18,7 @@ def make_replica(ctx: Context, pattern: LocalSGD) -> Replica:
 
 def make_exchange(replica: Replica, pattern: LocalSGD) -> Exchange:
     ctx = replica.ctx
-    return PeriodicMean(
+    return PeriodicAveraging(
         replica,
         pattern.every,
         pattern.outer,

@@ -21,7 +21,7 @@ from weft.patterns.aspects import (
     HELD_BACK,
     Capabilities,
     CostModel,
-    Kept,
+    ExtraState,
     OptionResolver,
     Placement,
     Recovery,
@@ -210,12 +210,12 @@ class SplitRecovery(Recovery[SplitPattern]):
     def writer_for(self, rank: int) -> int:
         return rank if self.pattern.codec != NONE else 0
 
-    def extra_state(self, workers: int) -> list[Kept]:
+    def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         if pattern.codec == NONE:
             return []
         of = f"{pattern.codec} of gradients over {pattern.layout(workers)}, {pattern.pipelined}"
-        return [Kept(HELD_BACK, of, parse(pattern.codec).dropped("gradients"))]
+        return [ExtraState(HELD_BACK, of, parse(pattern.codec).dropped("gradients"))]
 
 
 class SplitResolver(OptionResolver[SplitPattern]):

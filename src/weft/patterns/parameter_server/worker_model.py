@@ -72,7 +72,7 @@ class ShareFeeds:
 class WorkerModel(Replica):
     """A model whose parameters are the servers'."""
 
-    buffers_settled = "what servers hold was settled before training"
+    why_buffers_fixed = "what servers hold was settled before training"
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)

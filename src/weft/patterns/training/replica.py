@@ -26,12 +26,12 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.batches import Batches, check_loss
+from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.collected_gradients import collect, put_back
 from weft.patterns.training.data_feed import SPARE, make_feed, readable, weighted_batch
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.liars import Liars
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.training.parameters import ModelParameters
@@ -59,7 +59,7 @@ class Replica(WorkerModel):
     #: All workers take part in each forward and backward, those too that have no example left.
     computes_jointly = False
     #: Why buffers cannot be joined that a later step than the first is the first to write to; empty: they can.
-    buffers_settled = ""
+    why_buffers_fixed = ""
     #: Groups whose links carry messages while the worker computes: what they take is not the loop's.
     carried_aside: Collection[str] = ()
 
@@ -113,7 +113,7 @@ class Replica(WorkerModel):
 
     def _taught(self, train: Any) -> Any:
         """The training set as this worker learns it, which may be one that lies."""
-        return Liars.among_workers(self.ctx.config).taught(train, self.ctx.rank)
+        return ByzantineWorkers.among_workers(self.ctx.config).taught(train, self.ctx.rank)
 
     def _make_schedule(self) -> Any:
         return make_schedule(self.task, self.optimizer, self.ctx.total_steps, self.ctx.facts.schedule_metric)
@@ -203,8 +203,8 @@ class Replica(WorkerModel):
         self.parameters.check(self.step + 1)
         if not (late := self.buffers.settle()):
             return
-        if self.buffers_settled:
-            raise first_written(late[0], self.step + 1, self.task, self.buffers_settled)
+        if self.why_buffers_fixed:
+            raise first_written(late[0], self.step + 1, self.task, self.why_buffers_fixed)
         self.late_buffers = [*self.late_buffers, *late]
 
     def _uncounted_loss(self, batch: Any) -> Tensor:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import default_collate
 
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, NotEquivalent, WeftError
 from weft.patterns.training.equal_copies import numbers_in
@@ -208,7 +208,9 @@ class Trial:
                 )
         found = self._difference(backward, recorded["backward"], "after backward")
         found = found or self._difference(applied, recorded["applied"], "at optimizer.step()")
-        findings, sources = zip(*tell_all(self.lockstep.link, [found, sorted(self.replay.unreplayed)]), strict=True)
+        findings, sources = zip(
+            *all_gather_object(self.lockstep.link, [found, sorted(self.replay.unreplayed)]), strict=True
+        )
         if not (found := next(filter(None, findings), "")):
             return
         if unreplayed := sorted({source for each in sources for source in each}):
@@ -243,7 +245,7 @@ class Trial:
         leaves = [
             leaf for leaf, batches in self._outside.values() if isinstance(leaf, nn.Parameter) or len(batches) > 1
         ]
-        for leaf, *values in zip(leaves, *tell_all(self.lockstep.link, [checksum(leaf) for leaf in leaves])):
+        for leaf, *values in zip(leaves, *all_gather_object(self.lockstep.link, [checksum(leaf) for leaf in leaves])):
             if not are_alike(values):
                 names = script_variables(lambda value, leaf=leaf: value is leaf)  # type: ignore[misc]
                 name = next(iter(names), f"of shape {tuple(leaf.shape)}").replace("._parameters", "")

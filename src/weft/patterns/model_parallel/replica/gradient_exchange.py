@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.config import FIRST_PART, part_of
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
@@ -19,14 +19,14 @@ from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
 from weft.patterns.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
 from weft.patterns.training.flat_buffers import FlatBuffers
-from weft.patterns.training.gradient_mean import JoinedMean, Running
+from weft.patterns.training.gradient_all_reduce import GradientAllReduce, RunningBuffers
 from weft.patterns.update import ClipNorm, Dense, Update, multiply
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
 
 
-class SplitMean(JoinedMean):
+class SplitMean(GradientAllReduce):
     """Averages the gradients of each part among the workers that hold a copy of it, once a step, together with what all workers must agree on. Within a copy of
     the model gradients are summed during backward."""
 
@@ -51,12 +51,12 @@ class SplitMean(JoinedMean):
             self.given = local_parts(update)
         return joined
 
-    def _make_running(self, only: Collection[str] | None = None) -> Running:
+    def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
         """The exchange of running buffers. Among workers that share a local batch, only one contributes each buffer."""
         replica, position = self.replica, self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
         own = {n for n in replica.running if is_first and position.holders(n)[0] == position.stage_worker}
-        return Running(replica, self.link, replica.running.keys() - own, only)
+        return RunningBuffers(replica, self.link, replica.running.keys() - own, only)
 
     def _fill_buffers(self, update: Update) -> None:
         super()._fill_buffers(local_parts(update))
@@ -101,7 +101,7 @@ class SplitMean(JoinedMean):
         replica, position, own = self.replica, self.replica.mesh_position, dict(dense_tensors(update))
         row = position.link_on(PIPELINE)
         facts = {p.name: p for p in replica.ctx.facts.params}
-        known = tell_all(row, list(own))
+        known = all_gather_object(row, list(own))
         for name in replica.names:
             holder = position.holders(name)[0]
             if name not in known[holder]:

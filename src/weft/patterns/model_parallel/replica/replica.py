@@ -100,7 +100,7 @@ class SplitReplica(Replica):
         assert facts is not None
         move_away(model, facts.uses, chosen, place)
         self.pieces = facts.microbatches
-        self.buffers_settled = "which stages write to which was settled before training"
+        self.why_buffers_fixed = "which stages write to which was settled before training"
         row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
         running = {b.name for b in ctx.facts.running}
         self.pipeline = PipelineWork(

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from weft.comm.link import tell_all
+from weft.comm.link import all_gather_object
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import PIPELINE
 from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distributed_like, local, placed_like, whole
@@ -60,7 +60,7 @@ class WholeState:
         with ReadWholeValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}
         # by place in the pipeline: of each parameter what the optimizer keeps for it, and which parameters are in each group
-        told = tell_all(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
+        told = all_gather_object(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
         states: dict[str, dict[str, Any]] = {}
         for name in self.trained:
             holder = self.position.holders(name)[0]

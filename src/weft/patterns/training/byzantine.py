@@ -20,14 +20,14 @@ from weft.errors import Incompatible
 LABEL_FLIP = "label_flip"
 
 
-class Liars:
+class ByzantineWorkers:
     """The last ``number`` of so many ``members``."""
 
     def __init__(self, attack: str, number: int, members: int) -> None:
         self.attack, self.members = attack, frozenset(range(members - number, members))
 
     @classmethod
-    def among_workers(cls, config: Config) -> Liars:
+    def among_workers(cls, config: Config) -> ByzantineWorkers:
         return cls(config.attack, config.attackers, config.workers)
 
     def __bool__(self) -> bool:

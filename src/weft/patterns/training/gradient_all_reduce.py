@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
-from weft.comm.link import Link, tell_all
+from weft.comm.link import Link, all_gather_object
 from weft.config import FIRST_PART
 from weft.errors import TaskError
 from weft.patterns.aspects import NUM_COLUMNS, tail_numel
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from weft.patterns.training.equal_copies import EqualCopies
 
 
-class Running:
+class RunningBuffers:
     """Buffers that a training step changes (BatchNorm's statistics): their mean over ranks, weighted; of integers the largest."""
 
     def __init__(
@@ -81,7 +81,7 @@ class Running:
 
 def learn_late(replica: WorkerModel, link: Link) -> list[str]:
     """Buffers that some worker was the first to write to since they last told each other: now all join them. All call together."""
-    names = sorted({name for told in tell_all(link, list(replica.late_buffers)) for name in told})
+    names = sorted({name for told in all_gather_object(link, list(replica.late_buffers)) for name in told})
     join_buffers(replica, names)
     return names
 
@@ -94,14 +94,14 @@ def join_buffers(replica: WorkerModel, names: Collection[str]) -> None:
     replica.running = {n: b for n, b in replica.model.named_buffers() if n in joined}
 
 
-def nothing_counts(weight: float, when: str) -> TaskError:
+def zero_weight_error(weight: float, when: str) -> TaskError:
     return TaskError(
         f"num_examples added up to {weight:g} over all workers {when}, and must be positive: there is nothing to learn from. Take a larger --batch, or leave examples "
         "that do not count out of the training set."
     )
 
 
-class JoinedMean(Exchange):
+class GradientAllReduce(Exchange):
     """The weighted mean of the gradients of all ranks of ``link``.
 
     These are the workers ``ranks``: all workers of the run, or one island of them.
@@ -129,8 +129,8 @@ class JoinedMean(Exchange):
         self.presence = self.tail[link.world * NUM_COLUMNS :]
         self.running = self._make_running()
 
-    def _make_running(self, only: Collection[str] | None = None) -> Running:
-        return Running(self.replica, self.link, only=only)
+    def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
+        return RunningBuffers(self.replica, self.link, only=only)
 
     def join_late_buffers(self, scale: float, correction: float) -> None:
         """In this step by themselves, from the next one on together with the others."""
@@ -269,7 +269,7 @@ class JoinedMean(Exchange):
                     * uncounted
                 )
         if sum(weights) <= 0:
-            raise nothing_counts(sum(weights), f"at step {step + 1}")
+            raise zero_weight_error(sum(weights), f"at step {step + 1}")
 
     def _overflowed(self) -> bool:
         """Every rank's own gradients of the last step were finite. All ranks call."""
