@@ -138,5 +138,5 @@ def test_other_ranks_let_rank_0_report_an_error_first(
 
 def test_the_fingerprint_covers_the_whole_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before, read = request(tmp_path / "0"), Path.read_bytes
-    monkeypatch.setattr(Path, "read_bytes", lambda path: read(path) + b"#" * (path.name == "gradient_mean.py"))
+    monkeypatch.setattr(Path, "read_bytes", lambda path: read(path) + b"#" * (path.name == "loop.py"))
     assert request(tmp_path / "1")["weft"] != before["weft"]
