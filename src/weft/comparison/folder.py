@@ -7,7 +7,7 @@ import secrets
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -15,9 +15,6 @@ from weft.comparison.results import Comparison
 from weft.config import RunFolder, write_whole
 from weft.errors import RunFolderError
 from weft.serialization.bounded_json import decode_json
-
-if TYPE_CHECKING:
-    pass
 
 SAVED, PAGE = "comparison.json", "comparison.html"
 

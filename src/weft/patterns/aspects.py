@@ -18,8 +18,6 @@ from weft.plan import LinkPlan, StepPlan
 if TYPE_CHECKING:
     from weft.task import Task
 
-if TYPE_CHECKING:
-    pass
 
 Trials = Literal["auto", "always", "never"]
 #: Weight, loss, stop flag, seconds, buffers first written to, a sum of parameters, in this order: what every rank tells the others beside its gradients.

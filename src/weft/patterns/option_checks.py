@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
 from weft.codecs.spec import NONE
 from weft.errors import ConfigError, Incompatible
-
-if TYPE_CHECKING:
-    pass
 
 
 def check_clip_norm(value: float | None) -> None:

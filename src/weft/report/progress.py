@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from weft.events import Event
 from weft.plan import Plan
 from weft.report.exporters import Silent
-
-if TYPE_CHECKING:
-    pass
 
 
 class Progress(Silent):

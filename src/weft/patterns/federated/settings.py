@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import ALONE, AUTO, NONE, parse
@@ -12,9 +12,6 @@ from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
-
-if TYPE_CHECKING:
-    pass
 
 DEALT = 10  # clients, where nobody says how many
 ROUNDS = 10  # of a run, at the least, where nobody says how much clients train in one
