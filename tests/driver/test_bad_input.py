@@ -39,6 +39,7 @@ from weft.errors import (
     UnknownName,
     WeftError,
 )
+from weft.patterns.aspects import Capabilities
 from weft.testing import raise_error
 
 
@@ -126,7 +127,7 @@ def test_is_refused_in_words(settings: dict[str, Any], kind: type[WeftError], wo
 
 
 def test_balance_is_refused_of_a_pattern_that_knows_no_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(weft.AllReduce, "balances", False)
+    monkeypatch.setattr(weft.AllReduce, "capabilities", Capabilities())
     with pytest.raises(Incompatible, match=r"balance 'auto' needs every worker's time.*pattern 'allreduce'"):
         run(workers=2, balance="auto")
 

@@ -33,6 +33,7 @@ from weft.driver.supervision.attempt import Attempt
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event
 from weft.finished_run.difference import final_parameters
+from weft.patterns.context import ElasticContext
 from weft.patterns.gossip.membership import Membership
 from weft.tasks.digits import DigitsMLP
 from weft.testing import freeze, kill, raise_error
@@ -318,7 +319,7 @@ def test_kills_at_random_moments_leave_one_model_and_no_process(tmp_path: Path) 
 
 def test_the_smaller_half_does_not_speak_for_the_run_however_often_it_regroups() -> None:
     endpoints = inproc_endpoints(3, deadline_s=0.1)
-    alone = Membership(mock.Mock(endpoint=endpoints[2], world=3, joins=False))
+    alone = Membership(mock.Mock(elastic=ElasticContext(endpoints[2], mock.Mock()), world=3))
     for _ in range(2):
         alone._regroup(alone.group)
         assert (alone.group.members, alone.speaks) == ((2,), False)

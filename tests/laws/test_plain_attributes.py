@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -244,7 +245,7 @@ def test_what_only_a_later_step_makes_is_told_when_it_is_saved_and_after_a_resum
 
 def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of another pattern, or an older version."""
-    monkeypatch.setattr(AllReduce, "keeps_attributes", False)
+    monkeypatch.setattr(AllReduce, "capabilities", replace(AllReduce.capabilities, saves_attributes=False))
     with pytest.raises(WeftError):
         train(tmp_path, Counting(), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
     monkeypatch.undo()

@@ -208,7 +208,7 @@ def test_a_pattern_adds_its_own_section(tmp_path: Path, monkeypatch: pytest.Monk
         chart = Chart("Distance", "round", [Line("d", [0, 1, 2], [3.0, math.nan, 1.0])])
         return [Section("Consensus", f"{num} ticks were told.", [chart], [Table(["peer", "x"], [["a<b", 1.5]])])]
 
-    monkeypatch.setattr(AllReduce, "sections", sections)
+    monkeypatch.setattr(AllReduce, "report_sections", sections)
     _, text = page_of(tmp_path / "run", whole_run())
     for words in ("Consensus", "8 ticks were told.", "Distance", "a<b", "1.5"):
         assert words in text

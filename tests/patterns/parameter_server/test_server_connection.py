@@ -15,6 +15,7 @@ from weft import ParameterServer
 from weft.comm.endpoint import Arrival, Joined
 from weft.comm.framing import Head, Kind
 from weft.errors import DeadlineExceeded
+from weft.patterns.context import ElasticContext
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.server_connection import Over, Redo, ServerConnection
@@ -43,7 +44,10 @@ class Scripted:
 def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
     config = SimpleNamespace(seed=0)
     ctx: Any = SimpleNamespace(
-        endpoint=endpoint, pattern=ParameterServer(servers=2, replicas=2), world=1, rank=0, joins=joins
+        pattern=ParameterServer(servers=2, replicas=2),
+        world=1,
+        rank=0,
+        elastic=ElasticContext(endpoint=endpoint, is_joiner=joins),
     )
     ctx.facts, ctx.total_steps, ctx.config, ctx.stop_requested = SimpleNamespace(params=[]), 10, config, lambda: False
     flat: Any = SimpleNamespace(nbytes=8)
