@@ -1,1 +1,1 @@
-"""`weft compare`: several patterns train the same task with the same budget; what was measured says which one to take."""
+"""`weft compare`: train one task under several patterns with the same budget, and recommend the fastest."""

@@ -1,4 +1,4 @@
-"""Which pattern to take, why, and how sure that is."""
+"""The recommendation of a comparison: the fastest pattern, why it won, and whether its lead is significant."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from weft.comparison.results import Advice, Row, Spread
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
 from weft.report.measurement import Goal
 
-LEAST_NOISE = 0.05  # of a duration
-NOISE_OF_ONE, NOISE_S = 0.15, 0.4  # where nothing was repeated: a part of the duration, and seconds
-CLEAR = 1.15  # times: a smaller difference is no reason
+LEAST_NOISE = 0.05  # as a fraction of the time to the goal
+NOISE_OF_ONE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
+CLEAR = 1.15  # a smaller ratio is not reported as a reason for winning
 
 
 class Racer(NamedTuple):
@@ -25,7 +25,7 @@ class Racer(NamedTuple):
 
     @property
     def noise(self) -> float:
-        """What its duration may differ by from one time to the next, as a part of it."""
+        """The run-to-run variation of the time to the goal, as a fraction of that time."""
         if len(self.row.trials) < 2:
             return NOISE_OF_ONE + NOISE_S / max(self.seconds.middle, NOISE_S)
         return max(LEAST_NOISE, (self.seconds.high - self.seconds.low) / self.seconds.middle)
@@ -46,7 +46,8 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     if not arrived:
         return Advice(winner="", text=about_failure(measured, goal))
     advice = _rank(arrived, measured, goal)
-    # The default goal can get harder after a pattern was stopped, and the winner then needs longer than that one had.
+    # The default goal can get harder after a pattern was stopped, so the winner may have needed more time than the
+    # stopped pattern was given.
     cut_short = [
         racer.row.entry
         for racer in racers
@@ -63,7 +64,7 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
 
 
 def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advice:
-    """Compare the first two of ``arrived``, the patterns that reached the goal in order of their times."""
+    """Compare the two fastest patterns. ``arrived`` holds those that reached the goal, fastest first."""
     first, *others = arrived
     text = f"Take {first.row.entry}: it comes to {goal} in {format_seconds(first.seconds.middle)}"
     if not others:
@@ -97,7 +98,7 @@ def about_failure(rows: Sequence[Row], goal: Goal) -> str:
 
 
 def reason(first: Racer, second: Racer) -> str:
-    """Why it was sooner there, in a sentence: it needs fewer examples, or trains more of them in a second, and then what the others lose their time with."""
+    """Explain in one sentence why ``first`` was faster: it needs fewer examples, or it has a higher throughput."""
     name, other = first.row.entry, second.row.entry
     fewer = second.examples / first.examples if first.examples else 1.0
     quicker = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
@@ -116,5 +117,5 @@ def reason(first: Racer, second: Racer) -> str:
 
 
 def time_beside(row: Row) -> float:
-    """What workers spend exchanging and waiting, as a part of their time."""
+    """Return the fraction of the time that is spent communicating and waiting."""
     return row.time.get("communication", 0.0) + row.time.get("waiting", 0.0)

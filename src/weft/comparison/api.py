@@ -1,4 +1,4 @@
-"""``weft.compare``: what was asked for, checked, and handed to the trials."""
+"""``weft.compare``: argument validation and the top-level flow of a comparison."""
 
 from __future__ import annotations
 
@@ -56,19 +56,40 @@ def compare(
     watcher: Watcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Comparison:
-    """Train ``task`` under each of ``patterns`` with the same seed, initial parameters and budget, and say which to take. The same as `weft compare`.
+    """Train a task under several patterns and recommend the one that reaches the goal first.
 
-    ``patterns``: "all", or names with options, such as "allreduce,localsgd:every=10,allreduce:compress=topk:0.01". The budget is ``seconds`` of training,
-    ``examples``, ``steps`` or ``epochs``, by default the task's own length. ``target``, "accuracy=0.95" or "rmse:min=0.2": what they race for; by default
-    nearly the best that one of them comes to. ``network``: what each worker can send to the others and receive, "100mbit" or "1gbit"; by default they share
-    this machine's memory. ``rounds``: how often each is run (0: again as long as that takes less than a minute).
-    ``max_slowdown``: stop a pattern that is behind once it has trained this many times as long as the fastest one.
-    ``checks``: also compare what is predicted of
-    other links with some steps over one of 100 Mbit/s, where this machine can have it. What is done stays in
-    ``run_dir``: after an interruption the same call goes on there.
+    This is the Python equivalent of `weft compare`. All patterns use the same seed, initial parameters and budget. Set
+    the budget with one of ``seconds``, ``examples``, ``steps`` and ``epochs``. It defaults to the task's own length.
+    Arguments that are not listed here have the same meaning as in ``weft.run``.
 
-        found = weft.compare("digits", "allreduce,localsgd,ps", workers=2)
-        print(found.advice.text, [row.seconds_to(found.goal) for row in found])
+    Args:
+        task: A ``Task``, or the name of one.
+        patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10".
+        target: The goal, such as "accuracy=0.95" or "rmse:min=0.2". Defaults to a value just short of the best that any
+            pattern reaches.
+        seconds: The approximate training time of each run.
+        examples: The number of examples that each run trains on.
+        network: The bandwidth of each worker, such as "100mbit" or "1gbit". By default, it is not limited.
+        rounds: The number of runs per pattern. 0 runs up to three rounds, as long as they fit in a minute.
+        max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
+        checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
+            if this machine cannot create network namespaces.
+        run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
+        watcher: Receives progress callbacks.
+        interrupts: The signal handler to use instead of a new one.
+
+    Returns:
+        A ``Comparison`` with one row per pattern and the recommendation in ``advice``.
+
+    Raises:
+        ConfigError: If an argument is invalid, or if none of the patterns can run the task.
+        MemberFailed: If training fails under every pattern.
+        Interrupted: If the comparison is stopped with Ctrl-C.
+
+    Example:
+        >>> comparison = weft.compare("digits", "allreduce,localsgd,ps", workers=2)
+        >>> print(comparison.advice.text)
+        >>> print([row.seconds_to(comparison.goal) for row in comparison])
     """
     given = {name: value for name, value in locals().items() if name in COMPARED and name != "workers"}
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
@@ -115,14 +136,14 @@ def compare(
                 f"stopped: what was compared stays in {str(folder)!r}. The same command with --run-dir {shlex.quote(str(folder))} goes on."
             ) from error
         save(found, folder)
-        from weft.comparison.page import write_page  # and with it jinja2, which nobody should wait for before
+        from weft.comparison.page import write_page  # imported late, because jinja2 is slow to load
 
         write_page(found, folder)
         return found
 
 
 def length_of(**given: float | None) -> dict[str, float]:
-    """The length of each run: the one limit in ``given`` that is not None, or empty for the task's default."""
+    """Return the one length limit in ``given`` that is set, or an empty dict for the task's default."""
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())

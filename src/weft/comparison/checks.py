@@ -1,4 +1,4 @@
-"""Are the predictions right? Where this machine can have a slower network, each pattern makes some steps over it."""
+"""Checks of the predictions against short runs over a rate-limited network."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from weft.comparison.shaped_network import parse_rate
 from weft.comparison.trials import Trials
 from weft.errors import Interrupted, WeftError
 
-MBIT = 100  # what one machine can shape truly: much faster links would be limited by its processors
-LEAST_S, MEETINGS = 2.0, 3  # of such a run: its length as predicted, and how often copies of the model become equal
+MBIT = 100  # a much faster emulated link would be limited by this machine's CPUs
+LEAST_S, MEETINGS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
 
 
 def with_checks(found: Comparison, trials: Trials, place: ThisMachine) -> Comparison:
-    """The predictions for as many workers over ``MBIT``, which ``place`` has, beside what was measured there."""
+    """Run each pattern briefly at ``MBIT`` on ``place``, and add the measured times to the matching predictions."""
     assert found.goal is not None
     measured = dict[str, float]()
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
@@ -29,14 +29,14 @@ def with_checks(found: Comparison, trials: Trials, place: ThisMachine) -> Compar
             trial = trials.try_out(trials.entry(entry), steps_of(forecast), place)
         except Interrupted:
             raise
-        except WeftError:  # then it stays a prediction
+        except WeftError:  # the prediction stays unchecked
             continue
         measured[entry] = trial.seconds / trial.examples * forecast.examples
     return _beside(found, MBIT, measured)
 
 
 def with_own(found: Comparison, trials: Trials, network: str | None) -> Comparison:
-    """Where the comparison itself was made over one of the links of its predictions, these are known there."""
+    """Add the comparison's own times to the predictions for the network speed that it ran at, if there are any."""
     if network is None or found.goal is None:
         return found
     measured = dict[str, float]()
@@ -57,7 +57,7 @@ def _beside(found: Comparison, mbit: float, measured: Mapping[str, float]) -> Co
 
 
 def steps_of(forecast: Forecast) -> int:
-    """Global batches, at most as many as the entry was trained on before."""
+    """Return the length of a check in global batches. It never exceeds the length of the entry's trials."""
     plan, config = forecast.prepared.plan, forecast.config
     updates_per_s = forecast.examples / plan.batch / forecast.seconds(config.workers, MBIT)
     updates = max(MEETINGS * plan.period, math.ceil(LEAST_S * updates_per_s))

@@ -1,4 +1,4 @@
-"""What `--patterns` names: all, or some, each with options of its own (`localsgd:every=20`)."""
+"""Parsing of `--patterns`: "all", or a list of patterns with their options (`localsgd:every=20`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LEAST_FOR_MESH = 4  # workers
 
 
 class Entry(NamedTuple):
-    """``text`` names its row. ``refusal``: why it cannot be tried here; empty: it can."""
+    """One item of `--patterns`. ``text`` labels its row. ``refusal`` is the reason it cannot run, if any."""
 
     text: str
     pattern: str
@@ -25,7 +25,7 @@ class Entry(NamedTuple):
 
 
 def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
-    """ConfigError for one that is unknown, or given twice."""
+    """Parse `--patterns`. Raise ConfigError if an entry is unknown or repeated."""
     texts = [t.strip() for t in (patterns.split(",") if isinstance(patterns, str) else patterns)]
     if texts == [ALL]:
         return [suited(name, workers) for name in registry.PATTERNS]
@@ -43,7 +43,10 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
 
 
 def parse_entry(text: str) -> Entry:
-    """``allreduce:compress=topk:0.01``: a colon that no option follows belongs to the value before it."""
+    """Parse an entry such as ``allreduce:compress=topk:0.01``.
+
+    A colon starts a new option only if ``KEY=`` follows it. Otherwise it is part of the previous value.
+    """
     name, *rest = text.split(":")
     options = list[str]()
     for part in rest:
@@ -56,12 +59,12 @@ def parse_entry(text: str) -> Entry:
                 f"--patterns: {part!r} in {text!r} is no option: write {name}:KEY=VALUE (`weft patterns {name}` lists them)."
             )
     given = parse_assignments(options, "pattern")
-    registry.build(name, given)  # refuses what it does not know
+    registry.build(name, given)  # raises for unknown patterns and options
     return Entry(text, name, given)
 
 
 def suited(name: str, workers: int) -> Entry:
-    """With its defaults; of a mesh, which has none, copies of a model that is spread over half of the workers."""
+    """Return the entry for a pattern without options. A mesh has no defaults, so it gets two sharded replicas."""
     if name != "mesh":
         return Entry(name, name, {})
     if workers < LEAST_FOR_MESH or workers % 2:

@@ -1,4 +1,4 @@
-"""The folder of a comparison: comparison.json, the page, and a run's folder for each trial."""
+"""The folder of a comparison, which holds comparison.json, the HTML page, and one run folder per trial."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def open_folder(
     network: str,
     code: str,
 ) -> Path:
-    """A new one, or that of the same comparison, which goes on; refused if it holds another. ``code``: see ``code_of``."""
+    """Return the folder for a new or resumed comparison.
+
+    Raise RunFolderError if ``run_dir`` holds anything but the same comparison. ``code`` comes from ``code_of``.
+    """
     if run_dir is None:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         return Path("runs") / f"compare-{Path(task).stem}-{when}"
@@ -65,7 +68,7 @@ def make_folder(path: Path) -> None:
 
 
 def is_done(path: Path) -> bool:
-    """A run that stands there and has not finished is removed: its seconds would tell nothing."""
+    """Return True if ``path`` holds a finished run. Delete an unfinished one, since resuming would skew its timing."""
     if not RunFolder.holds_run(path):
         return False
     if RunFolder.open(path).result() is not None:
@@ -85,7 +88,7 @@ def save(found: Comparison, folder: Path) -> None:
 
 
 def read(folder: Path) -> Comparison | None:
-    """What was compared there before; None: nothing."""
+    """Return the comparison saved in ``folder``, or None if there is none."""
     path = folder / SAVED
     if not path.is_file():
         return None

@@ -1,7 +1,8 @@
-"""Which pattern would be first over another link, and with more workers: from what was measured here, and from what each pattern sends.
+"""Predictions for other link speeds and worker counts, from measured compute time and planned traffic.
 
-An update takes the computing that was measured, shared by the workers, and what the busiest of them sends, at the speed of the link. That a pattern comes to the
-goal after as many examples is exact for those that make the steps of one process, and an assumption for the others.
+The time of an update is the measured compute time divided among the workers, plus the time that the busiest process
+needs to send its data. Each pattern is assumed to need the same number of examples to reach the goal as it did here.
+That is exact for patterns that are equivalent to a single process, and an approximation for the others.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from weft.report.measurement import Goal
 
 MBIT = (100, 1_000, 10_000, 100_000)
 WORKERS = (2, 4, 8, 16, 32, 64)
-BETWEEN_HOSTS = "gloo"  # joins workers there, unless they come and go
-TURNS = 3  # of an exchange, for each doubling of workers: whether all call the same, there, and back
+BETWEEN_HOSTS = "gloo"  # the transport between hosts, unless workers can join and leave
+TURNS = 3  # latencies per collective and per doubling of workers: the consistency check, reduce and broadcast
 BYTES_PER_MBIT = 1e6 / 8
 
 
 class Forecast:
-    """Predicts one entry's time to the goal for other link speeds and worker counts.
+    """A model of one entry's time to the goal for other link speeds and worker counts.
 
     ``prepared`` describes how the entry's trials ran, and ``examples`` is how many it needs to reach the goal.
     """
@@ -39,7 +40,7 @@ class Forecast:
         self.examples = examples
         here = self.config.workers
         comes_and_goes = any(group.frames for group in self.pattern.groups(self.facts, here))
-        #: That joins workers on several hosts.
+        #: The transport that this pattern would use between hosts.
         self.transport = transport_of_frames(BETWEEN_HOSTS) if comes_and_goes else BETWEEN_HOSTS
         #: Seconds per example. ``compute_s``: computation, summed over all workers. ``exchanging_s``: a lower bound on
         #: communication over any link, for patterns that communicate in every layer or answer messages one by one.
@@ -47,7 +48,7 @@ class Forecast:
         beside = median(t.seconds * (1 - computing(t.time)) / t.examples for t in row.trials)
         self.exchanging_s = beside if self.pattern.capabilities.splits_model or comes_and_goes else 0.0
         sent = median(t.bytes_per_worker / t.steps for t in row.trials)
-        #: How much more is sent than planned: of sparse gradients a plan knows little.
+        #: Measured traffic divided by planned traffic. The plan cannot predict the size of sparse gradients.
         self.unplanned = (
             1.0
             if self.pattern.capabilities.splits_model
@@ -64,7 +65,10 @@ class Forecast:
         return self.examples * of_example
 
     def takes(self, workers: int) -> bool:
-        """What is cut into parts is cut for so many workers as were measured."""
+        """Return True if the pattern can run on ``workers`` workers.
+
+        Tensor and pipeline splits are valid only for the number of workers that was measured.
+        """
         if self.facts.tensor is not None or self.facts.pipeline is not None:
             return workers == self.config.workers
         try:
@@ -74,14 +78,14 @@ class Forecast:
         return workers <= self.config.batch
 
     def exchange_s(self, workers: int, mbit: float) -> float:
-        """The predicted seconds of communication per update."""
+        """Return the predicted seconds of communication per update."""
         speed = LinkSpeed(GIGABIT.latency_s, mbit * BYTES_PER_MBIT)
         turns = TURNS * math.log2(workers) * self.pattern.costs.exchanges_per_step(self.facts, self.config)
         sent = self.unplanned * self.bytes_of_busiest(workers, speed)
         return sent / speed.bytes_per_s + turns * speed.latency_s
 
     def bytes_of_busiest(self, workers: int, speed: LinkSpeed) -> float:
-        """What who sends most sends in an update, as planned."""
+        """Return the planned bytes that the busiest process sends per update."""
         config = msgspec.structs.replace(self.config, workers=workers)
         links = self.pattern.costs.traffic(
             self.facts,
@@ -90,12 +94,12 @@ class Forecast:
             self.transport,
         )
         servers = sum(role.count for role in self.pattern.roles(workers) if role.name != "worker")
-        share = workers / servers if servers else 1.0  # of what a worker sends, that a server takes
+        share = workers / servers if servers else 1.0  # each server carries the traffic of this many workers
         return share * sum(busiest(links))
 
 
 def busiest(links: Sequence[LinkPlan]) -> Iterator[int]:
-    """What who sends most in each group sends."""
+    """Yield the bytes per step of the busiest link in each group."""
     for group in {link.group for link in links}:
         yield max(link.bytes_per_step for link in links if link.group == group)
 

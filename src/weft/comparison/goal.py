@@ -1,4 +1,4 @@
-"""What the patterns race for: what the user asked for, or else a level that the best of them comes to."""
+"""The goal of a comparison: the user's ``--target``, or a default derived from the best pattern."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NEAR = 0.1  # the default goal is this fraction of the best pattern's progress s
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
-    """ "rmse:min=0.2" -> ("rmse", "min", 0.2); without a direction that is ""."""
+    """Parse "rmse:min=0.2" into ("rmse", "min", 0.2). The direction is empty if it is omitted."""
     if not isinstance(text, str):
         raise ConfigError(f"target={text!r} is no text: write 'accuracy=0.95', or 'rmse:min=0.2'.")
     name, equals, value = text.partition("=")
@@ -31,7 +31,7 @@ def parse_target(text: str) -> tuple[str, str, float]:
 
 
 def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal:
-    """``known``: the task's metrics, and which way each gets better."""
+    """Validate a parsed ``--target``. ``known`` maps the task's metrics to "min", "max" or an empty string."""
     metric, direction, value = target
     if metric not in known:
         raise ConfigError(

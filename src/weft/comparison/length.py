@@ -1,4 +1,4 @@
-"""How long each run is, where the user gave a budget in seconds or in examples: in steps, so that schedules of the learning rate are planned for it."""
+"""Conversion of a budget in seconds or examples to steps, which learning rate schedules need in advance."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from weft.report.measurement import Trial
 
-FIRST_STEPS, GROWS = 10, 4  # of runs that only find out how quick a pattern is
-LONG_ENOUGH_S, PART = 1.0, 0.1  # such a run, or this part of the budget
-TOLERANCE = 0.15  # of a budget in seconds
+FIRST_STEPS, GROWS = 10, 4  # steps of the first calibration run, and the growth factor of the next ones
+LONG_ENOUGH_S, PART = 1.0, 0.1  # calibration ends after a run this long, or of this fraction of the budget
+TOLERANCE = 0.15  # allowed relative deviation from a budget in seconds
 
 
 def steps_of(examples: float, batch: int) -> int:
@@ -21,12 +21,12 @@ def misses(took: float, seconds: float) -> bool:
 
 
 def corrected(steps: int, took: float, seconds: float) -> int:
-    """The steps that take ``seconds``, after ``steps`` of them ``took`` so long: the same if that is near enough."""
+    """Rescale ``steps``, which ran for ``took`` seconds, to last ``seconds``. Keep it if it is within the tolerance."""
     return max(1, round(steps * seconds / took)) if misses(took, seconds) else steps
 
 
 def steps_within(seconds: float, batch: int, run: Callable[[int], Trial]) -> int:
-    """``run``: trains for so many steps."""
+    """Estimate how many steps fit in ``seconds`` from short calibration runs. ``run(n)`` trains for n steps."""
     steps = FIRST_STEPS
     while (trial := run(steps)).seconds < min(LONG_ENOUGH_S, PART * seconds):
         steps *= GROWS

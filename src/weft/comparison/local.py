@@ -1,4 +1,4 @@
-"""Trials on this machine, as it is. The processes that import torch are started once for all of them."""
+"""Trials on this machine, without network emulation. All trials share one fork server, so torch is imported once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class ThisMachine:
-    """Where trials run. ``network``: what joins the workers, in words."""
+    """The environment in which trials run. ``network`` describes it for display."""
 
     network: str = "this machine"
 

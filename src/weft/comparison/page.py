@@ -1,4 +1,4 @@
-"""A comparison as one page, comparison.html: readable offline, on a phone, in print. Its one script sorts the table."""
+"""The self-contained HTML page of a comparison, comparison.html. Its only script sorts the table."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ PARTS_OF_TIME = {
     "waiting": "for others to come to an exchange",
     "data": "reading examples",
 }
-OWN = ("pattern", "pattern_options", "steps", "eval_every")  # of a run's settings: each entry may have others
+OWN = ("pattern", "pattern_options", "steps", "eval_every")  # run settings that can differ between entries
 
 
 def write_page(found: Comparison, folder: Path) -> Path:
-    """Raises RunFolderError if it cannot be written."""
+    """Write the page and return its path. Raise RunFolderError if it cannot be written."""
     target = folder / PAGE
     try:
         write_whole(target, render(found).encode())
@@ -66,7 +66,7 @@ class Part(NamedTuple):
 
 
 class Page:
-    """What the template asks for."""
+    """The values that the template renders."""
 
     def __init__(self, found: Comparison) -> None:
         self.found = found
@@ -95,7 +95,7 @@ class Page:
 
     @property
     def headline(self) -> str:
-        """Over the main picture, which people show without the rest of the page."""
+        """The title of the main chart. It states the result, because the chart is often shared on its own."""
         advice, goal = self.found.advice, self.found.goal
         if goal and is_meaningless(self.measured, goal):
             return f"No pattern improves {goal.metric}"
@@ -141,7 +141,7 @@ class Page:
 
 
 def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Markup:
-    """In the order in which they come to the goal. ``data-value``: what a column is sorted by."""
+    """Return the results table, ordered by time to the goal. The script sorts columns by ``data-value``."""
     if goal:
         rows = sorted(rows, key=lambda row: row.seconds_to(goal).middle)
     metric = goal.metric if goal else "loss"
@@ -237,7 +237,7 @@ def _text(value: Any) -> str:
 
 
 def _config(row: Row) -> dict[str, Any]:
-    """The config of the row's first run; empty if that run's folder has been removed."""
+    """Return the config of the row's first run, or an empty dict if its run folder was removed."""
     try:
         config: dict[str, Any] = msgspec.to_builtins(RunFolder.open(row.trials[0].run_dir).config(), enc_hook=str)
     except RunFolderError:
@@ -246,7 +246,7 @@ def _config(row: Row) -> dict[str, Any]:
 
 
 def repeat(found: Comparison, configs: Mapping[str, Mapping[str, Any]]) -> str:
-    """The command that does it again; empty: the task was given as an object, which no command can name."""
+    """Return the command that reproduces the comparison, or an empty string if the task was passed as an object."""
     if any(not config["task"]["target"] for config in configs.values()):
         return ""
     words = ["compare", found.task, "--patterns", ",".join(row.entry for row in found), "--workers", str(found.workers)]

@@ -1,4 +1,4 @@
-"""The pictures of a comparison's page: how the metric moves with seconds and with bytes, and who is first over which link with how many workers."""
+"""The charts of a comparison: the metric over time and over bytes sent, and the predicted winner by network."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from weft.report.formatting import format_bytes, format_metric, format_seconds, 
 from weft.report.html_elements import html_table
 from weft.report.measurement import Evaluation, Goal, Trial
 
-FAR = 4  # times as late as the first: what comes later is cut off, so that the others can be told apart
+FAR = 4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
 CALCULATED = "Calculated from the computing that was measured here and from what each pattern sends, for workers with processors of their own; each pattern is taken to need as many examples there as here."
 
 
@@ -44,7 +44,10 @@ def _picture(
     x_label: str,
     end: float | None = None,
 ) -> Markup:
-    """``arrivals``: where each comes to the goal. ``end``: of a time axis."""
+    """Plot the metric of each entry.
+
+    ``arrivals`` holds the x at which each reaches the goal. ``end`` limits a time axis.
+    """
     rows = [row for row in found if row.trials]
     lines = [_median_line(row, goal.metric, x_of) for row in rows]
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
@@ -75,18 +78,18 @@ def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Lin
 
 
 def _median_line(row: Row, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
-    """The median curve over the row's runs, taken evaluation by evaluation."""
+    """Return the median curve of the row's runs, computed per evaluation."""
     lines = [_line(trial, metric, x_of) for trial in row.trials]
     xs = [median(x for x in at if x is not None) for at in zip_longest(*(line.xs for line in lines))]
     ys = [Spread.of(y for y in at if y is not None).middle for at in zip_longest(*(line.ys for line in lines))]
     return Line(row.entry, xs, ys)
 
 
-# -- the map of winners ----------------------------------------------------------------------------------------------
+# -- predicted winners ----------------------------------------------------------------------------------------------
 
 
 def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) -> Markup:
-    """``entries``: in the order of their colours."""
+    """Return a grid of the predicted winner by worker count and link speed. ``entries`` sets the order of colors."""
     cells: dict[tuple[int, float], list[Prediction]] = {}
     for each in predictions:
         cells.setdefault((each.workers, each.mbit), []).append(each)
@@ -112,7 +115,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
 
 
 def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Markup:
-    """The first, and to be read aloud also the others."""
+    """Return a cell that shows the fastest pattern and lists the others for screen readers."""
     order = sorted((p for p in predictions if math.isfinite(p.known)), key=lambda p: p.known)
     if not order:
         return Markup("<td>-</td>")

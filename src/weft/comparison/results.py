@@ -1,4 +1,4 @@
-"""What a comparison has found, as it is returned, saved (comparison.json) and shown."""
+"""The result of a comparison, as returned by ``weft.compare`` and saved in comparison.json."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Spread(NamedTuple):
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What was measured of one entry of `--patterns`. ``failure``: why it has no trials, or no more."""
+    """The measurements for one entry of `--patterns`. ``failure`` says why the entry was skipped or failed."""
 
     entry: str
     pattern: str
@@ -37,7 +37,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     failure: str = ""
 
     def spread(self, name: str) -> Spread:
-        """The spread of the ``Trial`` attribute ``name`` over this row's trials."""
+        """Return the spread of the ``Trial`` attribute ``name`` over this row's trials."""
         return Spread.of(getattr(trial, name) for trial in self.trials)
 
     def at_end(self, metric: str) -> Spread:
@@ -49,7 +49,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return [curve for curve in values if curve]
 
     def best(self, goal: Goal) -> Spread:
-        """How near its runs ever came to the goal."""
+        """Return the spread of each trial's best value of the goal's metric."""
         return Spread.of(map(max if goal.direction == "max" else min, self.curves(goal.metric)))
 
     def seconds_to(self, goal: Goal) -> Spread:
@@ -70,7 +70,14 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``winner``: its entry; empty: nothing can be recommended, and ``text`` says why. ``is_close``: another did as well, within what was measured."""
+    """The recommendation of a comparison.
+
+    Attributes:
+        winner: The fastest entry, or an empty string if none can be recommended.
+        text: The recommendation and its reason.
+        runner_up: The second fastest entry, if another one reached the goal.
+        is_close: Whether the difference between the two is within the measurement noise.
+    """
 
     winner: str
     text: str
@@ -84,7 +91,7 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Seconds to the goal with so many workers over such a link. ``measured``: what a run there took; None: nobody tried."""
+    """The predicted seconds to the goal for a worker count and link speed. ``measured`` is set if a run checked it."""
 
     entry: str
     workers: int
@@ -94,27 +101,30 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def known(self) -> float:
-        """What was measured, or else what is predicted."""
+        """The measured time if there is one, and otherwise the predicted time."""
         return self.seconds if self.measured is None else self.measured
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Its rows are those of `--patterns`, in that order: ``for row in comparison``, ``comparison["localsgd"]``."""
+    """The result of ``weft.compare``, with one row per entry of `--patterns`, in the given order.
+
+    Iterate over it to get the rows, or look one up by its entry, as in ``comparison["localsgd"]``.
+    """
 
     task: str
     task_options: dict[str, Any]
     workers: int
-    settings: dict[str, Any]  # what else was set, and the batch
-    budget: str  # in words
-    network: str  # in words
-    goal: Goal | None  # None: nothing was measured
+    settings: dict[str, Any]  # the run settings that differ from their defaults
+    budget: str  # for display
+    network: str  # for display
+    goal: Goal | None  # None if nothing was measured
     rows: list[Row]
     advice: Advice
     folder: str
     predictions: list[Prediction] = []
     warnings: list[str] = []
-    asked_network: str = ""  # as the user wrote it
-    code: str = ""  # a digest of the task's
+    asked_network: str = ""  # the --network value as given
+    code: str = ""  # a digest of the task's source
     max_slowdown: float | None = None
     version: int = 1
 
@@ -128,7 +138,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return next(row for row in self.rows if row.entry == entry)
 
     def fates(self) -> list[tuple[str, list[str]]]:
-        """What becomes of a run when a process dies, and which entries it holds for."""
+        """Group the entries by what happens to their run when a process fails."""
         alike: dict[str, list[str]] = {}
         for row in self.rows:
             if row.trials:
@@ -136,7 +146,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return list(alike.items())
 
     def prediction_notes(self) -> list[str]:
-        """Explain what the predictions do about the patterns that did not reach the goal."""
+        """Return notes on how the predictions treat patterns that did not reach the goal."""
         if (goal := self.goal) is None or not self.advice.winner:
             return []
         missed = [row.entry for row in self.rows if row.trials and math.isinf(row.examples_to(goal).middle)]
@@ -154,7 +164,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return notes
 
     def as_json(self) -> dict[str, Any]:
-        """All that is known, with the figures of the table for each row."""
+        """Return the comparison as JSON-compatible data, with the summary statistics added to each row."""
         whole: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
         for row, plain in zip(self.rows, whole["rows"], strict=True):
             plain.update(figures(row, self.goal))
@@ -162,7 +172,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 def errors_of(predictions: Iterable[Prediction]) -> list[float]:
-    """By which part of what was measured each was off, of those that were checked."""
+    """Return the relative error of each prediction that was checked with a run."""
     return [abs(each.seconds - each.measured) / each.measured for each in predictions if each.measured]
 
 
@@ -174,7 +184,7 @@ FIGURES = ("examples_per_s", "bytes_per_worker", "peak_memory")
 
 
 def figures(row: Row, goal: Goal | None) -> Mapping[str, Any]:
-    """A row's figures for the table, each as {middle, low, high}; None means not reached or not measured."""
+    """Return a row's summary statistics, each as {middle, low, high}. None means not reached or not measured."""
     found = {name: row.spread(name) for name in FIGURES}
     if goal is not None:
         found |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}

@@ -1,6 +1,7 @@
-"""Trials over a network that is slower than this machine's memory: `--network 100mbit`.
+"""Trials over a rate-limited network (`--network 100mbit`).
 
-Each worker stands on a host of its own, a network namespace whose one interface has that rate. Where there can be none, Weft paces what workers send.
+Each worker runs in its own network namespace, whose interface is limited to that rate. If namespaces are unavailable,
+Weft paces the workers' sockets instead.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from weft.patterns import registry
 if TYPE_CHECKING:
     from weft.task import Task
 
-MOST_PACED = 2**31 - 1  # bytes a second, which the kernel can be told for a socket
+MOST_PACED = 2**31 - 1  # the highest pacing rate that the kernel accepts for a socket, in bytes per second
 
 
 def place_for(network: str | None, task: Task | str, task_options: Mapping[str, Any], workers: int) -> ThisMachine:
-    """``network``: what the user wrote; None: this machine as it is."""
+    """Return the environment for the trials. ``network`` is the user's rate limit, or None for no limit."""
     if network is None:
         return ThisMachine(task, task_options, workers)
     rate = parse_rate(network)
@@ -35,7 +36,7 @@ def place_for(network: str | None, task: Task | str, task_options: Mapping[str, 
 
 
 def parse_rate(text: str) -> str:
-    """As ``tc`` writes it; also of "100 Mbit/s"."""
+    """Normalize a rate such as "100 Mbit/s" to the syntax of ``tc``."""
     rate = re.sub(r"\s", "", text.lower()).removesuffix("/s")
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", rate):
         raise ConfigError(f"network={text!r} has no unit: write {rate}mbit for megabits a second, or {rate}gbit.")
@@ -49,14 +50,14 @@ def parse_rate(text: str) -> str:
 
 
 def in_words(rate: str) -> str:
-    """100mbit -> 100 Mbit/s."""
+    """Format a rate for display: "100mbit" becomes "100 Mbit/s"."""
     bits = bits_per_s(rate)
     unit = next(unit for unit in reversed(UNITS) if bits >= UNITS[unit])
     return f"{bits / UNITS[unit]:g} {unit[:-3].replace('m', 'M').replace('g', 'G')}bit/s"
 
 
 class ShapedNetwork(ThisMachine):
-    """Servers of a pattern stand on the hosts of the first workers."""
+    """One network namespace per worker. A pattern's servers share the namespaces of the first workers."""
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str) -> None:
         super().__init__(task, task_options, workers)
@@ -78,7 +79,10 @@ class ShapedNetwork(ThisMachine):
 
 
 class PacedSockets(ThisMachine):
-    """``why``: there can be no hosts here. The kernel paces each connection, and lets some 100 kB pass after each pause."""
+    """The fallback without network namespaces. ``why`` is the reason that they are unavailable.
+
+    The kernel paces each connection, but lets a burst of about 100 kB through after each pause.
+    """
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str, why: str) -> None:
         super().__init__(task, task_options, workers)

@@ -1,4 +1,4 @@
-"""A comparison in the terminal: a line for each run while it goes, then the table, and which pattern to take."""
+"""Terminal output of a comparison: a line per finished run, then the results table and the recommendation."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ EXPLAINED = (
     f"waiting. {MEASURED}"
 )
 STOPPED = " (stopped early)"
-ENTRY_WIDTH = 26  # what 80 columns leave: longer entries have their options in a line of their own
+ENTRY_WIDTH = 26  # longer entries get their options on a second line, to fit 80 columns
 
 
 class Live(Watcher):
-    """Shows how far a comparison is; where nobody looks, only what is done."""
+    """Live progress of a comparison. If the output is not a terminal, only the finished runs are printed."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
@@ -88,7 +88,7 @@ def render(found: Comparison) -> RenderableType:
 
 
 def elsewhere(found: Comparison) -> Iterator[str]:
-    """Who would be first over other links, by the number of workers; as measured, where that is known."""
+    """Yield lines that name the predicted winner by link speed and worker count. Measured times take precedence."""
     predictions = found.predictions
     for mbit in dict.fromkeys(each.mbit for each in predictions):
         first = dict[str, list[int]]()
@@ -106,7 +106,7 @@ def elsewhere(found: Comparison) -> Iterator[str]:
 
 
 def about_winner(found: Comparison) -> list[RenderableType]:
-    """Return a line with the held-out metrics of the winner, or of both patterns in a tie."""
+    """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
     results = [f"{entry}: held-out {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
     label = "tied" if found.advice.is_close else "winner"
     return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
@@ -141,7 +141,7 @@ def time_to_goal(row: Row, goal: Goal) -> str:
 
 
 def with_spread(spread: Spread) -> str:
-    """With how far the runs lie apart: 2.1 s ±8 %."""
+    """Format the median time with half the range of the runs, as in "2.1 s ±8%"."""
     if not math.isfinite(spread.middle):
         return "not reached"
     half = (spread.high - spread.low) / 2 / spread.middle if spread.middle else 0.0
@@ -150,7 +150,7 @@ def with_spread(spread: Spread) -> str:
 
 
 def fates(found: Comparison) -> str:
-    """What becomes of a run when a process dies."""
+    """Describe what happens under each pattern when a process fails."""
     return (
         "If a process of such a run dies: "
         + ". ".join(f"{', '.join(entries)}: {fate}" for fate, entries in found.fates())

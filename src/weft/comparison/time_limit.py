@@ -17,7 +17,7 @@ from weft.report.progress import Progress
 
 
 def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
-    """Return True if ``trial`` has lost the race and has trained too long.
+    """Return True if ``trial`` can no longer win and has exceeded its time limit.
 
     The limit is ``max_slowdown`` times the shortest complete trial that reached the goal. It applies to the time of the
     last evaluation, because nothing is known about the model after that.
@@ -33,7 +33,7 @@ def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slow
 
 
 def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
-    """Return True if ``path`` holds a run that got far enough for ``should_stop``, and need not be repeated."""
+    """Return True if ``path`` holds a run that already meets ``should_stop``, so it does not have to be repeated."""
     if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
         return False
     reader = TrialReader()
@@ -43,7 +43,7 @@ def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
 
 
 class TimeLimit(Progress):
-    """Stops a run as Ctrl-C would, at the first evaluation for which ``should_stop`` returns True."""
+    """An observer that stops a run as Ctrl-C would, at the first evaluation for which ``should_stop`` is True."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Runs the patterns one after the other, in an order that rotates, so that a machine that changes its pace is fair to all."""
+"""Runner for the trials of a comparison. The order rotates each round, so drift in machine speed affects all alike."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, Trial, trial_of
 from weft.report.progress import Progress
 
-#: In a run; between them the moment of the goal is interpolated. Fewer where they would take more than a part of what training takes.
+#: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
+#: ``PART`` of the training time.
 EVALUATIONS, LEAST_EVALUATIONS, PART = 20, 3, 0.5
-FORWARD = 1 / 3  # of what training on an example takes
-MOST_ROUNDS, ROUNDS_S = 3, 60.0  # if nobody says how many: as long as another round ends within so many seconds
+FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
+MOST_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
 
 
 class Watcher:
-    """Hears of a comparison while it goes; this one shows nothing."""
+    """Progress callbacks of a comparison. The base class ignores them."""
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
         pass
@@ -58,13 +59,18 @@ class Watcher:
         """Called with a warning about something that is known before the first run."""
 
     def on_check(self, entry: str) -> None:
-        """What is predicted of it is compared with some steps over a slower link."""
+        """Called before the entry's prediction is checked with a short run over a slower link."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """``settings``: arguments of a run that are the same for all; ``seconds`` or ``examples`` in place of its steps. ``target``: metric, direction and value. ``rounds``: how
-    often each is run; 0: as often as takes a minute."""
+    """The validated arguments of a comparison.
+
+    Attributes:
+        settings: The run arguments that all entries share. ``seconds`` or ``examples`` may replace ``steps``.
+        target: The metric, direction and value of the goal.
+        rounds: The number of runs per entry, or 0 to choose it automatically.
+    """
 
     task: str
     task_options: dict[str, Any]
@@ -79,7 +85,7 @@ class Request:
 
 
 class Trials:
-    """What was asked for, and what has come of it so far."""
+    """The state of a comparison in progress: its plans, finished trials and failures."""
 
     def __init__(
         self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
@@ -87,7 +93,7 @@ class Trials:
         self.asked, self.place, self.folder, self.watcher, self.interrupts = asked, place, folder, watcher, interrupts
         self.entries = list(asked.entries)
         self.common = {name: value for name, value in asked.settings.items() if name not in ("seconds", "examples")}
-        self.steps: dict[str, int] = {}  # of each entry's runs, where seconds are what is given
+        self.steps: dict[str, int] = {}  # steps per run for each entry, if the budget is in seconds
         self.prepared: dict[str, Prepared] = {}  # by entry
         self.failures: dict[str, str] = {}
         self.first_error: WeftError | None = None
@@ -95,7 +101,7 @@ class Trials:
         self.warnings: list[str] = []
 
     def make_plans(self) -> None:
-        """Before anything is trained: refuses what no pattern could do, and notes what some cannot."""
+        """Plan every entry before training starts. Record those that cannot run, and raise if none can."""
         errors = dict[str, WeftError]()
         for entry in list(self.entries):
             if entry.refusal:
@@ -106,7 +112,7 @@ class Trials:
             except (ConfigError, TaskError, DataError) as error:
                 errors[entry.text] = error
                 self.failures[entry.text] = error.message
-        if errors and not self.prepared:  # it is the task, or a setting, and is said once
+        if errors and not self.prepared:  # the task or a shared setting is at fault, so report it once
             raise next(iter(errors.values()))
         if not self.prepared:
             raise ConfigError(" ".join(f"{text} cannot be tried: {why}." for text, why in self.failures.items()))
@@ -119,7 +125,7 @@ class Trials:
 
     def plan(self, entry: Entry) -> Prepared:
         found = self.place.plan(entry.pattern, entry.options, self.common)
-        if "examples" in self.asked.settings and "steps" not in self.common:  # the batch is known now, the same for all
+        if "examples" in self.asked.settings and "steps" not in self.common:  # planning has fixed the batch size
             self.common["steps"] = steps_of(self.asked.settings["examples"], found.config.batch)
             found = self.place.plan(entry.pattern, entry.options, self.common)
         if (fitting := found.plan.fitting) and not entry.options:
@@ -130,11 +136,11 @@ class Trials:
 
     @property
     def metrics(self) -> dict[str, str]:
-        """Those of the task, and which way each gets better."""
+        """The task's metrics, each with the direction in which it improves."""
         return next(iter(self.prepared.values())).plan.metric_goals
 
     def run(self) -> None:
-        """All rounds, or until the user stops it. Raises what the first has failed of if all did."""
+        """Run all rounds. If every entry fails, raise the first error."""
         begun, number = time.monotonic(), 0
         while self.goes_on(number, max(time.monotonic() - begun, self.trained_s)):
             todo = [entry for entry in self.entries if not self.is_out(entry)]
@@ -147,7 +153,7 @@ class Trials:
             raise self.first_error
 
     def is_out(self, entry: Entry) -> bool:
-        """Whether the entry takes no part in further rounds, because it failed or was far behind."""
+        """Return True if the entry skips further rounds, because it failed or was far behind."""
         trials = self.trials[entry.text]
         is_behind = bool(trials) and all(t.stopped or self._is_far_behind(t, self._rows()) for t in trials)
         return entry.text in self.failures or is_behind
@@ -157,13 +163,16 @@ class Trials:
         return factor is not None and is_far_behind(trial, rows, self._goal(rows), factor)
 
     def _should_stop(self, trial: Trial) -> bool:
-        """Decide on a trial in progress. Its evaluations count for the default goal, as they will in the result."""
+        """Return True to stop a running trial.
+
+        Its evaluations count toward the default goal, as in the final result.
+        """
         running = Row(entry="", pattern="", trials=[msgspec.structs.replace(trial, stopped=True)])
         return self._is_far_behind(trial, [*self._rows(), running])
 
     @property
     def trained_s(self) -> float:
-        """In all runs so far, also those that were done before."""
+        """The total training time so far, including runs from before a resume."""
         return sum(trial.seconds for trials in self.trials.values() for trial in trials)
 
     def goes_on(self, done: int, seconds: float) -> bool:
@@ -192,7 +201,11 @@ class Trials:
         self.watcher.on_trial(entry.text, trial)
 
     def find_length(self, entry: Entry, first: Path) -> None:
-        """That of its ``first`` run, if that is done. Else short runs estimate it, and the first, which tells the pace better, stays only if it bears them out."""
+        """Find the number of steps that fills a budget in seconds.
+
+        If the run in ``first`` has finished, reuse its length. Otherwise estimate the length from short runs and train
+        the first run. If that misses the budget, delete it and correct the length.
+        """
         if is_done(first) and (steps := RunFolder.open(first).config().steps):
             self.set_length(entry, steps)
             return
@@ -208,7 +221,7 @@ class Trials:
         self.prepared[entry.text] = self.place.plan(entry.pattern, entry.options, self.settings_of(entry))
 
     def try_out(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
-        """A run of which only its seconds are wanted."""
+        """Time a short run and delete its run folder."""
         path = self.folder / "trying"
         settings = {**self.common, "epochs": None, "steps": steps, "save_every": 0}
         try:
@@ -224,7 +237,7 @@ class Trials:
         return self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {})
 
     def train(self, entry: Entry, path: Path) -> Trial:
-        """Unless that has been done."""
+        """Train the entry in ``path``, unless that run already exists, and return its trial."""
         # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
         should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
         if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
@@ -250,7 +263,7 @@ class Trials:
         ]
 
     def result(self) -> Comparison:
-        """The comparison of the trials finished so far."""
+        """Return the comparison of the trials finished so far."""
         rows = self._rows()
         goal = self._goal(rows)
         return Comparison(
@@ -272,7 +285,7 @@ class Trials:
         )
 
     def _missed(self, rows: Sequence[Row]) -> list[str]:
-        """A warning if some have trained much longer or shorter than the seconds that were asked for."""
+        """Return a warning if any entry trained much longer or shorter than the budget in seconds."""
         if (seconds := self.asked.settings.get("seconds")) is None:
             return []
         took = {row.entry: row.spread("seconds").middle for row in rows if row.trials}
@@ -308,8 +321,11 @@ class Trials:
 
 
 def eval_every(plan: Plan) -> int:
-    """At moments at which all copies of the model are equal, where evaluating takes no exchange of its own."""
-    if every := plan.config.get("eval_every"):  # a schedule that watches a metric counts them
+    """Return the evaluation interval.
+
+    It is a multiple of the pattern's period, because replicas are in sync then and evaluation needs no extra exchange.
+    """
+    if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
         return int(every)
     paid = PART * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
     number = min(EVALUATIONS, max(LEAST_EVALUATIONS, paid))

@@ -1,1 +1,1 @@
-"""What a person sees of a run: formats (formatting.py), sums over its events (summary.py), the terminal (terminal.py)."""
+"""User-facing output of a run: the terminal views, the HTML report, traces and experiment trackers."""

@@ -1,4 +1,4 @@
-"""Who hears of a run that a Python program has started: the person at a terminal or a notebook, and the program's observer."""
+"""Output of a run that was started from Python, for the terminal or notebook and for the caller's observer."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ METHODS = ("on_plan", "on_event", "on_output", "on_idle")
 
 
 class Audience(Observer):
-    """Passes everything on to both. Without an ``observer``, the run's warnings are Python's, and are not displayed as well."""
+    """An observer that forwards to the live display and to the caller's observer.
+
+    Without an ``observer``, the run's warnings are issued as Python warnings instead of being displayed.
+    """
 
     def __init__(self, observer: Observer | None, quiet: bool) -> None:
         if isinstance(observer, type):
@@ -68,7 +71,10 @@ class Audience(Observer):
 
 
 def _open_display() -> RunDisplay | None:
-    """None where nobody looks on. Runs in other threads get none, as their pictures would be drawn over each other."""
+    """Return a display for the notebook or terminal, or None if there is neither.
+
+    Only the main thread gets one, because the displays of concurrent runs would overwrite each other.
+    """
     if threading.current_thread() is not threading.main_thread():
         return None
     if in_notebook():

@@ -1,6 +1,7 @@
-"""Charts as inline SVG that stretches to any width while its labels, which are HTML, keep their size.
+"""Charts as inline SVG that scales to any width. Labels are HTML, so they keep their size.
 
-No script: colours come from the page's style sheet (light, dark, print), numbers stand in a table behind each chart.
+The charts need no JavaScript. Colors come from the page's style sheet (light, dark, print), and a collapsed table below
+each line chart holds its values.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from weft.report.formatting import format_metric, format_seconds
 from weft.report.history import Mark, downsample, means
 from weft.report.html_elements import html_table
 
-WIDTH, HEIGHT = 1000, 260  # of the drawing's own units
+WIDTH, HEIGHT = 1000, 260  # in SVG units
 BUCKETS = 300
-SMOOTH_FROM = 120  # points, from which on a curve gets a line of means
+SMOOTH_FROM = 120  # a noisy curve with more points than this also gets a smoothed line
 NUM_COLOURS = 8
 TIME_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
-LIMIT = 1e100  # what is larger has diverged, and is drawn as what is not finite
-LOG_FROM = 50.0  # greatest over least, from which on an axis is logarithmic
+LIMIT = 1e100  # larger values have diverged and are drawn as non-finite
+LOG_FROM = 50.0  # an axis may become logarithmic above this ratio of maximum to minimum
 #: The chart widths in pixels for which flags are laid out: a wide page, and one half as wide. Narrower charts have a
 #: legend instead.
 FLAG_WIDTHS = (1000, 500)
-CHARACTER, PADDING, STRONGER = 8.6, 14.0, 1.2  # of a flag's text, in pixels; and how much larger that of strong ones is
+CHARACTER, PADDING, STRONGER = 8.6, 14.0, 1.2  # character width and padding of a flag in pixels; scale of a strong flag
 
-#: How what happened looks on a time axis. Glyphs differ as well as colours.
+#: The marker of each event kind on a time axis. The shapes differ, so they are readable without color.
 GLYPHS = {
     "failed": "✕",
     "restarted": "↻",
@@ -39,12 +40,12 @@ GLYPHS = {
     "finished": "✓",
     "saved": "▾",
 }
-QUIET = {"saved"}  # many: a tick below, no line
+QUIET = {"saved"}  # frequent events get a short tick instead of a full line
 
 
 @dataclass(frozen=True)
 class Axis:
-    """Maps values to 0..1. ``ticks``: (place, label)."""
+    """A mapping from values to positions in 0..1. ``ticks`` holds (position, label) pairs."""
 
     low: float
     high: float
@@ -52,7 +53,7 @@ class Axis:
     ticks: list[tuple[float, str]]
 
     def place(self, value: float) -> float:
-        if self.log:  # what is not positive lies at the bottom
+        if self.log:  # non-positive values are drawn at the bottom
             bottom = math.log(self.low)
             return (math.log(max(value, self.low)) - bottom) / (math.log(self.high) - bottom)
         return (value - self.low) / (self.high - self.low)
@@ -60,7 +61,10 @@ class Axis:
 
 @dataclass(frozen=True)
 class Flag:
-    """Words above a chart, with a pole from them down to a point of line number ``line``, in place of a legend. ``strong``: this line is what it is about."""
+    """A label above the chart that replaces a legend entry.
+
+    A vertical pole connects it to the point (x, y) on line number ``line``. ``strong`` highlights that line.
+    """
 
     line: int
     x: float
@@ -78,7 +82,7 @@ def make_axis(
     rounded: bool = False,
     log_from: float = LOG_FROM,
 ) -> Axis:
-    """Over all finite values, with some four round ticks inside; ``rounded``: it ends at ticks."""
+    """Return an axis that covers all finite values, with round ticks. If ``rounded``, a linear axis ends on ticks."""
     finite = [v for v in values if abs(v) < LIMIT]
     low, high = min(finite, default=0.0), max(finite, default=1.0)
     positive = min((v for v in finite if v > 1 / LIMIT), default=0.0)
@@ -104,7 +108,7 @@ def make_axis(
 
 
 def time_axis(seconds: float) -> Axis:
-    """0 to ``seconds``, with ticks as a clock has them."""
+    """Return an axis from 0 to ``seconds``, with ticks at round seconds, minutes or hours."""
     rough = seconds / 6
     step = next((s for s in TIME_STEPS_S if s >= rough), 86400.0) if rough > 1 else round_step(rough)
     unit, name = (3600.0, "h") if step >= 3600 else (60.0, "min") if step >= 60 else (1.0, "")
@@ -113,7 +117,7 @@ def time_axis(seconds: float) -> Axis:
 
 
 def round_step(rough: float) -> float:
-    """The next of 1, 2, 5 times a power of ten."""
+    """Round up to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(rough))
     return next(m * power for m in (1, 2, 5, 10) if m * power >= rough * (1 - 1e-9))
 
@@ -140,11 +144,20 @@ def line_chart(
     level: tuple[float, str] | None = None,
     flags: Sequence[Flag] = (),
 ) -> Markup:
-    """``seconds``: x is time, from 0 to these; what is later is cut off. ``faint``: lines behind, of what no longer counts.
+    """Render a line chart.
 
-    ``noisy``: long lines get one of means, the axis may be logarithmic, and what is not finite is marked and counted
-    (elsewhere it is a gap). ``x_text``: x is no number of steps, and its axis may be logarithmic. ``repeats``: for each line, the
-    same measured again, faint in its colour. ``level``: a thin line across, and its name.
+    Args:
+        key: A unique prefix for element ids.
+        y_text: Formats y values.
+        seconds: If set, x is time from 0 to this value, and later points are clipped.
+        marks: Events to mark on the time axis.
+        faint: Background lines for steps that were rolled back.
+        noisy: Whether to smooth long lines, allow a logarithmic y axis, and mark non-finite values. Otherwise,
+            non-finite values only leave a gap.
+        x_text: Formats x values that are not steps. It also allows a logarithmic x axis.
+        repeats: The repeated measurements of each line, drawn faintly in its color.
+        level: The value and label of a horizontal reference line.
+        flags: Labels that replace the legend.
     """
     chart = replace(chart, lines=[_within(line) for line in chart.lines])
     faint = [_within(line) for line in faint]
@@ -155,7 +168,7 @@ def line_chart(
     x_text = x_text or (format_step if seconds is None else format_seconds)
     x_axis = make_axis(xs, x_text, may_log=may_log) if seconds is None else time_axis(seconds)
     tick_text = format_tick if y_text is format_metric else y_text
-    whole = chart  # what is cut off is in the table
+    whole = chart  # the table also includes the clipped points
     if seconds is not None:
         chart = replace(chart, lines=[_cut(line, seconds) for line in chart.lines])
         repeats = [[_cut(line, seconds) for line in lines] for lines in repeats]
@@ -215,7 +228,7 @@ def area_chart(
     seconds: float,
     marks: Sequence[Mark] = (),
 ) -> Markup:
-    """Shares of time, stacked: ``parts`` by name, each a share (0..1) for each of equal stretches of 0..seconds."""
+    """Render a stacked area chart. ``parts`` maps each name to its fractions in equal intervals of 0..seconds."""
     num = len(next(iter(parts.values())))
     x_axis = time_axis(seconds)
     y_axis = make_axis([0.0, 1.0], lambda y: f"{100 * y:.0f} %", from_zero=True)
@@ -237,7 +250,7 @@ def area_chart(
 
 
 def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
-    """A stacked bar for each row, of its shares (0..1) by name."""
+    """Render one stacked bar per row. Each row is a label and its fractions (0..1) by name."""
     out = []
     for label, shares in rows:
         x, bars = 0.0, []
@@ -272,7 +285,7 @@ def _within(line: Line) -> Line:
 
 
 def _cut(line: Line, end: float) -> Line:
-    """Until ``end``, with the point there."""
+    """Clip the line at ``end``, and interpolate its last point."""
     inside = sum(x <= end * (1 + 1e-9) for x in line.xs)
     if inside == len(line.xs):
         return line
@@ -302,7 +315,7 @@ def _path(line: Line, x_axis: Axis, y_axis: Axis, colour: str) -> Markup:
             pen_down = False
             continue
         place = f"{x_axis.place(x) * WIDTH:.1f} {_y(y_axis.place(y)):.1f}"
-        pieces.append(f"L{place}" if pen_down else f"M{place}h0")  # a point alone is a dot
+        pieces.append(f"L{place}" if pen_down else f"M{place}h0")  # "h0" draws an isolated point as a dot
         pen_down = True
     return Markup('<path class="line {}" d="{}"/>').format(colour, "".join(pieces))
 
@@ -316,7 +329,7 @@ def _dots(line: Line, x_axis: Axis, y_axis: Axis, colour: str) -> Markup:
 
 
 def _poles(flags: Sequence[Flag], x_axis: Axis, y_axis: Axis) -> list[Markup]:
-    """Below their words: from the top of the drawing to the point, which is a dot."""
+    """Draw each flag's pole from the top of the chart down to a dot at its point."""
     out = []
     for flag in flags:
         x, y = f"{x_axis.place(flag.x) * WIDTH:.1f}", f"{_y(y_axis.place(flag.y)):.1f}"
@@ -353,8 +366,11 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
 
 
 def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int, bool]]:
-    """For texts that begin at poles at these places (0..1): the lane of each, from the top, and whether it stands to the left of its pole, since there is no
-    room to the right. No pole runs through the text of another, wherever that is possible."""
+    """Arrange the labels of flags so that they do not overlap and, where possible, no pole crosses another label.
+
+    ``places`` and ``widths`` are fractions of the chart's width. Return each label's lane, counted from the top, and
+    whether it is flipped to the left of its pole for lack of space on the right.
+    """
     flips = [place + width > 1 and place > 1 - place for place, width in zip(places, widths)]
     spans = [(at - width, at) if flip else (at, at + width) for at, width, flip in zip(places, widths, flips)]
     order = sorted(range(len(places)), key=lambda k: places[k])
@@ -368,7 +384,7 @@ def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int,
 
     lanes: dict[int, int] = {}
     while left := [k for k in order if k not in lanes]:
-        # where texts cover each other's poles in a circle, none is free, and the first gives way
+        # If the labels cover each other's poles in a cycle, break the cycle at the leftmost one.
         k = next((j for j in left if not any(is_above(i, j) for i in left)), left[0])
         lanes[k] = 1 + max((lane for i, lane in lanes.items() if overlap(i, k)), default=-1)
     return [(lanes[k], flip) for k, flip in enumerate(flips)]
@@ -438,12 +454,12 @@ def _figure(
 
 
 def _edge(at: float) -> str:
-    """Labels near an end are set towards the middle, so that none is cut off."""
+    """Return the alignment of a label. Labels near an edge are aligned inward, so they are not clipped."""
     return "left" if at < 0.03 else "right" if at > 0.97 else "mid"
 
 
 def _marks(marks: Sequence[Mark], x_axis: Axis) -> tuple[Markup, Markup]:
-    """Lines in the drawing, and their glyphs above it; those that would stand on each other stand side by side."""
+    """Return the vertical lines and the glyphs for events. Glyphs that would overlap are placed side by side."""
     lines: list[Markup] = []
     groups: list[tuple[float, list[Mark]]] = []
     for mark in marks:
@@ -486,7 +502,7 @@ def _describe(chart: Chart, y_text: Callable[[float], str], x_text: Callable[[fl
 def _points_table(
     chart: Chart, y_text: Callable[[float], str], x_text: Callable[[float], str], rows: int = 40
 ) -> Markup:
-    """Each line in at most ``rows`` stretches: mean, least, greatest."""
+    """Return a table with at most ``rows`` rows per line. Longer lines are binned into mean, minimum and maximum."""
     out = []
     for line in chart.lines:
         per = max(1, math.ceil(len(line.xs) / rows))

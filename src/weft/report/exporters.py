@@ -1,4 +1,4 @@
-"""Who listens to a run: the one that shows it to the user, and exporters that write or serve what it tells."""
+"""Consumers of a run's events: the observer, and the exporters that write or serve its metrics."""
 
 from __future__ import annotations
 
@@ -21,9 +21,17 @@ from weft.utils.tracebacks import PACKAGE
 
 @runtime_checkable
 class Observer(Protocol):
-    """Hears what a run does. Derive from it, override what you need, and pass an instance: ``weft.run(..., observer=Mine())``.
+    """Callbacks for the progress of a run.
 
-    Its methods are called in the launcher, one at a time, and should return quickly. An exception in one ends the run.
+    Subclass it and override the methods you need. They are called in the launcher, one at a time, and should return
+    quickly. An exception in a callback ends the run.
+
+    Example:
+        >>> class PrintMetrics(weft.Observer):
+        ...     def on_event(self, event):
+        ...         if event.kind == "eval":
+        ...             print(event.step, event.values)
+        >>> weft.run("digits", observer=PrintMetrics())
     """
 
     def on_plan(self, plan: Plan) -> None:
@@ -35,11 +43,11 @@ class Observer(Protocol):
         return None
 
     def on_output(self, member: int, text: str) -> None:
-        """Called with what a process has printed, which need not be whole lines."""
+        """Called with the output of process number ``member``. ``text`` may hold partial lines."""
         return None
 
     def on_idle(self) -> None:
-        """Called while no event comes."""
+        """Called periodically while no events arrive."""
         return None
 
 
@@ -48,7 +56,7 @@ class Silent(Observer):
 
 
 class OnlyWarnings(Silent):
-    """For a Python program that asked for no view of the run: it hears of what may be wrong, by Python's own warnings."""
+    """The default observer of the Python API. It issues the run's warnings as Python warnings."""
 
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":
@@ -56,7 +64,7 @@ class OnlyWarnings(Silent):
 
 
 def _to_the_caller() -> int:
-    """How far above ``on_event`` the program's own line stands, as ``warnings.warn`` counts."""
+    """Return the ``stacklevel`` of the first caller outside Weft, counted from ``on_event``."""
     frame, level = sys._getframe(1), 1
     while frame.f_back is not None and Path(frame.f_code.co_filename).is_relative_to(PACKAGE):
         frame, level = frame.f_back, level + 1
@@ -64,7 +72,10 @@ def _to_the_caller() -> int:
 
 
 class Exporter(Protocol):
-    """``name`` is its flag. ``choices``: what the plan should say of it (an address that was free)."""
+    """A consumer that writes or serves a run's events.
+
+    ``name`` is its command-line flag. ``choices`` holds its entries for the plan, such as the address it listens on.
+    """
 
     name: str
     choices: dict[str, str]
@@ -74,12 +85,14 @@ class Exporter(Protocol):
     def on_event(self, event: Event) -> None: ...
 
     def close(self) -> None:
-        """The run has ended, well or not."""
+        """Called when the run has ended, whether or not it succeeded."""
 
 
 class Observers:
-    """One observer and any number of exporters as one. An exporter that fails is warned of and left out: no run ends
-    because a view of it did."""
+    """An observer that forwards to the main observer and to the exporters.
+
+    An exporter that raises is dropped with a warning, so it cannot end the run.
+    """
 
     def __init__(self, main: Observer, exporters: list[Exporter]) -> None:
         self.main, self.exporters = main, exporters
@@ -115,7 +128,7 @@ class Observers:
 
 @contextmanager
 def exported(config: Config, folder: RunFolder, main: Observer) -> Iterator[Observers]:
-    """``main`` and what the run's config asks for besides. Raises ConfigError for what cannot be had, before any work."""
+    """Combine ``main`` with the exporters that the config enables. Raise ConfigError if one is unavailable."""
     check_trackers(config)
     trackers = trackers_of(config)
     uploads = Uploads([name for name in trackers if name in UPLOADED], folder, main.on_event)
@@ -140,9 +153,9 @@ def exported(config: Config, folder: RunFolder, main: Observer) -> Iterator[Obse
         raise
     try:
         yield observers
-    except (Interrupted, KeyboardInterrupt):  # after a second Ctrl-C no worker says that it has stopped
+    except (Interrupted, KeyboardInterrupt):  # after a second Ctrl-C, no worker sends a "stopped" event
         uploads.status = "stopped"
         raise
     finally:
-        with closing(uploads):  # its processes end also if it was left out
+        with closing(uploads):  # end the upload processes even if this exporter was dropped
             observers.close()

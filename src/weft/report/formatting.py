@@ -1,4 +1,4 @@
-"""Numbers as a person reads them: three significant digits, decimal units (1 MB = 1,000,000 bytes)."""
+"""Human-readable formatting, with three significant digits and decimal units (1 MB = 1,000,000 bytes)."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from weft.plan import Plan
 
 
 def format_bytes(num_bytes: float) -> str:
-    """25_400_000 -> "25.4 MB"."""
+    """Format a size: 25_400_000 -> "25.4 MB"."""
     value, unit = _scale(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
     return f"{value:g} {unit}"
 
 
 def format_count(count: float) -> str:
-    """12_345 -> "12,345", 3_260_000 -> "3.26M"."""
+    """Format a count: 12_345 -> "12,345", 3_260_000 -> "3.26M"."""
     if abs(count) < 100:
         return f"{count:.3g}"
     if abs(count) < 100_000:
@@ -26,12 +26,12 @@ def format_count(count: float) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
+    """Format a duration: 0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
     if not math.isfinite(seconds):
         return "?"
     if seconds == 0:
         return "0 s"
-    if seconds < 59.95:  # beyond, "60 s" would be shown
+    if seconds < 59.95:  # larger values would round to "60 s"
         value, unit = _scale(seconds * 1e6, ["us", "ms", "s"])
         return f"{value:g} {unit}"
     minutes, rest_s = divmod(round(seconds), 60)
@@ -45,12 +45,12 @@ def format_seconds(seconds: float) -> str:
 
 
 def format_metric(value: float) -> str:
-    """Four significant digits, trailing zeros kept so that a changing number does not jump: 2.5 -> "2.500"."""
+    """Format with four significant digits. Trailing zeros are kept, so the width is stable: 2.5 -> "2.500"."""
     return f"{value:#.4g}".rstrip(".")
 
 
 def format_share(share: float) -> str:
-    """0.724 -> "72 %"."""
+    """Format a fraction as a percentage: 0.724 -> "72 %"."""
     return f"{100 * share:.0f} %"
 
 
@@ -66,7 +66,7 @@ def format_view(values: Mapping[str, Any]) -> str:
 
 
 def format_members(role: str, members: Iterable[int]) -> str:
-    """("worker", [1, 2, 3, 5]) -> "workers 1-3, 5"; the driver has number -1."""
+    """Format process numbers: ("worker", [1, 2, 3, 5]) -> "workers 1-3, 5". Number -1 is the driver."""
     ids = sorted(members)
     if ids == [-1]:
         return role
@@ -81,7 +81,7 @@ def format_members(role: str, members: Iterable[int]) -> str:
 
 
 def _scale(value: float, units: list[str]) -> tuple[float, str]:
-    """Rounded to three digits before the unit is chosen: 999,700 bytes are 1 MB, not 1000 kB."""
+    """Round to three digits and then choose the unit, so that 999,700 bytes become 1 MB rather than 1000 kB."""
     value = float(f"{value:.3g}")
     last = len(units) - 1
     for unit in units[:last]:

@@ -1,6 +1,6 @@
-"""What the report shows of a run, gathered in one pass over its events.
+"""The data for a run's HTML report, collected in one pass over its events.
 
-Time is that of the run at work: between the end of one launch and its resume the axis stands still.
+Times count only while the run is active. The gap between the end of one launch and its resume is left out.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Outcome = Literal["finished", "failed", "stopped", "going", "lost"]
 
 @dataclass
 class Tick:
-    """A stretch of work of one member: from and to (run time), seconds by share, bytes sent, steps."""
+    """One progress report of a process: its interval in run time, seconds per activity, bytes sent and steps."""
 
     begin: float
     end: float
@@ -34,9 +34,9 @@ class Tick:
 class Member:
     ticks: list[Tick] = field(default_factory=list)
     usage: list[tuple[float, dict[str, Any]]] = field(default_factory=list)
-    sent: dict[str, float] = field(default_factory=dict)  # bytes by group, where it stands in several
+    sent: dict[str, float] = field(default_factory=dict)  # bytes by group, if the process is in several groups
     memory: dict[str, Any] = field(default_factory=dict)  # the newest "memory" event
-    marked: float = 0.0  # until when its time is told
+    marked: float = 0.0  # the end of its last reported interval
 
     def total(self, share: str) -> float:
         return sum(t.seconds[share] for t in self.ticks)
@@ -50,13 +50,13 @@ class Member:
         return sum(t.steps for t in self.ticks)
 
     def peak(self, key: str) -> float:
-        """The greatest value of ``key`` among its "usage" events; 0 if none has it."""
+        """Return the maximum of ``key`` over the "usage" events, or 0 if none has it."""
         return max((float(values.get(key, 0)) for _, values in self.usage), default=0.0)
 
 
 @dataclass(frozen=True)
 class Mark:
-    """Something that happened: for the axis and the table."""
+    """An event to show on the time axis and in the event table."""
 
     time: float
     step: int
@@ -67,18 +67,18 @@ class Mark:
 
 @dataclass
 class Stretch:
-    """Values by step that belong together."""
+    """A series of values, ordered by step."""
 
     steps: list[int] = field(default_factory=list)
     values: list[float] = field(default_factory=list)
 
     def put(self, step: int, value: float) -> None:
-        """Add a value in the order of steps; it replaces an earlier one of the same step."""
+        """Insert a value in step order, replacing any earlier value for the same step."""
         place = slice(bisect.bisect_left(self.steps, step), bisect.bisect_right(self.steps, step))
         self.steps[place], self.values[place] = [step], [value]
 
     def cut(self, step: int) -> Stretch:
-        """Keep what lies up to ``step``; returns the rest."""
+        """Remove and return the values after ``step``."""
         kept = sum(1 for s in self.steps if s <= step)
         rest = Stretch(self.steps[kept:], self.values[kept:])
         del self.steps[kept:], self.values[kept:]
@@ -86,20 +86,20 @@ class Stretch:
 
 
 class History:
-    """Give it every event in order. Kinds that it does not know are passed over."""
+    """The time series and notable events of a run. Add events in order. Unknown kinds are ignored."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.loss = Stretch()  # training loss by step
-        self.undone: list[Stretch] = []  # of steps that a restart or resume took back
+        self.undone: list[Stretch] = []  # the losses of steps that a restart or resume rolled back
         self.evals: dict[str, Stretch] = {}  # by metric
-        self.logged: dict[str, Stretch] = {}  # what a script gave to run.log, by name
+        self.logged: dict[str, Stretch] = {}  # the values that a script passed to run.log, by name
         self.members: dict[Who, Member] = {}
         self.marks: list[Mark] = []
-        self.started_at: float | None = None  # by the wall clock
+        self.started_at: float | None = None  # wall-clock time
         self.ended_at = 0.0
-        self.seconds = 0.0  # of work
+        self.seconds = 0.0  # active time
         self.launches = 0
-        self.failure: Event | None = None  # that ended it
+        self.failure: Event | None = None  # the failure that ended the run
         self.last: Literal["", "finished", "stopped", "failed"] = ""
         self._paused = 0.0
         self._loss_step = self._tick_step = 0
@@ -123,7 +123,7 @@ class History:
         self.seconds = max(self.seconds, now)
         values = event.values
         for step, loss in losses_of(event):
-            if step > self._loss_step:  # all ranks tell the same
+            if step > self._loss_step:  # all ranks report the same loss
                 self.loss.steps.append(step)
                 self.loss.values.append(loss)
                 self._loss_step = step
@@ -161,7 +161,10 @@ class History:
             self.marks.append(Mark(now, event.step, event.kind, who, text))
 
     def outcome(self, writer: int | None) -> Outcome:
-        """``writer``: the process that still writes here, if any. One that ended without a word was killed."""
+        """Return the state of the run. ``writer`` is the pid of the launcher that still holds the run folder, if any.
+
+        A run that has neither a writer nor a final event is "lost".
+        """
         if writer is not None and self.last != "finished":
             return "going"
         return self.last or "lost"
@@ -172,7 +175,7 @@ class History:
     def _add_ticks(self, event: Event, now: float) -> None:
         values, member = event.values, self._member(event)
         seconds = {name: max(0.0, values.get(key) or 0.0) for name, key in SHARES.items()}
-        begin = min(now, max(member.marked, now - sum(seconds.values())))  # what lies before was evaluating or saving
+        begin = min(now, max(member.marked, now - sum(seconds.values())))  # any gap was spent evaluating or saving
         steps = values["last"] - values["first"] + 1
         member.ticks.append(Tick(begin, now, seconds, values.get("bytes_sent") or 0, steps))
         for group, num_bytes in values.get("sent", {}).items():
@@ -189,7 +192,7 @@ class History:
 
 
 def describe(event: Event) -> str | None:
-    """A line for the table of events; None for what the charts show."""
+    """Return the text for the event table, or None if the event does not belong there."""
     values = event.values
     match event.kind:
         case "started":
@@ -232,8 +235,9 @@ def describe(event: Event) -> str | None:
 
 
 def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
-    """At most 3 points for each of ``buckets`` equal stretches of x, and the two ends: the least, the greatest, and one
-    that is not finite, if there is any, in their order. So no spike and no gap is lost, however many points there were.
+    """Reduce a series to its endpoints and at most 3 points in each of ``buckets`` equal intervals of x.
+
+    Each interval keeps its minimum, its maximum and one non-finite point, so spikes and gaps remain visible.
     """
     if len(xs) <= 3 * buckets:
         return list(xs), list(ys)
@@ -257,7 +261,7 @@ def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[flo
 
 
 def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
-    """The mean of what is finite in each of ``buckets`` runs of neighbours, at the middle of the run."""
+    """Split the points into at most ``buckets`` consecutive groups. Return each group's center and finite mean."""
     per = math.ceil(len(xs) / buckets)
     out_x: list[float] = []
     out_y: list[float] = []
@@ -270,7 +274,7 @@ def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], 
 
 
 def spread(amounts: Iterable[tuple[float, float, float]], seconds: float, buckets: int) -> list[float]:
-    """(begin, end, amount) -> the amount in each of ``buckets`` equal stretches of 0..seconds; the sum stays the same."""
+    """Distribute (begin, end, amount) triples over ``buckets`` equal intervals of 0..seconds, preserving the total."""
     out = [0.0] * buckets
     width = seconds / buckets if seconds > 0 else 1.0
     for begin, end, amount in amounts:

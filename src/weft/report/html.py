@@ -1,4 +1,4 @@
-"""A run as one page that explains it: self-contained, without script, readable offline, on a phone, in print."""
+"""The HTML report of a run: one self-contained page without JavaScript, for desktop, mobile and print."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ OUTCOMES: dict[Outcome, str] = {
 
 
 def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
-    """The page of a run, in whatever state it is. Raises RunFolderError if there is no run, or nowhere to write."""
+    """Write the report of a run in any state, and return its path.
+
+    Raise RunFolderError if ``run_dir`` holds no run or the report cannot be written.
+    """
     folder = RunFolder.open(run_dir)
     target = out or folder.path / REPORT
     page = render(folder)
@@ -58,7 +61,7 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
 
 
 def render_for_upload(folder: RunFolder) -> str:
-    """The page of a run that has ended, without the secrets among its settings even where an error quotes one."""
+    """Render the report of an ended run. Secret task options are hidden even where an error message quotes them."""
     page = render(folder, ended=True)
     for secret in sorted(Redaction(folder.config().task.options).secrets, key=len, reverse=True):
         page = page.replace(escape(secret), HIDDEN)
@@ -66,7 +69,7 @@ def render_for_upload(folder: RunFolder) -> str:
 
 
 def render(folder: RunFolder, ended: bool = False) -> str:
-    """``ended``: training is over, though a process may still hold the folder."""
+    """Render the report. With ``ended``, treat training as over even if a process still holds the run folder."""
     config, plan, writer = folder.config(), read_plan(folder), None if ended else folder.writer()
     page = Page(folder, config, plan, History(events_of(folder)), writer)
     return render_template("weft.report", "report.html.j2", page=page)
@@ -83,7 +86,7 @@ def read_plan(folder: RunFolder) -> Plan | None:
 
 
 def events_of(folder: RunFolder) -> Iterable[Event]:
-    """The events so far; a run that has just begun may have no file of them yet."""
+    """Return the events so far. A run that has just started may not have an event log yet."""
     return read_events(folder.events) if folder.events.exists() else ()
 
 
@@ -96,7 +99,7 @@ class Part(NamedTuple):
 
 
 class Page:
-    """What the template asks for."""
+    """The values that the template renders."""
 
     def __init__(
         self, folder: RunFolder, config: Config, plan: Plan | None, history: History, writer: int | None
@@ -116,7 +119,7 @@ class Page:
 
     @property
     def limit(self) -> str:
-        """What limited the run, and what would help."""
+        """The run's bottleneck and the suggested remedy."""
         return str(self.result.get("bottleneck") or "")
 
     @property
@@ -125,9 +128,9 @@ class Page:
 
     @property
     def told(self) -> str:
-        """The outcome in a sentence."""
+        """A short description of the outcome."""
         h, of = self.history, self._of_steps
-        own_loop = self.plan is not None and not self.plan.steps  # a script saves and resumes by itself
+        own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
         go_on = "" if own_loop else f" Go on with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
@@ -156,7 +159,7 @@ class Page:
 
     @property
     def facts(self) -> list[tuple[str, str]]:
-        """The figures at the top."""
+        """The key figures at the top of the page."""
         h = self.history
         rows = [
             ("workers", str(self.config.workers)),

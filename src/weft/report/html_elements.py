@@ -1,4 +1,4 @@
-"""Tables and notes as HTML; their text is escaped."""
+"""HTML tables and notes, with their text escaped."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from markupsafe import Markup
 
-LONG_TEXT = 28  # characters of a cell, from which on it may wrap
+LONG_TEXT = 28  # a cell with more characters than this may wrap
 
 
 def note(text: str) -> Markup:
@@ -14,7 +14,7 @@ def note(text: str) -> Markup:
 
 
 def html_table(columns: Sequence[str], rows: Iterable[Sequence[object]], caption: str = "") -> Markup:
-    """Numbers (int, float) are set to the right. It scrolls by itself where it is too wide."""
+    """Render a table that scrolls horizontally if it is too wide."""
     head = Markup("").join(Markup('<th scope="col">{}</th>').format(c) for c in columns)
     body = Markup("").join(Markup("<tr>{}</tr>").format(Markup("").join(_cell(v) for v in row)) for row in rows)
     title = Markup("<caption>{}</caption>").format(caption) if caption else ""

@@ -1,8 +1,8 @@
-"""Whole lines of what several processes print, each in pieces."""
+"""Reassembly of complete lines from the interleaved output of several processes."""
 
 from __future__ import annotations
 
-MOST = 1 << 16  # characters of a line that does not end
+MOST = 1 << 16  # an unterminated line is flushed beyond this many characters
 
 
 class Lines:
@@ -10,17 +10,17 @@ class Lines:
         self._open: dict[int, str] = {}
 
     def add(self, member: int, text: str) -> list[str]:
-        """The lines of this process that ``text`` ends."""
+        """Add output of process ``member``, and return the lines that it completes."""
         *whole, rest = (self._open.pop(member, "") + text).split("\n")
         if len(rest) > MOST and "\r" not in rest:
             whole, rest = [*whole, rest], ""
-        if rest := rest[rest.rstrip("\r").rfind("\r") + 1 :]:  # what stood there before is written over
+        if rest := rest[rest.rstrip("\r").rfind("\r") + 1 :]:  # a carriage return overwrites the text before it
             self._open[member] = rest
         return [shown(line) for line in whole]
 
     @property
     def unfinished(self) -> dict[int, str]:
-        """By process, what stands there now: mostly progress bars."""
+        """The current unterminated line of each process, which is usually a progress bar."""
         return {member: text for member, line in sorted(self._open.items()) if (text := shown(line)).strip()}
 
     def finish(self) -> dict[int, str]:
@@ -29,5 +29,5 @@ class Lines:
 
 
 def shown(line: str) -> str:
-    """What a terminal shows of it in the end: after a carriage return it writes from the left again."""
+    """Return the text after the last carriage return, which is what remains visible in a terminal."""
     return line.rstrip("\r").rpartition("\r")[2]

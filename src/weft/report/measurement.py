@@ -1,6 +1,6 @@
-"""What a run has shown, read from its events: when it evaluated, and what it had drawn and sent by then.
+"""Measurements read from a run's events: its evaluations, with the time, examples and bytes used up to each one.
 
-Seconds and bytes are those of training, as the workers tell them: evaluations, checkpoints and the start of processes are left out.
+Seconds and bytes cover training only, as reported by the workers. They exclude startup, evaluations and checkpoints.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ NOT_REACHED = math.inf
 
 
 class Goal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the patterns race for: the first moment at which ``metric`` is ``value`` or better."""
+    """The goal of a comparison. A run reaches it when ``metric`` first equals or beats ``value``."""
 
     metric: str
     direction: Direction
     value: float
-    asked: bool  # by the user; else it was set from what the patterns came to
+    asked: bool  # True if the user set it, False if it was derived from the results
 
     @property
     def sign(self) -> int:
@@ -41,7 +41,10 @@ class Goal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class Evaluation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """On held-out data. ``seconds``: since training began; ``bytes``: sent by all processes until then."""
+    """One evaluation on the validation set.
+
+    ``seconds`` is the training time so far, and ``bytes`` is the total that all processes have sent.
+    """
 
     step: int
     examples: int
@@ -51,7 +54,7 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One run of one entry. ``seconds``: of training, without starting processes."""
+    """The measurements of one run. ``seconds`` is training time and excludes startup."""
 
     run_dir: str
     steps: int
@@ -59,16 +62,16 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     seconds: float
     examples_per_s: float
     bytes_per_worker: float
-    peak_memory: int  # bytes that a step took at most in a worker; 0: it could not be told
-    time: dict[str, float]  # parts of the workers' time: compute, communication, waiting, data
-    evaluations: list[Evaluation]  # the last is at the end
-    stopped: bool = False  # before the end of its budget, by max_slowdown
+    peak_memory: int  # peak bytes of a step in any worker, or 0 if unknown
+    time: dict[str, float]  # fractions of the time: compute, communication, waiting, data
+    evaluations: list[Evaluation]  # in order; the last one is the final evaluation
+    stopped: bool = False  # whether max_slowdown stopped it early
 
     def at_end(self, metric: str) -> float:
         return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
 
     def seconds_to(self, goal: Goal) -> float:
-        """Between two evaluations the metric is taken to move evenly. NOT_REACHED if it never came so far."""
+        """Return the time to the goal, interpolated linearly between evaluations, or NOT_REACHED."""
         return self._until(goal, "seconds")
 
     def examples_to(self, goal: Goal) -> float:
@@ -109,13 +112,13 @@ class Course:
         self.sent.append(self.sent[-1] + values["bytes_sent"] - values.get("bytes_between", 0))
 
     def go_back(self, step: int) -> None:
-        """The run goes on from a checkpoint: what came after it is done again."""
+        """Discard the reports after ``step``, because the run repeats those steps from a checkpoint."""
         kept = bisect_right(self.steps, step)
         for each in (self.steps, self.seconds, self.examples, self.sent):
             del each[kept:]
 
     def at(self, step: int, of: list[float]) -> float:
-        """Between two of its words it goes on evenly."""
+        """Return the value of the series ``of`` at ``step``, interpolated linearly between reports."""
         after = min(bisect_left(self.steps, step), len(self.steps) - 1)
         if after == 0 or step >= self.steps[after]:
             return of[after]
@@ -138,7 +141,7 @@ def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
 
 
 class TrialReader:
-    """Accumulates the events of a run, which may still be in progress."""
+    """An accumulator for the events of a run, which may still be in progress."""
 
     def __init__(self) -> None:
         self.summary, self.courses, self.evaluations = Summary(), dict[tuple[str, int], Course](), list[Event]()

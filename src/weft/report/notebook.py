@@ -1,4 +1,4 @@
-"""The live view of a run in a Jupyter notebook: one output of the cell that is updated in place. It needs no widgets."""
+"""The live view in a Jupyter notebook: one cell output that is updated in place, without ipywidgets."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ HTML = (
 
 
 def in_notebook() -> bool:
-    """Whether this is the kernel of a notebook. IPython in a terminal has none."""
+    """Return True in a notebook kernel. IPython in a terminal has no kernel."""
     get_shell = getattr(sys.modules.get("IPython"), "get_ipython", None)
     return get_shell is not None and hasattr(get_shell(), "kernel")
 
 
 def cell_console() -> Console:
-    """Prints to stdout, where a notebook shows colours; stderr would have the look of an error."""
+    """Return a console that prints to stdout, because notebooks style stderr as an error."""
     return SafeConsole(force_jupyter=False, force_terminal=False, color_system="standard", width=WIDTH)
 
 
 class CellOutput(Live):
-    """Rich's own Live needs ipywidgets in a notebook."""
+    """A replacement for Rich's ``Live``, which requires ipywidgets in a notebook."""
 
     _handle: Any = None
 

@@ -1,4 +1,4 @@
-"""What `weft probe` has measured, as tables: links, codecs, and a sentence of advice."""
+"""Terminal output of `weft probe`: tables of links and codecs, and a recommendation."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from weft.report.exporters import Silent
 
 
 class Progress(Silent):
-    """How far a run is, and what it warns of. ``say`` hears which part of it is done."""
+    """An observer that passes the completed fraction of a run to ``say`` and collects unique ``warnings``."""
 
     def __init__(self, say: Callable[[float], None] = lambda part: None, warnings: list[str] | None = None) -> None:
         self.say, self.warnings, self.steps = say, [] if warnings is None else warnings, 1

@@ -1,4 +1,4 @@
-"""A run's figures for Prometheus, over HTTP on the loopback address, as long as it goes."""
+"""A Prometheus endpoint that serves a run's metrics on the loopback address while it trains."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ MEMBER = ("role", "member")
 
 
 class MetricsServer:
-    """``port`` 0: any that is free; the plan tells which. Raises AddressInUse (also a ConfigError)."""
+    """The exporter for ``--metrics-port``.
+
+    Port 0 selects a free port, which the plan reports. A port that cannot be bound raises AddressInUse, a ConfigError.
+    """
 
     name = "--metrics-port"
 
@@ -45,7 +48,8 @@ class MetricsServer:
         self._rss = Gauge("weft_rss_bytes", "resident memory of the member's process", MEMBER, registry=registry)
         self._gpu = Gauge("weft_gpu_bytes", "GPU memory held by the member", MEMBER, registry=registry)
         self._events = Counter("weft_events", "events by kind", ["kind"], registry=registry)
-        self._first: tuple[str, int] | None = None  # whose ticks tell of examples: all members tell the joined count
+        # Every process reports the global number of examples, so only this one is counted.
+        self._first: tuple[str, int] | None = None
 
     def on_plan(self, plan: Plan) -> None:
         self._info.info({"task": plan.task, "pattern": plan.pattern, "cluster": plan.cluster})
@@ -79,7 +83,7 @@ class MetricsServer:
         self._sent.labels(*who).inc(values.get("bytes_sent", 0))
         for name, key in SHARES.items():
             self._seconds.labels(*who, name).inc(max(0.0, values.get(key, 0.0)))
-        if values.get("examples"):  # servers' workers leave that to the one that leads
+        if values.get("examples"):  # with parameter servers, only the lead server reports examples
             self._first = self._first or (event.role, event.member)
         if self._first == (event.role, event.member):
             self._examples.inc(values.get("examples", 0))

@@ -1,4 +1,4 @@
-"""Keeps secrets among a run's settings out of what is made to be shared: trackers and the report."""
+"""Redaction of secrets in a run's settings before they reach a tracker or the report."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 
 from weft.utils.safe_text import HIDDEN, URL_PASSWORD
 
-#: By whole words, so that "hf_token" is a secret and "tokenizer" and "max_tokens" are not.
+#: Matches whole words, so "hf_token" is a secret but "tokenizer" and "max_tokens" are not.
 SECRET_NAME = re.compile(
     r"(^|_)((secrets?|credentials?|auth|authorization)(_|$)|(pwd|pass|key)$)|passw|passphrase|(token|apikey)$"
 )
-#: The user, password and query of an address.
+#: The user, password and query of a URL.
 IN_URL = re.compile(r"(://)([^/\s]+)(?=@)|(\?)([\w.-]+=\S+)")
 #: A value on a command line or in a connection string.
 ASSIGNED = re.compile(r"""(--[\w.-]+ +(?!-)|\b[\w.-]+=)('[^']*'|"[^"]*"|[^\s;]+)""")
-SHORTEST = 6  # a shorter secret is not searched for in other text, where it would be found by chance
+SHORTEST = 6  # shorter secrets are not searched for in other text, because they would match by chance
 
 
 def is_secret(name: str) -> bool:
@@ -25,7 +25,12 @@ def is_secret(name: str) -> bool:
 
 
 class Redaction:
-    """``settings``: the plain data that it was given, with HIDDEN for each secret. ``secrets``: those long enough to search for."""
+    """A redacted copy of plain settings data.
+
+    Attributes:
+        settings: The data with each secret replaced by HIDDEN.
+        secrets: The secrets that are long enough to search for in other text.
+    """
 
     def __init__(self, settings: Any) -> None:
         self.secrets: set[str] = set()

@@ -1,4 +1,4 @@
-"""A run on a console, from its plan to its closing summary: the same for the command line and for Python."""
+"""Console output of a run, from its plan to its closing summary. The CLI and the Python API share it."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ if TYPE_CHECKING:  # `weft --help` imports this file
 
 
 def is_terminal(stream: Any) -> bool:
-    """A program may have replaced its streams by anything that can write."""
+    """Return True if ``stream`` is an open terminal. It may be any object with a ``write`` method."""
     return hasattr(stream, "isatty") and not getattr(stream, "closed", False) and bool(stream.isatty())
 
 
 class RunDisplay:
-    """An Observer. ``notebook``: the console is the output of a cell."""
+    """An Observer that prints to a console. Set ``notebook`` if the console is the output of a notebook cell."""
 
     def __init__(self, console: Console, notebook: bool = False) -> None:
         self.console, self.notebook = console, notebook
-        self.brief = True  # a plan without its reasons
+        self.brief = True  # whether to omit the explanations from the plan
         self.view: LiveView | None = None
 
     @cached_property
@@ -57,7 +57,11 @@ class RunDisplay:
             self.console.print(event.values["text"], markup=False, highlight=False)
 
     def _start(self, view: LiveView) -> None:
-        """Rich takes over stdout, to print above the picture. What a program prints into a file or a pipe must still get there."""
+        """Start the live view.
+
+        Rich redirects stdout to print above the view. Undo that if stdout is a file or a pipe, which must get the
+        output.
+        """
         stdout = sys.stdout
         view.__enter__()
         if not is_terminal(stdout):

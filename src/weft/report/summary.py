@@ -1,6 +1,6 @@
-"""A run so far, summed from its events: the live view and the closing summary read the same numbers.
+"""Running totals of a run's events, shared by the live view and the closing summary.
 
-Constant memory however long the run, but for one entry per evaluation, save and restart.
+Memory use is constant, except for one entry per evaluation, checkpoint and restart.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ RESULT_KEYS = (
     "ended_early",
 )
 
-#: What a member's time goes into, and the key of its seconds in a "ticks" event.
+#: The activities that a process's time is divided into, with the key of each in a "ticks" event.
 SHARES = {"compute": "compute_s", "communication": "exchange_s", "waiting": "wait_s", "data": "data_s"}
-WARMED_UP = 4  # ticks from which on the first is left out of a speed
-#: Weight of the past in the smoothed loss, per step: it looks back over about 50 steps.
+WARMED_UP = 4  # with this many ticks or more, the first one is excluded from the throughput
+#: Decay per step of the smoothed loss, which averages over about 50 steps.
 SMOOTHING = 0.98
 
 
 def number(value: float | None) -> float:
-    """JSON has no NaN: msgspec writes null, which comes back as None."""
+    """Convert None back to NaN. JSON has no NaN, so msgspec writes it as null."""
     return math.nan if value is None else value
 
 
 class Curve:
-    """A sequence of any length as at most ``max_points`` means over equal stretches; when full, neighbours merge."""
+    """A sequence of any length, stored as at most ``max_points`` bin means. When it is full, adjacent bins merge."""
 
     def __init__(self, max_points: int = 512) -> None:
         if max_points < 2 or max_points % 2:
@@ -53,7 +53,7 @@ class Curve:
         self.max_points = max_points
         self.stretch = 1
         self._means: list[float] = []
-        self._sum, self._count = 0.0, 0  # of the stretch that is not full yet
+        self._sum, self._count = 0.0, 0  # the incomplete last bin
 
     def add(self, value: float) -> None:
         self._sum += value
@@ -67,7 +67,7 @@ class Curve:
                 self.stretch *= 2
 
     def truncate(self, length: int) -> None:
-        """Forget all but the first ``length`` values (a stretch that is cut keeps its mean)."""
+        """Keep only the first ``length`` values. A bin that is truncated keeps its mean."""
         full, rest = divmod(length, self.stretch)
         if full < len(self._means):
             self._sum, self._count = self._means[full] * rest, rest
@@ -82,7 +82,7 @@ class Curve:
 
 @dataclass
 class MemberTotals:
-    """One member's sums. ``steps`` counts work done: steps that a restart repeats are counted again."""
+    """The totals of one process. ``steps`` counts work done, so steps repeated after a restart count again."""
 
     steps: int = 0
     seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SHARES, 0.0))
@@ -98,7 +98,7 @@ class MemberTotals:
 
 
 def shares_of(members: Iterable[MemberTotals]) -> dict[str, float]:
-    """Shares of the members' summed time by name; all zero before any time was spent."""
+    """Return each activity's fraction of the processes' total time, or zeros if no time was recorded."""
     totals = list(members)
     sums = {name: sum(m.seconds[name] for m in totals) for name in SHARES}
     whole = sum(sums.values())
@@ -106,10 +106,10 @@ def shares_of(members: Iterable[MemberTotals]) -> dict[str, float]:
 
 
 class Speed:
-    """Examples a second, of all workers together and by the clock, evaluations and checkpoints included: from the end of the first step, which warms up (in a
-    short run: from the start), to the last one. Give it every event in order.
+    """Throughput of all workers in examples per second of wall time, including evaluations and checkpoints.
 
-    Several members may tell of the same examples: those count that the first of them tells, or, where servers choose who leads, the leader.
+    Add events in order. The first step is excluded as warmup, except in very short runs. Several processes may report
+    the same examples, so only one is counted: the first to report, or the current leader if there is one.
     """
 
     def __init__(self) -> None:
@@ -119,7 +119,7 @@ class Speed:
 
     def begin_anew(self) -> None:
         self._ticks, self._examples, self._last = 0, 0.0, 0.0
-        self._first = (0.0, 0.0)  # when it ended, and its examples
+        self._first = (0.0, 0.0)  # the end time and examples of the first tick
 
     def add(self, event: Event) -> None:
         if event.kind == "started":
@@ -139,7 +139,7 @@ class Speed:
 
     @property
     def examples_per_s(self) -> float:
-        """0 until it can be told."""
+        """The throughput, or 0 until it can be measured."""
         begin, before = self._first
         if self._ticks < WARMED_UP and self._teller in self._started:
             begin, before = self._started[self._teller], 0.0
@@ -147,31 +147,31 @@ class Speed:
 
 
 class Summary:
-    """Give it every event in order. Kinds that it does not know are passed over.
+    """The state of a run so far. Add events in order. Unknown kinds are ignored.
 
-    Where all ranks report the same joined loss, each step's is taken from the rank that tells it first.
+    All ranks report the same global loss, so each step's loss is taken from the first rank that reports it.
     """
 
     def __init__(self) -> None:
-        self.first_step = 0  # where this run began: 0, or the step it was resumed at
+        self.first_step = 0  # 0, or the step at which the run was resumed
         self.step = 0
         self.curve = Curve()  # training loss from first_step on
         self.members: dict[tuple[str, int], MemberTotals] = {}  # by (role, member)
         self.started: set[tuple[str, int]] = set()
         self.evals: list[tuple[int, dict[str, float]]] = []  # (step, metrics)
-        self.memory: dict[tuple[str, int], int] = {}  # bytes that a member took at the peak of its first steps
+        self.memory: dict[tuple[str, int], int] = {}  # peak bytes of each process during its first steps
         self.saves: list[Event] = []
-        self.agreed: Event | None = None  # the last time that peers took the mean of their models
-        self.balances: list[tuple[int, list[int]]] = []  # (step, shares from then on)
-        self.restarts: list[int] = []  # the steps it went back to
-        self.failures: list[Event] = []  # of the current attempt, the culprit first
-        self.warnings: dict[str, int] = {}  # text -> how often
-        self.missing_workers = 0  # training waits until so many more have joined
+        self.agreed: Event | None = None  # the latest time that the peers averaged their models
+        self.balances: list[tuple[int, list[int]]] = []  # (step, local batch sizes from that step on)
+        self.restarts: list[int] = []  # the step that each restart rolled back to
+        self.failures: list[Event] = []  # in the current attempt, root cause first
+        self.warnings: dict[str, int] = {}  # text -> count
+        self.missing_workers = 0  # training is paused until this many more have joined
         self._loss_step = 0  # the last step whose loss is known
         self._last_loss = math.nan
         self._smooth_sum, self._smooth_weight = 0.0, 0.0
         self._speed = Speed()
-        self._marks: deque[tuple[float, int]] = deque(maxlen=128)  # (time, step), for the speed of late
+        self._marks: deque[tuple[float, int]] = deque(maxlen=128)  # (time, step), for the recent step rate
 
     def add(self, event: Event) -> None:
         values = event.values
@@ -233,7 +233,7 @@ class Summary:
             self._smooth_weight = SMOOTHING * self._smooth_weight + (1 - SMOOTHING)
 
     def _go_to(self, step: int) -> None:
-        """Training goes on from ``step``: what was seen of later steps no longer counts."""
+        """Roll back to ``step``, and discard what was recorded after it."""
         if not self.members:
             self.first_step = step
         self.step = self._loss_step = step
@@ -246,7 +246,7 @@ class Summary:
 
     @property
     def loss(self) -> float:
-        """Exponential mean over about the last 50 steps, bias-corrected; NaN or inf as soon as the last one is."""
+        """The bias-corrected exponential moving average of the loss, or the latest loss if that is non-finite."""
         if not math.isfinite(self._last_loss) or not self._smooth_weight:
             return self._last_loss
         return self._smooth_sum / self._smooth_weight

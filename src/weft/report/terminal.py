@@ -1,6 +1,6 @@
-"""The terminal's side of a run: plan, live view, closing summary, errors, lists. Plain data in, rich renderables out.
+"""Terminal output: the plan, live view, closing summary, errors and listings, as Rich renderables.
 
-Refreshes take time from the workers, who own the cores: at most 4 a second, none without an event, no thread.
+Redrawing takes CPU time from the workers, so the live view has no refresh thread and is limited to about 4 Hz.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ K = TypeVar("K")
 
 REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
-MAX_ROWS = 8  # members shown one by one in the live view
+MAX_ROWS = 8  # processes listed individually in the live view
 TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
 
 
@@ -55,7 +55,10 @@ TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
 
 
 def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
-    """What runs where, what travels, what it takes. ``brief``: without the reasons and the parts of each sum, which ``weft explain`` has."""
+    """Render the plan: processes, traffic, memory and step time.
+
+    ``brief`` omits the explanations and breakdowns that ``weft explain`` shows.
+    """
     head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
@@ -79,7 +82,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
 
 
 def _member_facts(plan: Plan) -> list[tuple[str, str]]:
-    """One row for members that do the same."""
+    """Return one row for each group of processes with the same role and work."""
     alike = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
         (
@@ -130,11 +133,13 @@ def _step_facts(plan: Plan) -> list[tuple[str, Text]]:
 
 
 class LiveView:
-    """Shows a run while it goes. ``with LiveView(plan, console, interactive) as view: view.on_event(event) ...``
+    """The progress display of a run. Use it as a context manager, and call it from one thread only.
 
-    ``interactive``: a picture redrawn in place, gone at the end (left standing when the run fails); otherwise a plain
-    line every few seconds and at evaluations, saves and restarts, without any control code. Call from one thread.
-    ``clock`` is in seconds.
+    Args:
+        interactive: Whether to redraw the view in place. It is cleared at the end, unless the run fails. Otherwise,
+            plain lines without control codes are printed every few seconds and at evaluations, checkpoints and
+            restarts.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -177,11 +182,11 @@ class LiveView:
         elif event.kind == "eval":
             self._draw()
         else:
-            print_whole(news, self._console)  # stays, above the picture
+            print_whole(news, self._console)  # printed permanently, above the live view
             self._draw()
 
     def on_output(self, member: int, text: str) -> None:
-        """What a member printed: shown when a line is whole; until then it stands in the picture."""
+        """Print a process's completed lines. An unterminated line is shown inside the live view."""
         for line in self._lines.add(member, text):
             self._print_output(member, line)
 
@@ -190,7 +195,7 @@ class LiveView:
         print_whole(shown if self._live else Text(shown.plain), self._console)
 
     def on_idle(self) -> None:
-        """Show the present state if the last one has stood long enough; to be called while no event comes, too."""
+        """Refresh the display if enough time has passed. Call this also while no events arrive."""
         waited = self._clock() - self._shown
         if self._live and waited >= REFRESH_S:
             self._draw()
@@ -202,7 +207,7 @@ class LiveView:
             self._shown = self._clock()
 
     def _news(self, event: Event) -> Text | None:
-        """What an event tells a person, in a line; None if it only moves the figures or repeats what was said."""
+        """Return a one-line message for the event, or None if it only updates the statistics or is a repeat."""
         values, step = event.values, event.step
         match event.kind:
             case "eval":
@@ -233,7 +238,7 @@ class LiveView:
                 return Text(f"step {step}: {format_view(values)}", "yellow")
             case "warning" if values["text"] not in self.summary.warnings:
                 return Text(f"warning: {values['text']}", "yellow")
-            case "failed" if not self.summary.failures:  # the later ones are echoes
+            case "failed" if not self.summary.failures:  # later failures are consequences of the first
                 cause = values["cause"].partition("\n")[0]
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
             case "best" if values["step"] == step:
@@ -303,12 +308,12 @@ class LiveView:
         return Group(title, Facts(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
 
     def _unfinished(self) -> list[Text]:
-        """Lines that members have not ended: progress bars."""
+        """Return the unterminated lines of the processes, such as progress bars."""
         return [unfinished_line(member, line) for member, line in self._lines.unfinished.items()][:MAX_ROWS]
 
 
 def output_line(member: int, line: str) -> Text:
-    """What a member printed, with its colours but without other control codes. Member -1 is alone."""
+    """Format a line of process output, keeping colors but no other control codes. Process -1 gets no prefix."""
     return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(line))
 
 
@@ -319,13 +324,13 @@ def unfinished_line(member: int, line: str) -> Text:
 
 
 def print_whole(line: Text, console: Console) -> None:
-    """The terminal wraps it, so that it can be copied and searched whole. Also above a live picture, which keeps to its width."""
+    """Print a line without wrapping it, so that it can be copied and searched. This also works above a live view."""
     line.no_wrap, line.overflow = True, "ignore"
-    console.print(Group(line), crop=False)  # of bare texts rich makes one that wraps
+    console.print(Group(line), crop=False)  # Rich would wrap a bare Text
 
 
 class Printout:
-    """What a task prints before there is a plan. A progress bar is redrawn in its line, where there is a terminal."""
+    """Output of a task before the plan exists. In a terminal, progress bars are redrawn in place."""
 
     def __init__(self, console: Console) -> None:
         self._console, self._lines = console, Lines()
@@ -344,9 +349,9 @@ class Printout:
 
 
 class _MemberShares:
-    """Where each member's time goes: a stacked bar and percentages, a row a member.
+    """The time breakdown of each process, as a stacked bar with percentages.
 
-    Of many members: their mean, then those who wait least, as it is they for whom the others wait.
+    With many processes, it shows their mean and then those that wait least, because they hold up the others.
     """
 
     def __init__(self, summary: Summary) -> None:
@@ -372,7 +377,7 @@ class _MemberShares:
 
 
 def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> RenderableType:
-    """What came out, in about ten lines. ``result`` is the run's result.json; metrics have keys of their own in it."""
+    """Render the summary of an ended run. ``result`` is its result.json, where each metric is a top-level key."""
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
@@ -413,7 +418,10 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
 
 
 def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The rows on speed. A resumed run has one for what was done since it resumed, which all rows below are about, and one for the whole."""
+    """Return the rows for duration and throughput.
+
+    A resumed run gets a row for the whole run. The rows after that cover only the part since it resumed.
+    """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
     rows = [("speed", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
@@ -424,7 +432,7 @@ def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _note(name: str, value: float, loss: float) -> str:
-    """A note of an entropy or a loss is a yardstick of the loss: say how far below it the result is."""
+    """Format a task's note. An entropy or loss is a baseline, so show how far the final loss is from it."""
     text = f"{name} {value:.4g}"
     if "entropy" not in name and "loss" not in name:
         return text
@@ -446,14 +454,14 @@ def _sent(summary: Summary) -> str:
 
 
 def _memory(summary: Summary, plan: Plan) -> str:
-    """The peak of the process that took most, beside the plan's prediction."""
+    """Describe the highest peak of any process, and the plan's prediction for that process."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
     return f"{format_bytes(most)} at most in a step of one worker · {format_bytes(predicted)} predicted"
 
 
 def _shares_of_batch(summary: Summary) -> str:
-    """Each worker's examples in a batch; with many workers, the least and the most."""
+    """Describe the local batch sizes. With many workers, show only their range."""
     shares = summary.balances[-1][1]
     shown = " + ".join(map(str, shares)) if len(shares) <= MAX_ROWS else f"{min(shares)} to {max(shares)}"
     times = f"{n} times" if (n := len(summary.balances)) > 1 else "once"
@@ -471,7 +479,7 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """An unfinished run is resumed; a finished one is exported, or looked at."""
+    """Suggest the next command: resume an unfinished run, and export or report a finished one."""
     run = Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)
@@ -482,9 +490,9 @@ def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
 
 
 def render_error(error: WeftError) -> RenderableType:
-    """The cause in red; where a member raised, its traceback with library frames dimmed, then the echoes in a line.
+    """Render an error: its cause in red, the failed process's traceback, and any follow-up failures.
 
-    Print it with ``soft_wrap=True``: the terminal wraps, and copied or searched lines are whole.
+    Library frames are dimmed. Print the result with ``soft_wrap=True``, so that long lines can be copied and searched.
     """
     if isinstance(error, Interrupted):
         return Text(error.message, "yellow")
@@ -521,12 +529,12 @@ def _traceback(title: str, text: str) -> Text:
 
 
 def render_patterns(rows: Iterable[Mapping[str, Any]]) -> RenderableType:
-    """``rows``: name, tier, summary, options as (name, type, default, doc)."""
+    """Render the list of patterns. Each row has a name, tier, summary, and options as (name, type, default, doc)."""
     return _list(rows, "-o")
 
 
 def render_tasks(rows: Iterable[Mapping[str, Any]]) -> RenderableType:
-    """``rows``: name, summary, options as (name, type, default, doc)."""
+    """Render the list of tasks. Each row has a name, summary, and options as (name, type, default, doc)."""
     return _list(rows, "-t")
 
 

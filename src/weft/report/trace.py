@@ -1,7 +1,7 @@
-"""The spans of all members as one timeline that Perfetto (ui.perfetto.dev) and chrome://tracing open.
+"""Export of all processes' spans as one timeline for Perfetto (ui.perfetto.dev) and chrome://tracing.
 
-Chrome's trace event format, JSON object form: a process per member, times in microseconds. Spans stream from file to
-file, so that memory does not grow with them.
+The output uses the JSON object form of Chrome's trace event format, with times in microseconds. Spans are streamed from
+file to file, so memory use does not grow with their number.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from weft.events import Event, read_events
 from weft.plan import Plan
 from weft.serialization.bounded_json import read_json_lines
 
-LARGE_BYTES = 4 << 20  # of spans, from which on the trace is gzipped
-#: Perfetto sorts and colours by these; an exchange's waiting lies inside it.
+LARGE_BYTES = 4 << 20  # the trace is gzipped if the span files are larger than this
+#: Perfetto groups and colors spans by category. A "wait" span is nested inside its exchange.
 CATEGORIES = {
     "data": "data",
     "forward": "compute",
@@ -39,7 +39,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class TraceWriter:
-    """The exporter behind --trace: when the run has ended, well or not, it joins what the members have written."""
+    """The exporter for ``--trace``. It merges the span files when the run ends, even after a failure."""
 
     name = "--trace"
 
@@ -59,20 +59,21 @@ class TraceWriter:
 
 
 def read_header(path: Path) -> Header | None:
-    """The header of a process's span file; None if its writer was killed before it finished the first line."""
+    """Return the header of a span file, or None if its writer was killed before it finished the first line."""
     return next(read_json_lines(path, Header), None)
 
 
 def read_spans(path: Path) -> Iterator[list[Span]]:
-    """In the order they ended, some at a time; a torn last line (the writer was killed) is left out."""
+    """Yield batches of spans in the order they ended. A truncated last line from a killed writer is skipped."""
     return read_json_lines(path, list[Span], skip=1)
 
 
 def shifts(clocks: Iterable[Clock]) -> dict[str, float]:
-    """By boot, the seconds to add to its clock so that it agrees with the first one's.
+    """Return, for each boot id, the seconds to add to its clock to align it with the first clock.
 
-    From measured offsets where a member of either boot has one over the same clock (the surest, if several); else from the
-    wall clocks, which NTP holds together to milliseconds: of another host, or of this one before it was started anew.
+    Use the most precise pair of offsets that were measured against the same reference. Without such a pair, fall back
+    on the wall clocks, which NTP keeps within milliseconds. Another boot id means another host, or this one after a
+    reboot.
     """
     clocks = list(clocks)
     if not clocks:
@@ -97,7 +98,10 @@ def _wall(clocks: Iterable[Clock], boot: str) -> float:
 
 
 def merge(folder: Path, target: Path, events: Iterable[Event] = ()) -> Path:
-    """Write ``target``, or ``target``.gz if it is large; returns which. Raises RunFolderError if no span was recorded."""
+    """Merge the span files into ``target``, or into ``target``.gz if they are large, and return the path.
+
+    Raise RunFolderError if no spans were recorded.
+    """
     files = sorted(folder.glob("*.jsonl"))
     sources = [(header, path) for path in files if (header := read_header(path)) is not None]
     if not sources:
@@ -136,7 +140,7 @@ def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Ite
         yield _name("thread_name", number, f"{role} {member}")
         yield {"ph": "M", "name": "process_sort_index", "pid": number, "tid": 0, "args": {"sort_index": number}}
 
-    with_second: set[int] = set()  # members with a second thread
+    with_second: set[int] = set()  # processes that have a second thread
     for header, path in sources:
         number, plus = numbers[header.role, header.member], shift[header.clock.boot] - zero
         for batch in read_spans(path):
@@ -158,12 +162,12 @@ def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Ite
 
     base = sources[0][0].clock
     for event in events:
-        # an event bears the time of a wall clock
+        # Events have wall-clock timestamps.
         yield from _told(event, _us(event.time - _wall([base], base.boot) - zero), numbers)
 
 
 def _told(event: Event, ts: float, numbers: Mapping[tuple[str, int], int]) -> Iterator[dict[str, Any]]:
-    """What happened as a mark, what was used as counters."""
+    """Convert a "usage" event to counters, and a notable event to an instant marker."""
     number = numbers.get((event.role, event.member), 0)
     if event.kind == "usage":
         for key, value in event.values.items():

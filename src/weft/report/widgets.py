@@ -1,4 +1,4 @@
-"""Pieces of a terminal picture: labelled values, a progress bar, a stacked bar, a curve. No frames, no padding."""
+"""Borderless terminal widgets: labeled values, a progress bar, a stacked bar and a line chart."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ from rich.text import Text
 
 from weft.report.formatting import format_metric
 
-#: Glyphs differ as well as colours, for terminals without colour.
+#: The glyphs differ as well as the colors, for terminals without color.
 SHARE_LOOK = {
     "compute": ("█", "green"),
     "communication": ("▓", "cyan"),
     "waiting": ("▒", "yellow"),
     "data": ("░", "magenta"),
 }
-#: The bits of Unicode's braille patterns (U+2800 on): left and right column of dots, from the top.
+#: The bits of the Unicode braille patterns (from U+2800) for the left and right column of dots, top to bottom.
 BRAILLE = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 
 
 class Facts:
-    """Labels beside values. A value wraps inside its column; a label that repeats the one above is left out, one that takes more
-    than half the width has a line of its own."""
+    """Two columns of labels and values.
+
+    Values wrap within their column. A repeated label is omitted, and one wider than half the console gets its own line.
+    """
 
     def __init__(self, rows: Iterable[tuple[str, RenderableType]], indent: int = 0, style: str = "dim") -> None:
         self.rows, self.indent, self.style = list(rows), indent, style
@@ -51,7 +53,7 @@ class Facts:
 
 
 class Progress:
-    """A bar over the width that its caption leaves."""
+    """A progress bar that fills the width left by its caption."""
 
     def __init__(self, step: int, steps: int, caption: str) -> None:
         self.step, self.steps, self.caption = step, steps, caption
@@ -64,7 +66,10 @@ class Progress:
 
 
 def share_bar(shares: Mapping[str, float], width: int) -> Text:
-    """A stacked bar of exactly ``width`` cells (largest remainders round up); empty when nothing was measured."""
+    """Return a stacked bar of exactly ``width`` cells, rounded by largest remainder.
+
+    It is blank if all shares are 0.
+    """
     whole = sum(shares.values())
     if not whole:
         return Text(" " * width)
@@ -77,7 +82,7 @@ def share_bar(shares: Mapping[str, float], width: int) -> Text:
 
 
 def braille_curve(points: Sequence[float], width: int, height: int) -> list[str]:
-    """A line chart, ``height`` lines of at most ``width`` characters of 2 x 4 dots. What is not finite leaves a gap."""
+    """Draw a line chart as ``height`` rows of up to ``width`` braille characters. Non-finite values leave a gap."""
     columns = _resample(points, 2 * width)
     finite = [y for y in columns if math.isfinite(y)]
     low, high = min(finite, default=0.0), max(finite, default=0.0)
@@ -90,7 +95,8 @@ def braille_curve(points: Sequence[float], width: int, height: int) -> list[str]
             before = None
             continue
         row = round((high - y) * scale) if scale else bottom
-        step_to = row if before is None else before + (row > before) - (row < before)  # the line is drawn on, not twice
+        # connect to the previous dot without redrawing it
+        step_to = row if before is None else before + (row > before) - (row < before)
         for dot in range(min(row, step_to), max(row, step_to) + 1):
             cells[dot // 4][x // 2] |= BRAILLE[x % 2][dot % 4]
         before = row
@@ -98,7 +104,7 @@ def braille_curve(points: Sequence[float], width: int, height: int) -> list[str]
 
 
 def _resample(points: Sequence[float], num: int) -> list[float]:
-    """Means over ``num`` nearly equal stretches; fewer points are repeated to fill the width."""
+    """Average the points into ``num`` nearly equal bins. If there are fewer points, they are repeated."""
     if not points:
         return []
     bounds = [i * len(points) / num for i in range(num + 1)]
@@ -107,7 +113,7 @@ def _resample(points: Sequence[float], num: int) -> list[float]:
 
 
 class Curve:
-    """A curve with its highest and lowest value before it and the value it has reached behind it."""
+    """A small line chart, with its maximum and minimum on the left and its current value on the right."""
 
     def __init__(self, points: Sequence[float], height: int, reached: float) -> None:
         self.points, self.height, self.reached = points, height, reached

@@ -1,1 +1,1 @@
-"""`weft tune`: a search over the settings of a task and its pattern, in which each trial is an ordinary run."""
+"""`weft tune`: hyperparameter search over the options of a task and its pattern. Each trial is an ordinary run."""

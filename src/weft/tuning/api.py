@@ -1,4 +1,4 @@
-"""``weft.tune``: open a study or begin one, work on it until it has ended, and say what it has found."""
+"""``weft.tune``: create or join a study, run its trials, and return the results."""
 
 from __future__ import annotations
 
@@ -69,18 +69,41 @@ def tune(
     watcher: Watcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Study:
-    """Search ``space`` for the settings with which ``task`` does best by ``goal``. The same as `weft tune`.
+    """Search ``space`` for the settings that optimize ``goal``.
 
-    ``space``: by the name of an option of the task or the pattern, or "pattern", "batch", "workers" or "partition": a list of choices, a range
-    ``(low, high)`` or ``(low, high, "log")``, or the text of the command line. ``trials``: of the whole study. ``goal``: metrics, "seconds" or "bytes".
-    ``halving`` (by default in a space of 8 points or more): stop poor trials early. ``seeds``: train the finalists with so many. ``parallel``: trials at once; 0: as many as cores and GPUs
-    allow. ``study``: a folder or a database URL; one that exists is joined, and what is not given is as it was there. ``run_dir``: the folder for the trials of a
-    study in a database. ``show``: only read the study. The other arguments are those of ``weft.run``.
+    This is the Python equivalent of `weft tune`. Arguments that are not listed here have the same meaning as in
+    ``weft.run``.
 
-    Raises ConfigError, TaskError or DataError before the first trial; MemberFailed if all trials fail; Interrupted after Ctrl-C.
+    Args:
+        task: A task name, a ``Task`` class, or an instance that stores its constructor arguments as attributes.
+        space: The values to search, keyed by a task option, a pattern option, "pattern", "batch", "workers" or
+            "partition". Each value is a list of choices, a range ``(low, high)`` or ``(low, high, "log")``, or a string
+            in the syntax of `--space`.
+        trials: The total number of trials in the study. Defaults to 20.
+        goal: One or more of the task's metrics, "seconds" and "bytes". Defaults to the task's main metric.
+        halving: Whether to prune poor trials early. Defaults to True if the space has at least 8 points.
+        seeds: The number of seeds to train each finalist with.
+        parallel: The number of concurrent trials. 0 runs as many as the cores and GPUs allow.
+        study: A folder or a database URL. An existing study is joined, and omitted arguments keep their saved values.
+        run_dir: The folder for the trials of a study that is stored in a database.
+        show: Whether to only load the study, without training.
+        watcher: Receives progress callbacks.
+        interrupts: The signal handler to use instead of a new one.
 
-        found = weft.tune("digits", {"lr": (1e-4, 1.0, "log"), "width": [8, 16]}, trials=16)
-        print(found.best.params, found.best.metrics["accuracy"], found.command(found.best))
+    Returns:
+        A ``Study`` with all trials, the best trial and the importance of each setting.
+
+    Raises:
+        ConfigError: If an argument or the search space is invalid.
+        TaskError: If the task fails the checks before the first trial.
+        DataError: If the task's data fails those checks.
+        MemberFailed: If all trials fail.
+        Interrupted: If the search is stopped with Ctrl-C.
+
+    Example:
+        >>> study = weft.tune("digits", {"lr": (1e-4, 1.0, "log"), "width": [8, 16]}, trials=16)
+        >>> print(study.best.params, study.best.metrics["accuracy"])
+        >>> print(study.command(study.best))
     """
     settings = {name: value for name, value in locals().items() if name in COMPARED and value is not None}
     counts = _checked_counts(trials, seeds, parallel, show)
@@ -112,18 +135,18 @@ def tune(
         if found.best is None and not show:
             raise common_failure(found.trials, storage.shown, definition.trials)
         found.importance.update(importance(definition.space, found.ranking))
-    from weft.tuning.page import write_page  # and with it jinja2, which nobody should wait for before
+    from weft.tuning.page import write_page  # imported late, because jinja2 is slow to load
 
     try:
-        with storage.locked():  # launchers end together
+        with storage.locked():  # several launchers may finish at the same time
             write_page(found)
-    except RunFolderError as error:  # the result is still to be told
+    except RunFolderError as error:  # still return the result
         (watcher or Watcher()).on_warning(error.message)
     return found
 
 
 def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: bool) -> dict[str, int]:
-    """Those of the study that were given."""
+    """Validate the counts, and return those of ``trials`` and ``seeds`` that were given."""
     counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
     for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
         if not 1 <= value <= MOST_TRIALS:
@@ -134,9 +157,9 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
 
 
 def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) -> tuple[Storage, Definition | None]:
-    """Nothing is written yet. None: the study is new."""
+    """Open the storage without writing to it. The definition is None if the study is new."""
     if is_url(study):
-        url = DatabaseURL(study)  # a digest of the password would let others test guesses
+        url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
         own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
         storage = Storage(Path(run_dir or own).absolute(), study)
     elif study and run_dir:
@@ -162,7 +185,7 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
 
 
 def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[str, int]) -> Definition:
-    """Save the study, unless another launcher has done so meanwhile; or give it more trials or seeds."""
+    """Save the study, unless another launcher already has, and update its number of trials and seeds."""
     code = code_of(own.request.task)
     with storage.locked():
         saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))
@@ -179,7 +202,7 @@ def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[s
 def _work(search: Search, interrupts: Interrupts) -> None:
     command = weft_command("tune", "--study", search.storage.shown)
     search.watcher.on_begin(search.definition, command)
-    interrupts.training = True  # from now on a signal is counted, and raises nothing
+    interrupts.training = True  # from here on, signals are counted instead of raising
     try:
         search.run(interrupts)
     except (Interrupted, RunFolderError, DeadlineExceeded) as error:

@@ -1,4 +1,4 @@
-"""What a study searches, as plain data that is saved with it; and from a point of its space to the run that tries it."""
+"""The saved definition of a study, and the mapping from a point in its space to the arguments of a run."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ DEFAULT_PATTERN = "allreduce"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the user has said, in the words of the command line; what is empty was left open. ``settings``: of each run, the pattern among them."""
+    """The user's arguments in command-line form. Empty fields were not specified.
+
+    ``settings`` holds the run settings that all trials share, including the pattern.
+    """
 
     task: str = ""
     task_options: dict[str, str] | None = None
@@ -33,7 +36,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     halving: bool | None = None
 
     def check_same(self, saved: Request, study: str) -> None:
-        """Who joins a study may leave anything out, but may not ask for something else."""
+        """Raise ConfigError if this request conflicts with the saved one. Omitted arguments never conflict."""
         asked, had = ({**msgspec.structs.asdict(each), "settings": None, **each.settings} for each in (self, saved))
         had = DEFAULTS | {"pattern": DEFAULT_PATTERN} | had
         for name, value in asked.items():
@@ -55,7 +58,7 @@ def _assignments(options: Mapping[str, Any]) -> list[str]:
 
 
 class RunArguments(NamedTuple):
-    """Both the run of a trial and the command that is printed for it are made of these, so the two cannot differ."""
+    """The arguments of a trial. Both its config and its printed command derive from them, so the two always match."""
 
     task: str
     task_options: list[str]
@@ -69,7 +72,10 @@ class RunArguments(NamedTuple):
         return weft_command("run", self.task, *(word for pair in words for word in pair))
 
     def config(self, task_class: type | None) -> Config:
-        """``task_class``: where the task was not given by name. Raises ConfigError for settings that do not go together."""
+        """Build the trial's config. Raise ConfigError if the settings are incompatible.
+
+        ``task_class`` is None if the task was given by name.
+        """
         task: Any = self.task
         options = parse_assignments(self.task_options, "task")
         if task_class is not None:
@@ -82,7 +88,14 @@ class RunArguments(NamedTuple):
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``request``: with what was left open filled in. ``code``: a digest of the task's source; ``cwd``: where its relative paths begin; ``folder``: of the trials."""
+    """The definition of a study, which is saved with it.
+
+    Attributes:
+        request: The user's arguments, with defaults filled in.
+        code: A digest of the task's source.
+        cwd: The directory that the task's relative paths are resolved against.
+        folder: The folder that holds the trials.
+    """
 
     request: Request
     space: list[Dimension]
@@ -99,7 +112,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return int(self.request.settings.get("seed", 0))
 
     def arguments(self, params: Mapping[str, Value], repeat: int = 0) -> RunArguments:
-        """``repeat``: how many seeds after the study's own."""
+        """Return the run arguments for ``params``. ``repeat`` is added to the study's seed."""
         request = self.request
 
         def drawn(owner: str) -> dict[str, Any]:

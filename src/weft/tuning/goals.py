@@ -1,4 +1,4 @@
-"""What a study is after, and which results are better by that. Pure."""
+"""The goals of a study, and pure functions that rank results by them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 
 from weft.errors import ConfigError, UnknownName
 
-#: Goals beside the task's metrics, as `weft compare` measures them: seconds of training, and bytes sent by a worker.
+#: Goals in addition to the task's metrics, measured as in `weft compare`: training time, and bytes sent per worker.
 SECONDS, BYTES = "seconds", "bytes"
 
 Metrics = Mapping[str, float]
@@ -21,7 +21,10 @@ class Goal(msgspec.Struct, frozen=True):
 
 
 def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
-    """``texts``: "accuracy", "rmse:min"; none: the metric that matters most to the task. ``of_task``: its metrics, and which way each gets better."""
+    """Parse goals such as "accuracy" or "rmse:min". The default is the task's first metric that has a direction.
+
+    ``of_task`` maps the task's metrics to the direction in which they improve.
+    """
     known = {**of_task, SECONDS: "min", BYTES: "min"}
     goals: dict[str, Goal] = {}
     for text in texts or [next(name for name, direction in known.items() if direction)]:
@@ -37,17 +40,20 @@ def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
 
 
 def costs(metrics: Metrics, goals: Sequence[Goal]) -> tuple[float, ...]:
-    """One for each goal; less is better."""
+    """Return one cost per goal, signed so that lower is better."""
     return tuple(metrics[goal.metric] * (1 if goal.direction == "min" else -1) for goal in goals)
 
 
 def ranked(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
-    """The keys by the first goal, the best first. Ties, as accuracies often have, are broken by the other goals and then by the loss."""
+    """Return the keys, best first by the first goal. Ties are broken by the other goals and then by the loss."""
     return sorted(results, key=lambda key: (costs(results[key], goals), results[key].get("loss", 0.0), key))
 
 
 def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
-    """Those that no other beats or equals in every goal, by the first goal. With one goal that is the best one."""
+    """Return the keys of the non-dominated results, best first by the first goal.
+
+    Of equal results, only one is kept.
+    """
     front: dict[int, tuple[float, ...]] = {}
     for key in ranked(results, goals):
         own = costs(results[key], goals)
@@ -57,7 +63,7 @@ def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[
 
 
 def best_of(results: Mapping[int, Metrics], goals: Sequence[Goal], at_least: int) -> list[int]:
-    """Whole Pareto fronts, one after the other, until there are enough."""
+    """Return the keys of successive complete Pareto fronts, until there are ``at_least`` that many."""
     chosen: list[int] = []
     while len(chosen) < min(at_least, len(results)):
         chosen += pareto_front({key: each for key, each in results.items() if key not in chosen}, goals)

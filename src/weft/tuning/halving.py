@@ -1,8 +1,8 @@
-"""Successive halving (Jamieson & Talwalkar 2016, arXiv 1502.07943): which paused trials go on. Pure.
+"""Successive halving (Jamieson & Talwalkar 2016, arXiv 1502.07943): pure functions that decide which trials continue.
 
-Trials are compared in brackets of eight, in the order in which they were proposed. All pause after a fifth of their steps; the better half goes on to two fifths,
-and the better half of these to the end. That takes 45 % of the steps of eight whole runs. While a bracket waits for its last trial the next one begins, so no
-core idles, and who goes on does not depend on who was first.
+Trials are compared in brackets of eight, in the order they were proposed. All pause at 20% of their steps. The better
+half continues to 40%, and the better half of those runs to the end. This takes 45% of the steps of eight full runs. The
+next bracket starts while one waits for its last trial, so no core idles and the decisions do not depend on timing.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from typing import Literal
 from weft.tuning.goals import Goal, best_of
 from weft.tuning.results import Trial
 
-PAUSES = (0.2, 0.4)  # parts of a run
+PAUSES = (0.2, 0.4)  # fractions of a run
 BRACKET = 8
 HEAD_START = (
     1.1  # times as long at most may another have trained, which could not pause sooner, to count against a trial
 )
-FINALISTS = 3  # that are repeated with other seeds
+FINALISTS = 3  # the number of trials that are repeated with other seeds
 
 
 def next_pause(trial: Trial) -> float | None:
-    """None: it trains to its end."""
+    """Return the fraction of its run at which the trial pauses next, or None if it runs to the end."""
     return PAUSES[len(trial.results)] if len(trial.results) < len(PAUSES) and trial.repeat_of is None else None
 
 
@@ -35,7 +35,7 @@ def bracket_of(trial: Trial, searched: Sequence[Trial]) -> Sequence[Trial]:
 def decide(
     trial: Trial, searched: Sequence[Trial], total: int, goals: Sequence[Goal]
 ) -> Literal["run", "wait", "prune"]:
-    """For a trial that has paused or not yet begun. ``searched``: all that were proposed so far, of ``total``."""
+    """Decide what to do with a paused or new trial. ``searched`` holds the trials proposed so far, out of ``total``."""
     if not (pauses := len(trial.results)):
         return "run"
     bracket = bracket_of(trial, searched)
@@ -50,7 +50,7 @@ def decide(
 
 
 def missing_repeats(trials: Sequence[Trial], goals: Sequence[Goal], seeds: int) -> list[tuple[int, int]]:
-    """(finalist, repeat) of the runs with other seeds that do not exist yet; none before the search has ended."""
+    """Return (finalist, repeat) for each missing run with another seed. The list is empty until the search ends."""
     searched = [trial for trial in trials if trial.repeat_of is None]
     if not all(trial.ended for trial in searched):
         return []

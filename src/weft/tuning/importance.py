@@ -1,7 +1,7 @@
-"""Which settings matter: how much of the trials' order each explains by itself, less what chance would (epsilon squared of ranks).
+"""Hyperparameter importance: the rank variance that each setting explains alone, beyond chance (epsilon squared).
 
-By rank, so that pruned and failed trials count, too. Optuna's PED-ANOVA gives nearly all importance to an option that only some patterns have, also to
-one without any effect.
+Ranks let pruned and failed trials count too. Optuna's PED-ANOVA is not used, because it assigns nearly all importance
+to an option that only some patterns have, even if that option has no effect.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RELIABLE_TRIALS = 50
 
 
 def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str, float]:
-    """Shares that add up to 1, the largest first; empty where nothing can be told."""
+    """Return importances that sum to 1, largest first, or an empty dict if they cannot be estimated."""
     ended = [trial for trial in ranking if trial.ended]
     if len(ended) < LEAST_TRIALS or len(space) < 2:
         return {}
@@ -39,7 +39,7 @@ def importance_caveat(ranking: Sequence[Trial]) -> str:
 
 
 def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:
-    """The ranks of the trials that have this setting: by its choice, or by quantiles of its range."""
+    """Group the ranks of the trials that have this setting by its choice, or by quantile for a range."""
     values = {rank: t.params[dimension.name] for rank, t in enumerate(ranking) if dimension.name in t.params}
     if values and not dimension.choices:
         numbers = np.array(list(values.values()))

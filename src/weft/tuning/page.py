@@ -1,4 +1,4 @@
-"""A study as one page that opens offline, study.html."""
+"""The self-contained HTML page of a study, study.html."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from weft.tuning.results import PAGE, Study
 
 
 def write_page(study: Study) -> None:
-    """And the reports of the trials that it recommends; `weft report` writes that of any other."""
+    """Write the page, and the reports of the trials on the Pareto front. `weft report` writes those of other trials."""
     page = render_template(
         "weft.tuning", "study.html.j2", study=study, pictures=pictures, table=table, html_table=html_table
     )

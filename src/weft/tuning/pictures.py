@@ -1,4 +1,4 @@
-"""The pictures of a study: parallel coordinates, the history of the search, the Pareto front, curves, importances."""
+"""The charts of a study: parallel coordinates, search history, Pareto fronts, loss curves and importances."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from weft.tuning.results import Study, Trial
 from weft.tuning.space import Dimension, shown_value
 from weft.tuning.table import format_goal, format_params
 
-WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 1000, 340, 110, 60, 40, 30  # of parallel coordinates
-UNSET = -0.08  # the place below an axis, for a trial that has no such value
+WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 1000, 340, 110, 60, 40, 30  # of the parallel coordinates plot
+UNSET = -0.08  # the position below an axis for a trial that has no value on it
 
 
 class Coordinate(NamedTuple):
-    """A vertical axis. Places go from 0 at the bottom to 1."""
+    """A vertical axis. Positions run from 0 at the bottom to 1 at the top."""
 
     name: str
     ticks: Sequence[tuple[float, str]]
@@ -58,7 +58,7 @@ def _of_goal(goal: Goal, trials: Iterable[Trial]) -> Coordinate:
 
 
 def parallel_coordinates(study: Study) -> Markup:
-    """A line for each trial through its settings to its newest result; the best are drawn last."""
+    """Draw one line per trial through its settings and latest result. The best trials are drawn on top."""
     definition, front = study.definition, study.front
     axes = [*map(_of_dimension, definition.space), *(_of_goal(goal, study.searched) for goal in definition.goals)]
     xs = [round(LEFT + k * (WIDTH - LEFT - RIGHT) / (len(axes) - 1)) for k in range(len(axes))]
@@ -97,7 +97,7 @@ def history(study: Study) -> Markup:
 
 
 def pareto_fronts(study: Study) -> Markup:
-    """The first goal against each other one."""
+    """Plot the first goal against each of the other goals."""
     first, *others = (goal.metric for goal in study.definition.goals)
     front, charts = {trial.number for trial in study.front}, []
     for k, other in enumerate(others):
@@ -122,7 +122,7 @@ def curves(study: Study) -> Markup:
         for t in study.ranking[:NUM_COLOURS]
         if t.curve
     ]
-    lines[:2] = reversed(lines[:2])  # the second colour is the best trial's in every picture
+    lines[:2] = reversed(lines[:2])  # the best trial has the second color in every chart
     chart = Chart("training loss of the best trials", "step", lines)
     return line_chart("curves", chart, format_metric, noisy=True) if lines else Markup("")
 

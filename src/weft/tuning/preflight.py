@@ -1,4 +1,4 @@
-"""Before a study begins: whose options the searched settings are, whether their values are possible, and what the task measures."""
+"""Checks before a study starts: resolve each searched setting, validate its values, and find the task's metrics."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from weft.tuning.goals import BYTES, parse_goals
 from weft.tuning.halving import BRACKET
 from weft.tuning.space import Dimension, Params, Value, grid, option_types, shown_value, with_owner
 
-TRIES = 8  # combinations with other settings, before a value counts as impossible
+TRIES = 8  # combinations with other settings to try before a value is rejected
 
 
 def define(request: Request, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
-    """Raises ConfigError, TaskError or DataError for what no trial could do."""
+    """Build the study's definition. Raise ConfigError, TaskError or DataError for problems that would fail trials."""
     searched = next((each.choices for each in space if each.name == "pattern"), ())
     patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
     _check_patterns(request, patterns)
@@ -37,7 +37,7 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     _check_not_fixed(request, space)
     exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal
     exchanges = exchanges or any(each.owner == "pattern" or each.name == "partition" for each in space)
-    # Among a few candidates halving saves little, and may cost the one that ends best.
+    # With few candidates, halving saves little and may prune the one that would end best.
     halving = grid(space, BRACKET - 1) is None if request.halving is None else request.halving
     settings = {"workers": 2 if exchanges else 1} | request.settings
     request = msgspec.structs.replace(
@@ -70,7 +70,7 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
 
 
 def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
-    """Some combinations of extreme values, in which those of ``fixed`` take effect."""
+    """Yield a few combinations of extreme values in which the settings in ``fixed`` apply."""
     for number in range(max(TRIES, len(space[0].choices))):
         point, rest = dict[str, Value](), number
         for each in space:
@@ -82,7 +82,7 @@ def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
 
 
 def _check_values(definition: Definition, task_class: type | None, session: Session) -> None:
-    """Each choice and each end of a range must be possible with some values of the other settings."""
+    """Check that each choice and each end of a range is valid with some values of the other settings."""
     groups: list[list[TaskRef]] = []
     for dimension in definition.space:
         for value in dimension.extremes:
@@ -100,7 +100,7 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
 
 
 def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
-    """From the plan of the first point that has one."""
+    """Return the task's metrics, from the first point that can be planned."""
     errors: list[WeftError] = []
     for point in _points(definition.space, {}):
         try:
@@ -114,7 +114,7 @@ def count_gpus(session: Session) -> int:
     return int(call(session, Silent(), f"{__name__}:tell_gpus", {})["gpus"])
 
 
-# -- in temporary workers, since the launcher imports neither torch nor the task
+# -- These run in temporary workers, because the launcher imports neither torch nor the task.
 
 
 def tell_options(seat: ProcessHandle) -> None:

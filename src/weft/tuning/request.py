@@ -1,4 +1,4 @@
-"""From the arguments of ``weft.tune`` to the words of the command line, in which a study keeps them."""
+"""Conversion of the arguments of ``weft.tune`` to the command-line strings that a study stores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from weft.tuning.space import as_text
 
 
 def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str] | None, type | None]:
-    """Its name as `weft run` takes it, its options (None: left open), and its class unless it was given by name."""
+    """Return the task's name for `weft run`, its options, and its class.
+
+    The options are None if none were specified. The class is None if the task was given by name.
+    """
     if task is None:
         return "", flat_options(options) or None, None
     if isinstance(task, str):
@@ -38,7 +41,7 @@ def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    with contextlib.suppress(RuntimeError, ValueError):  # tensors and arrays have no single answer
+    with contextlib.suppress(RuntimeError, ValueError):  # comparing tensors or arrays has no single truth value
         if vars(one) == vars(other):
             return True
     return pickled(one) == pickled(other)
@@ -50,14 +53,14 @@ def _target_of(cls: type) -> str:
 
 
 def arguments_of(built: Any) -> dict[str, Any]:
-    """The arguments of its class that it has as attributes, where they are not the defaults."""
+    """Return the constructor arguments that ``built`` stores as attributes and that differ from their defaults."""
     defaults = {name: each.default for name, each in inspect.signature(type(built)).parameters.items()}
     own = {name: getattr(built, name, default) for name, default in defaults.items()}
     return {name: value for name, value in own.items() if repr(value) != repr(defaults[name])}
 
 
 def flat_options(options: Mapping[str, Any]) -> dict[str, str]:
-    """{"outer": {"kind": "diloco", "lr": 0.5}} -> {"outer": "diloco", "outer.lr": "0.5"}."""
+    """Flatten nested options: {"outer": {"kind": "diloco", "lr": 0.5}} -> {"outer": "diloco", "outer.lr": "0.5"}."""
     flat: dict[str, str] = {}
     for name, value in options.items():
         if dataclasses.is_dataclass(value):

@@ -1,4 +1,4 @@
-"""The cores and GPUs of this machine, and which of them trials have taken."""
+"""Allocation of this machine's cores and GPUs to trials."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ class Allocation(NamedTuple):
 
 
 def gpu_names(count: int) -> list[str]:
-    """As CUDA_VISIBLE_DEVICES has to name the ``count`` that this process sees."""
+    """Return the CUDA_VISIBLE_DEVICES ids of the ``count`` GPUs that this process sees."""
     return os.environ[VISIBLE].split(",")[:count] if VISIBLE in os.environ else [str(k) for k in range(count)]
 
 
 @dataclass(frozen=True)
 class Resources:
-    """``parallel``: so many trials at once, whatever they need; 0: as many as there is room for."""
+    """The cores and GPUs available to trials.
+
+    ``parallel`` fixes the number of concurrent trials, regardless of their needs. With 0, as many run as fit.
+    """
 
     cores: int
     gpus: Sequence[str] = ()
@@ -36,7 +39,7 @@ class Resources:
         return len(taken) >= self.parallel if self.parallel else sum(each.cores for each in taken) >= self.cores
 
     def allocate(self, config: Config, taken: Sequence[Allocation]) -> Allocation | None:
-        """None while there is no room. A trial that is larger than the machine has it alone."""
+        """Return an allocation, or None if the trial does not fit yet. A trial larger than the machine runs alone."""
         pattern = registry.build(config.pattern, config.pattern_options)
         cores = min(self.cores, config.threads * sum(role.count for role in pattern.roles(config.workers)))
         on_gpus = config.device != "cpu" and pattern.capabilities.supports_gpus and config.workers <= len(self.gpus)

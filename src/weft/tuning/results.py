@@ -1,4 +1,4 @@
-"""What a study has found: its trials, the best one, the Pareto front."""
+"""The results of a study: its trials, the best trial and the Pareto front."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ State = Literal["waiting", "running", "finished", "pruned", "failed"]
 
 
 class Result(msgspec.Struct, frozen=True):
-    """At a pause or at the end: the held-out metrics, and seconds and bytes until then. ``part``: of the run that is done."""
+    """A trial's result at a pause or at its end.
+
+    ``metrics`` holds the validation metrics, and the seconds and bytes so far. ``part`` is the fraction of the run
+    done.
+    """
 
     step: int
     metrics: dict[str, float]
@@ -29,8 +33,15 @@ class Result(msgspec.Struct, frozen=True):
 
 
 class Trial(msgspec.Struct, kw_only=True):
-    """``repeat_of``: the finalist that it repeats, with the seed that is ``repeat`` greater. ``killed``: how often it lost its launcher or a worker.
-    ``launcher``: host and process that ran it last. ``curve``: its training loss, in a few points."""
+    """One trial of a study.
+
+    Attributes:
+        curve: The training loss, downsampled to a few points.
+        repeat_of: The number of the finalist that this trial repeats with another seed, if any.
+        repeat: The offset of its seed from the study's seed.
+        killed: How many times its launcher or one of its workers was killed.
+        launcher: The process and host that last ran it.
+    """
 
     number: int
     params: Params
@@ -49,7 +60,7 @@ class Trial(msgspec.Struct, kw_only=True):
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The newest."""
+        """The metrics of the latest result."""
         return self.results[-1].metrics if self.results else {}
 
     @property
@@ -63,7 +74,12 @@ def trial_folder(study: Path, number: int) -> Path:
 
 @dataclass(frozen=True)
 class Study:
-    """``trials``: by their numbers. ``importance``: each setting's share in what decides the first goal; empty while there are too few trials to tell."""
+    """The result of ``weft.tune``.
+
+    Attributes:
+        trials: All trials, indexed by number.
+        importance: Each setting's relative influence on the first goal. It is empty if there are too few trials.
+    """
 
     definition: Definition
     trials: list[Trial]
@@ -72,19 +88,19 @@ class Study:
 
     @property
     def searched(self) -> list[Trial]:
-        """Without the repeats of finalists."""
+        """The trials of the search, without the repeats of finalists."""
         return [trial for trial in self.trials if trial.repeat_of is None]
 
     def repeats(self, trial: Trial) -> list[Trial]:
         return [each for each in self.trials if each.repeat_of == trial.number and each.ended]
 
     def over_seeds(self, trial: Trial, metric: str) -> list[float]:
-        """Its own result, and those of its repeats."""
+        """Return ``metric`` for the trial and for each of its finished repeats."""
         return [each.metrics[metric] for each in (trial, *self.repeats(trial)) if each.state == "finished"]
 
     @cached_property
     def finalists(self) -> dict[int, dict[str, float]]:
-        """By number, the best first: the trials that have finished with the most seeds, and their mean metrics."""
+        """The mean metrics of the trials that finished with the most seeds, by trial number and best first."""
         goals = self.definition.goals
         seeds = {t.number: len(self.over_seeds(t, goals[0].metric)) for t in self.searched if t.state == "finished"}
         most = [self.trials[number] for number, count in seeds.items() if count == max(seeds.values())]
@@ -96,24 +112,24 @@ class Study:
 
     @property
     def front(self) -> list[Trial]:
-        """The finished trials that no other beats in every goal, by the first goal."""
+        """The Pareto front of the finalists, best first by the first goal."""
         return [self.trials[number] for number in pareto_front(self.finalists, self.definition.goals)]
 
     @property
     def best(self) -> Trial | None:
-        """By the first goal; None while no trial has finished."""
+        """The best trial by the first goal, or None if no trial has finished."""
         return next(iter(self.front), None)
 
     @property
     def ranking(self) -> list[Trial]:
-        """The searched trials: those that came further first, and of these the better ones."""
+        """The searched trials, ordered by how far they got and then by their results."""
         order = ranked({t.number: t.metrics for t in self.searched if t.results}, self.definition.goals)
         order.sort(key=lambda n: (self.trials[n].state != "finished", -len(self.trials[n].results)))
         numbers = [*(t.number for t in self.front), *self.finalists, *order, *(t.number for t in self.searched)]
         return [self.trials[number] for number in dict.fromkeys(numbers)]
 
     def command(self, trial: Trial) -> str:
-        """The `weft run` command that trains it again."""
+        """Return the `weft run` command that reproduces the trial."""
         return self.definition.arguments(trial.params, trial.repeat).command()
 
     def run_dir(self, trial: Trial) -> Path:

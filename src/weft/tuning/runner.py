@@ -1,4 +1,4 @@
-"""Trains trials one after the other, each to its next pause, in a thread with a fork server that has imported torch once for all of them."""
+"""Execution of trials, each up to its next pause, on a fork server that imports torch only once."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ CURVE_POINTS = 24
 
 
 class Runner:
-    """Processes die with the thread that started them, so all of a fork server's life passes in one."""
+    """A thread that runs trials one at a time on its own fork server.
+
+    Child processes die with the thread that started them, so the fork server is only ever used from this thread.
+    """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "trials")
@@ -41,7 +44,10 @@ class Runner:
         self.gpus: tuple[str, ...] = ()
 
     def submit(self, work: Callable[[Session], T], gpus: tuple[str, ...] = ()) -> Future[T]:
-        """``gpus``: those that its processes see; none: as this process."""
+        """Schedule ``work`` on this thread.
+
+        Its processes see only ``gpus``, or the launcher's GPUs if that is empty.
+        """
         return self._thread.submit(lambda: work(self._open(gpus)))
 
     def _open(self, gpus: tuple[str, ...]) -> ProcessSession:
@@ -58,7 +64,7 @@ class Runner:
             self._session = None
 
     def abort(self) -> None:
-        """End its processes at once; the work under way then raises."""
+        """Kill the runner's processes immediately. The work in progress then raises."""
         if (session := self._session) is not None:
             session.abort()
 
@@ -74,7 +80,7 @@ class Outcome(NamedTuple):
 
 
 def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts, session: Session) -> Outcome:
-    """Begin the run in ``path``, or go on from its newest checkpoint, up to ``interrupts.pause_at``."""
+    """Start the run in ``path`` or resume it from its latest checkpoint, and train up to ``interrupts.pause_at``."""
     folder = RunFolder(path)
     with contextlib.suppress(Paused):
         if not RunFolder.holds_run(path):

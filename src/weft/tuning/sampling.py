@@ -1,6 +1,7 @@
-"""The next point to try, as Optuna's TPE proposes it from the trials so far.
+"""Sampling of the next trial with Optuna's TPE.
 
-It is asked in a study in memory. So a proposal reaches the shared study whole or not at all, and one that was tried before can be drawn again.
+The sampler works on an in-memory copy of the study. A proposal is therefore added to the shared study atomically, and a
+duplicate can be discarded and sampled again.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from weft.tuning.halving import BRACKET
 from weft.tuning.results import Trial
 from weft.tuning.space import Dimension, Params, Value, grid
 
-REDRAWS = 100  # at random, where TPE proposes what was tried
+REDRAWS = 100  # random samples to try if TPE proposes a duplicate
 
 
 def distribution(dimension: Dimension) -> BaseDistribution:
@@ -48,18 +49,18 @@ def frozen(
 
 
 def propose(definition: Definition, searched: Sequence[Trial]) -> Params:
-    """A space that has no more points than the study has trials is gone through in order."""
+    """Return the next point to try. A space with no more points than trials is searched as a grid."""
     tried = [trial.params for trial in searched]
     if (points := grid(definition.space, definition.trials)) is not None:
         return next(point for point in points if point not in tried)
     seed = key_int(definition.seed, "propose", len(searched)) % 2**32
     sampler = optuna.samplers.TPESampler(seed=seed, n_startup_trials=BRACKET // 2)
     study = optuna.create_study(sampler=sampler, directions=directions(definition.goals))
-    for trial in searched if len(searched) >= BRACKET else ():  # the first bracket is drawn at random
+    for trial in searched if len(searched) >= BRACKET else ():  # the first bracket is sampled at random
         if trial.state == "finished":
             values = [trial.metrics[goal.metric] for goal in definition.goals]
             study.add_trial(frozen(trial, definition, TrialState.COMPLETE, values))
-        else:  # TPE ignores failed trials, and would go on to propose rates that diverge; pruned ones it avoids
+        else:  # Report failed trials as pruned. TPE ignores failed ones and would keep proposing values that diverge.
             is_known = trial.ended or trial.results
             study.add_trial(frozen(trial, definition, TrialState.PRUNED if is_known else TrialState.RUNNING))
     for redraw in range(REDRAWS):
@@ -79,5 +80,5 @@ def _draw(asked: optuna.Trial, dimension: Dimension) -> Value:
         return asked.suggest_categorical(name, dimension.choices)
     if dimension.integer:
         return asked.suggest_int(name, int(low), int(high), log=log)
-    digits = 4 + max(0, int(math.log10(max(abs(low), abs(high)) / (high - low))))  # for commands that people can read
+    digits = 4 + max(0, int(math.log10(max(abs(low), abs(high)) / (high - low))))  # keeps printed commands readable
     return min(high, max(low, float(f"{asked.suggest_float(name, low, high, log=log):.{digits}g}")))

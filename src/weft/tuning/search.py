@@ -1,6 +1,7 @@
-"""One launcher's part in a study: record what has ended, take over what was abandoned, start what there is room for, and wait.
+"""A launcher's scheduling loop: record ended trials, take over abandoned ones, and start as many as fit.
 
-Each turn reads the shared study and decides under its lock. Launchers know nothing else of each other.
+Each iteration reads the shared study and makes its decisions under the study's lock. Launchers coordinate only through
+the study and its folder.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ from weft.tuning.watcher import Watcher
 from weft.utils.shell_commands import weft_command
 
 TURN_S = 0.5
-MOST_KILLS = 3  # of a trial's workers, after which it has failed: it may be what runs out of memory
-HOPELESS = 6  # trials that fail, with no result of any
-SILENCE_S = 900.0  # of the trials of other launchers, while this one has nothing to do but to wait for them
+MOST_KILLS = 3  # a trial that is killed more often than this fails, since it may be running out of memory
+HOPELESS = 6  # the search stops after this many failures if no trial has a result
+SILENCE_S = 900.0  # timeout for other launchers' trials to show activity, while this launcher only waits for them
 
 
 @dataclass
@@ -59,7 +60,7 @@ class Running:
 
 
 class Search:
-    """``runners``: those that exist; more are added as they are needed, and the caller closes all."""
+    """The scheduler of one launcher. It appends to ``runners`` as needed, and the caller closes them all."""
 
     def __init__(
         self, storage: Storage, task_class: type | None, resources: Resources, runners: list[Runner], watcher: Watcher
@@ -69,13 +70,13 @@ class Search:
         self.running: dict[int, Running] = {}
         self.progress: dict[int, float] = {}
         self.warnings: list[str] = []
-        self.error: WeftError | None = None  # for which the search stops, when its trials have saved
+        self.error: WeftError | None = None  # raised once the running trials have saved their checkpoints
         self._sign_of_life: tuple[object, float] = (None, 0.0)
         self._read()
-        self._failed_before = sum(trial.state == "failed" for trial in self.trials)  # the cause may be gone
+        self._failed_before = sum(trial.state == "failed" for trial in self.trials)  # their cause may be fixed by now
 
     def run(self, interrupts: Interrupts) -> None:
-        """Until all trials of the study have ended, whoever runs them."""
+        """Run until all trials of the study have ended, including those of other launchers."""
         try:
             while self._turn(interrupts.count):
                 futures = [each.future for each in self.running.values()]
@@ -89,7 +90,7 @@ class Search:
             raise self.error
 
     def _turn(self, signals: int) -> bool:
-        """False: nothing is left to wait for."""
+        """Run one scheduling iteration. Return False when there is nothing left to wait for."""
         if signals > 1:
             raise Interrupted("stopped at once; what trials did after their newest checkpoints is lost.")
         if signals and self.error is None:
@@ -127,7 +128,7 @@ class Search:
         if trial.ended:
             self.watcher.on_end(trial)
 
-    # -- what has ended
+    # -- ended trials
 
     def _record(self, trial: Trial, future: Future[Outcome]) -> None:
         trial.state = "waiting"
@@ -179,7 +180,7 @@ class Search:
                 self._save(trial)
 
     def _replace(self, failed: Trial) -> None:
-        """Pruned trials of its bracket go on after all, if it had taken their place."""
+        """Revive the trials in the bracket that were pruned only because the ``failed`` trial ranked above them."""
         searched, untold = self._searched, self.storage.untold()
         for trial in halving.bracket_of(failed, searched):
             may_go_on = trial.state == "pruned" and trial.number in untold
@@ -188,21 +189,25 @@ class Search:
                 self._save(trial)
 
     def _tell_ended(self) -> None:
-        """What Optuna is told is final: so it hears of a pruned trial when no other of its bracket can fail any more."""
+        """Report ended trials to Optuna.
+
+        Optuna's states are final, and a failure can revive a pruned trial. That one is reported once its bracket has
+        ended.
+        """
         for trial in (self.trials[number] for number in self.storage.untold()):
             deciding = halving.bracket_of(trial, self._searched) if trial.state == "pruned" else [trial]
             if all(each.ended for each in deciding):
                 self.storage.tell(trial, self.definition)
 
-    # -- what begins
+    # -- starting trials
 
     def _start_more(self) -> None:
-        """In order: a large trial that has to wait is not overtaken by small ones for ever."""
+        """Start trials strictly in order, so that small trials cannot starve a large one."""
         candidates = self._candidates()
         while self.error is None and not self.resources.is_full(taken := [r.allocation for r in self.running.values()]):
             if self._is_hopeless():
                 if self._one_trains():
-                    break  # its end decides
+                    break  # wait for its outcome before giving up
                 self.error = common_failure(self.trials, self.storage.shown, self.total)
             elif (trial := next(candidates, None)) is None or not self._start(trial, taken):
                 break
@@ -212,11 +217,14 @@ class Search:
         return failed >= HOPELESS and not any(trial.results for trial in self.trials)
 
     def _one_trains(self) -> bool:
-        """Trials that diverge end sooner than those that learn: is one still at work that began before the failed ones?"""
+        """Return True if one of the first trials is still running.
+
+        Diverging trials end sooner than those that learn.
+        """
         return any(trial.state == "running" for trial in self.trials[: self._failed_before + HOPELESS])
 
     def _candidates(self) -> Iterator[Trial]:
-        """Trials that may go on; then new ones, each added to the study as it is asked for."""
+        """Yield the trials that can continue, and then new ones. A new trial is added to the study as it is yielded."""
         yield from self._waiting("run")
         while len(searched := self._searched) < self.total:
             yield self._add(Trial(number=len(self.trials), params=propose(self.definition, searched)))
@@ -229,10 +237,10 @@ class Search:
         return trial
 
     def _start(self, trial: Trial, taken: Sequence[Allocation]) -> bool:
-        """False: there is no room for it yet."""
+        """Start the trial, or record that it is invalid. Return False if it cannot start yet."""
         try:
             config = self.definition.arguments(trial.params, trial.repeat).config(self.task_class)
-        except ConfigError as error:  # values that do not go together
+        except ConfigError as error:  # an incompatible combination of values
             self._record_error(trial, error)
             self._save(trial)
             return True
@@ -255,7 +263,7 @@ class Search:
         return max((each for each in self.runners if each not in busy), key=lambda each: each.gpus == allocation.gpus)
 
     def _wait_for_others(self) -> None:
-        """As long as their trials write events."""
+        """Sleep for one iteration. Raise DeadlineExceeded if other launchers' trials have stopped writing events."""
         running = [trial for trial in self.trials if trial.state == "running"]
         sizes = dict.fromkeys((trial.number for trial in running), 0)
         for number in sizes:
@@ -271,7 +279,7 @@ class Search:
 
 
 def common_failure(trials: Sequence[Trial], study: str, total: int) -> MemberFailed:
-    """For a study of which no trial has come to a result."""
+    """Return the error for a study in which no trial has finished. It names the most common cause."""
     failures = [trial.failure for trial in trials if trial.failure]
     ((kind, count),) = Counter(map(kind_of, failures)).most_common(1)
     cause = next(failure for failure in failures if kind_of(failure) == kind)

@@ -1,4 +1,4 @@
-"""The search space: which settings vary, over which values, and whose options they are."""
+"""The search space: the settings to search, their values, and whether each belongs to the task, pattern or run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe, parse_literal, split_items
 from weft.utils.safe_text import hide_option
 
-Value = Any  # text, a number, a bool or None
+Value = Any  # a string, a number, a bool or None
 Params = dict[str, Value]
 Owner = Literal["task", "pattern", "run"]
 
@@ -27,7 +27,10 @@ FORMS = "write LOW..HIGH, LOW..HIGH:log or A,B,C"
 
 
 class Dimension(msgspec.Struct, frozen=True, kw_only=True):
-    """One setting that is searched: ``choices``, or else a range. ``patterns``: of a pattern's option, those under which it is drawn."""
+    """One searched setting, with either ``choices`` or a range.
+
+    For a pattern option, ``patterns`` lists the patterns that have it. It is sampled only under those.
+    """
 
     name: str
     owner: Owner = "run"
@@ -43,12 +46,12 @@ class Dimension(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def option(self) -> str:
-        """Its name as its owner knows it."""
+        """The name without its owner prefix, such as "task."."""
         return self.name.removeprefix(f"{self.owner}.")
 
     @property
     def extremes(self) -> Sequence[Value]:
-        """Each choice, or both ends."""
+        """All choices, or both ends of the range."""
         return self.choices or [int(end) if self.integer else end for end in (self.low, self.high)]
 
     def applies_to(self, params: Mapping[str, Value]) -> bool:
@@ -56,7 +59,7 @@ class Dimension(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def as_text(value: Any) -> str:
-    """A value as the command line has it."""
+    """Format a value in command-line syntax."""
     if isinstance(value, list | tuple):
         return f"[{','.join(map(as_text, value))}]"
     return str(value).lower() if value is None or isinstance(value, bool) else str(value)
@@ -68,7 +71,7 @@ def shown_value(name: str, value: Any) -> str:
 
 
 def split_assignments(texts: Iterable[str]) -> dict[str, str]:
-    """["lr=0.1..1"] -> {"lr": "0.1..1"}."""
+    """Split `--space` arguments into a dict: ["lr=0.1..1"] -> {"lr": "0.1..1"}."""
     space: dict[str, str] = {}
     for name, _, values in (text.partition("=") for text in texts):
         if name in space:
@@ -78,7 +81,7 @@ def split_assignments(texts: Iterable[str]) -> dict[str, str]:
 
 
 def parse_dimension(name: str, values: Any) -> Dimension:
-    """``values``: text as on the command line, a list of choices, or a tuple (low, high) or (low, high, "log")."""
+    """Parse a command-line string, a list of choices, or a tuple (low, high) or (low, high, "log")."""
     if isinstance(values, tuple):
         if len(values) < 2 or values[2:] not in ((), ("log",)):
             raise ConfigError(
@@ -126,7 +129,7 @@ def _parse_range(name: str, text: str) -> Dimension:
 
 
 def option_types(cls: type) -> dict[str, str]:
-    """The options of a task or pattern, also nested ones such as ``outer.lr``, with the names of their types."""
+    """Return the type name of each option of a task or pattern, including nested options such as ``outer.lr``."""
     types = {option.name: option.type for option in describe(cls)}
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         if dataclasses.is_dataclass(field.default):
@@ -135,7 +138,10 @@ def option_types(cls: type) -> dict[str, str]:
 
 
 def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Collection[str]) -> Dimension:
-    """Find whose option it is. ``of_task``: see ``option_types``; ``patterns``: those that trials may have."""
+    """Resolve whether the setting belongs to the task, the pattern or the run, and convert its values to its type.
+
+    ``of_task`` comes from ``option_types``. ``patterns`` lists the patterns that trials may use.
+    """
     name, by_pattern = dimension.name, {each: option_types(cls) for each, cls in PATTERNS.items()}
     of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
     known: dict[Owner, Mapping[str, str]] = {"task": of_task, "pattern": of_patterns, "run": OF_RUN}
@@ -157,7 +163,7 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
 
 
 def _typed(text: str, kinds: Collection[str]) -> Value:
-    """A choice as a number, a bool or None, where its option takes such. Whether it is possible is for its owner to say."""
+    """Convert a choice to a number, a bool or None if the option's type allows it. The owner validates the value."""
     if text.lower() == "none" and "none" in kinds:
         return None
     if "Any" in kinds or "object" in kinds:
@@ -185,7 +191,7 @@ def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) ->
 
 
 def _is_integer(dimension: Dimension, kind: str) -> bool:
-    """The option's type decides, not how the ends were written: momentum=0..1 is no choice of two."""
+    """Return True for an integer range. The option's type decides, so momentum=0..1 is a float range."""
     if dimension.choices or "Any" in kind:
         return dimension.integer
     if "float" in kind.split("|"):
@@ -199,7 +205,10 @@ def _is_integer(dimension: Dimension, kind: str) -> bool:
 
 
 def grid(space: Iterable[Dimension], most: int) -> list[Params] | None:
-    """Every point of the space; None if there are more than ``most``. The pattern is its first dimension, if it is one."""
+    """Return every point of the space, or None if there are more than ``most``.
+
+    If the pattern is searched, it must be the first dimension.
+    """
 
     def extended(points: list[Params], dimension: Dimension) -> Iterator[Params]:
         values: Sequence[Value] = dimension.choices or range(int(dimension.low), int(dimension.high) + 1)

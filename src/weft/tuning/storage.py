@@ -1,6 +1,7 @@
-"""The study that launchers share: Optuna's journal file or database has the trials, and file locks say who runs which.
+"""The storage that launchers share. An Optuna journal or database holds the trials, and file locks mark who runs them.
 
-A lock goes with its process. So a trial that is marked as running and is not locked has lost its launcher, and no heartbeat is needed to tell.
+A lock is released when its process dies. A running trial without a lock has therefore lost its launcher, and no
+heartbeat is needed to detect that.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from weft.tuning.sampling import directions, frozen
 T = TypeVar("T")
 
 JOURNAL, LOCKS = "study.journal", ".locks"
-KEY = "weft"  # of our attributes in Optuna's study and trials, and the study's name unless a URL gives one
+KEY = "weft"  # the key of Weft's user attributes in Optuna, and the default study name
 LOCK_S = 120.0
 STATES = {"finished": TrialState.COMPLETE, "pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
 
@@ -45,7 +46,10 @@ def _convert(saved: Any, kind: type[T]) -> T:
 
 
 class _JournalGuard(JournalFileOpenLock):
-    """Whoever writes has the study's lock already; Optuna's own would outlive a killed launcher by 30 s. What is left to do is to remove that one's half line."""
+    """A replacement for Optuna's journal lock that only removes a partial line left by a killed launcher.
+
+    Writers already hold the study's lock, and Optuna's lock would outlive a killed launcher by 30 s.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -60,7 +64,10 @@ class _JournalGuard(JournalFileOpenLock):
 
 
 class Storage:
-    """``url``: of a database, with #NAME after it where that holds several studies; empty: the journal in ``folder``. Write only within ``locked``."""
+    """A study in a database or, if ``url`` is empty, in a journal file in ``folder``.
+
+    ``url`` may end in #NAME to select one of several studies. Write only inside ``locked``.
+    """
 
     def __init__(self, folder: Path, url: str = "") -> None:
         self.folder, self.url = folder, url
@@ -72,7 +79,7 @@ class Storage:
     # -- reading
 
     def definition(self) -> Definition | None:
-        """None: there is no such study yet."""
+        """Return the study's definition, or None if the study does not exist yet."""
         if not self.url and not (self.folder / JOURNAL).exists():
             return None
         with self._explained():
@@ -94,7 +101,7 @@ class Storage:
             return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
     def untold(self) -> set[int]:
-        """The trials that can still change: Optuna has not been told of their end."""
+        """Return the numbers of the trials that can still change, because Optuna has no final state for them."""
         with self._explained():
             return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
 
@@ -102,7 +109,7 @@ class Storage:
 
     def define(self, definition: Definition) -> None:
         with self._explained():
-            with suppress(DuplicatedStudyError):  # it gets more trials or seeds
+            with suppress(DuplicatedStudyError):  # an existing study is getting more trials or seeds
                 optuna.create_study(
                     storage=self._connect(), study_name=self._name, directions=directions(definition.goals)
                 )
@@ -146,7 +153,7 @@ class Storage:
             yield
 
     def claim(self, what: int | str) -> IO[Any] | None:
-        """The lock of a trial, held until the file is closed; None if somebody has it."""
+        """Lock a trial or the study until the returned file is closed. Return None if it is already locked."""
         with self._explained():
             (self.folder / LOCKS).mkdir(parents=True, exist_ok=True)
             file = (self.folder / LOCKS / str(what)).open("a")
@@ -170,7 +177,7 @@ class Storage:
         elif self._backend is None:
             path = self.folder / JOURNAL
             journal = JournalFileBackend(str(path), _JournalGuard(path))
-            with path.open("rb") as file:  # Optuna passes over a last line that it cannot read, also the only one
+            with path.open("rb") as file:  # Optuna skips an unreadable last line, even if it is the only one
                 if file.peek(1)[:1] not in (b"", b"{"):
                     raise ValueError("it is no journal")
                 if any(map(is_too_deep, file)):
@@ -187,10 +194,11 @@ class Storage:
         except OSError as error:
             cure = cure_of(error) or "It needs a file system with locks (flock)"
             raise RunFolderError(f"cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
-        except Exception as error:  # each database driver has errors of its own, and a damaged journal may cause any
+        # each database driver has its own exceptions, and a damaged journal can raise anything
+        except Exception as error:
             cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
             why = self._database.redact(f"{type(cause).__name__}: {cause}").splitlines()[0]
-            if isinstance(error, RecursionError):  # Optuna decodes what a database holds before Weft can check it
+            if isinstance(error, RecursionError):  # Optuna decodes a database's JSON before Weft can check its depth
                 why = TOO_DEEP
             if self.url:
                 raise ConfigError(

@@ -1,4 +1,4 @@
-"""A study in words and rows, for the terminal and the page alike."""
+"""The text and table rows of a study, shared by the terminal and the HTML page."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def columns(study: Study) -> list[str]:
 
 
 def rows(study: Study) -> list[list[str]]:
-    """In the order of ``study.ranking``."""
+    """Return the table rows in the order of ``study.ranking``."""
     front, goals = {trial.number for trial in study.front}, study.definition.goals
     return [
         [
@@ -57,7 +57,7 @@ def _with_spread(study: Study, trial: Trial, metric: str) -> str:
 
 
 def remarks(study: Study) -> list[str]:
-    """Why trials failed, each cause once; and whether the best one is better than the next by more than noise."""
+    """Return a line per cause of failure, and one on whether the best trial's lead exceeds the noise."""
     failed: dict[str, list[Trial]] = {}
     for trial in study.trials:
         if trial.failure:
@@ -78,7 +78,7 @@ def remarks(study: Study) -> list[str]:
 
 
 def winners(study: Study) -> list[tuple[str, str]]:
-    """For the best trial, or each of the Pareto front: what it came to, and the command that does so again."""
+    """Return a summary and the command to reproduce it for the best trial, or for each trial on the Pareto front."""
     goals = study.definition.goals
     label = "best" if len(goals) == 1 else "on the Pareto front"
     seed = f" with seed {study.definition.seed}" if study.definition.seeds > 1 else ""

@@ -1,4 +1,4 @@
-"""A study in the terminal: a line for each trial as it ends, and at last the table and the command to take."""
+"""Terminal output of a study: a line per ended trial, then the results table and the best trial's command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from weft.tuning.importance import importance_caveat
 from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.watcher import Watcher
 
-MOST_ROWS = 12  # after a search; --show has all
+MOST_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
@@ -57,7 +57,7 @@ class Live(Watcher):
         self._say(f"trial {trial.number}: {why}; it goes on from its newest checkpoint")
 
     def show(self, study: Study, whole: bool) -> None:
-        """The last line is a command."""
+        """Print the results. The last line is the command that reproduces a winning trial."""
         heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), "train loss")]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
         rows, front = list(zip(study.ranking, table.rows(study))), study.front
@@ -65,7 +65,7 @@ class Live(Watcher):
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
             shown.add_row(*map(Text, [*row, curve]), style="bold green" if trial in front else "")
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
-        self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # no number is cut in two
+        self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:
             self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
         if study.importance:

@@ -1,4 +1,4 @@
-"""Who hears of a study while it goes on."""
+"""Progress callbacks of a study."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weft.utils.safe_text import sanitize
 
 
 class Watcher:
-    """This one shows nothing but what runs warn of, each once, by Python's own warnings."""
+    """The base class for callbacks. It only issues each of the runs' warnings once, as a Python warning."""
 
     _warned = 0
 
@@ -19,7 +19,11 @@ class Watcher:
         pass
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
-        """About twice a second. ``running``: by trial of this launcher, the part of its steps that is done; ``warned``: all warnings so far."""
+        """Called about twice per second.
+
+        ``running`` maps this launcher's trials to the fraction of their steps done. ``warned`` holds all warnings so
+        far.
+        """
         for text in warned[self._warned :]:
             self._warned += 1
             self.on_warning(text)
@@ -28,7 +32,7 @@ class Watcher:
         warnings.warn(sanitize(text), stacklevel=2)
 
     def on_end(self, trial: Trial) -> None:
-        """It has finished, was pruned, or has failed."""
+        """Called when a trial has finished, was pruned, or has failed."""
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        """It will go on from its checkpoint."""
+        """Called when a trial lost a process and will resume from its checkpoint."""

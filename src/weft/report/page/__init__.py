@@ -1,1 +1,1 @@
-"""The sections of the HTML report: a module for each, with a function that returns the section's HTML."""
+"""The sections of the HTML report. Each module has a function that returns the HTML of one section."""

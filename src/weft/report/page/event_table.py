@@ -1,4 +1,4 @@
-"""The section "What happened": a table of events, and the traceback of what ended the run."""
+"""The "Events" section: a table of events, and the traceback of the failure that ended the run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.report.html_elements import html_table, note
 from weft.utils.tracebacks import for_user
 
 MAX_EVENTS = 300
-ROUTINE = ("saved", "started")  # left out first where there are too many events
+ROUTINE = ("saved", "started")  # omitted first if there are too many events
 
 
 def event_table(history: History) -> Markup:
@@ -29,7 +29,10 @@ def event_table(history: History) -> Markup:
 
 
 def _select(marks: Sequence[Mark]) -> list[Mark]:
-    """At most MAX_EVENTS in order of time: the newest, and of the routine ones the first and the last that fit."""
+    """Select at most MAX_EVENTS, in time order.
+
+    The newest non-routine events take priority. The first and last routine events fill the remaining rows.
+    """
     others = [m for m in marks if m.kind not in ROUTINE]
     routine = [m for m in marks if m.kind in ROUTINE]
     room = max(0, MAX_EVENTS - len(others))

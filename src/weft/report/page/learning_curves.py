@@ -1,4 +1,4 @@
-"""The section "Learning": training loss, held-out metrics and what a script has logged, by step."""
+"""The "Learning curves" section: training loss, validation metrics and a script's logged values, by step."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def learning_curves(history: History) -> Markup:
 
 
 def _logged(history: History) -> Markup:
-    """A chart for each name, and a table of those that were logged once."""
+    """Return a chart for each logged name, and a table of the names that were logged only once."""
     charts, once = Markup(""), []
     for number, (name, logged) in enumerate(history.logged.items()):
         if len(logged.steps) > 1:
@@ -33,7 +33,7 @@ def _logged(history: History) -> Markup:
 
 
 def _loss_chart(history: History) -> Markup:
-    """Training and held-out loss; what a restart or resume took back is faint."""
+    """Plot the training and validation loss. Steps that a restart or resume rolled back are drawn faintly."""
     loss, held_out = history.loss, history.evals.get("loss")
     lines = [Line("training", loss.steps, loss.values)] if loss.steps else []
     if held_out and held_out.steps:
@@ -54,7 +54,7 @@ def _metric_charts(history: History) -> Markup:
 
 
 def _metrics_measured_once(history: History) -> Markup:
-    """A table, as a curve of one point shows nothing."""
+    """Return a table of the metrics that have only one value, which is too few for a curve."""
     rows = [
         (name, format_metric(metric.values[0]))
         for name, metric in history.evals.items()

@@ -18,7 +18,7 @@ from weft.report.html_elements import html_table
 
 
 def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Section]:
-    """What the pattern reports; one sentence if this version of Weft does not know the pattern or refuses its options."""
+    """Return the pattern's sections, or a notice if this version of Weft does not know the pattern or its options."""
     try:
         pattern = registry.build(config.pattern, config.pattern_options)
     except WeftError as error:
@@ -27,7 +27,7 @@ def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Sectio
 
 
 def render_section(section: Section, key: str) -> Markup:
-    """``key`` begins the ids of its charts."""
+    """Render a pattern's section. ``key`` is the prefix for the ids of its charts."""
     body = Markup("<p>{}</p>").format(section.text) if section.text else Markup("")
     for drawing in section.drawings:
         data = base64.b64encode(drawing.svg.encode()).decode()

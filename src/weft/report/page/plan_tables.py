@@ -1,4 +1,4 @@
-"""The section "The plan": what the run was to do, and its predicted memory beside what was measured."""
+"""The "Plan" section: the run's plan, and its predicted and measured memory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MEMORY_NOTE = (
 
 
 def plan_tables(plan: Plan | None, members: Mapping[Who, Member]) -> Markup:
-    """``members``: what was measured of each process."""
+    """Render the plan. ``members`` holds the measurements of each process."""
     if plan is None:
         return note("The run ended before its plan was made.")
     return _answers(plan) + _roles(plan) + _memory(plan, members) + note(MEMORY_NOTE)
@@ -62,7 +62,7 @@ def _predicted_memory(planned: MemberPlan) -> tuple[str, str, str]:
 
 
 def _measured_memory(member: Member | None) -> tuple[str, str, str]:
-    """At the peak of a step, between steps, and of the whole process; empty where nothing was measured."""
+    """Return the memory at the peak of a step, between steps, and at the process's peak. Unmeasured ones are empty."""
     if member is None:
         return "", "", ""
     in_step, between = (

@@ -1,4 +1,4 @@
-"""The section "Processor and memory": what each process used, over time and at its peak."""
+"""The "CPU and memory" section: each process's resource usage over time and at its peak."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.report.history import Member, Who
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
 
-#: What is measured: its key in a "usage" event, the title of its chart, and how a value is written.
+#: For each chart: the key in a "usage" event, the title, and the value formatter.
 CHARTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
     ("cpu_percent", "Processor (100 % is one core)", "{:.0f} %".format),
     ("rss_bytes", "Memory (resident)", format_bytes),
@@ -44,7 +44,7 @@ def resource_usage(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
 
 
 def _by_process(members: Mapping[Who, Member]) -> list[ProcessUsage]:
-    """The samples of each process; workers that are threads of one process are together."""
+    """Group the samples by process. Workers that are threads of one process are merged."""
     found: dict[Any, tuple[list[Who], list[Sample]]] = {}
     for who, member in members.items():
         pids = frozenset(values["pid"] for _, values in member.usage)
@@ -65,7 +65,7 @@ def _table(processes: Sequence[ProcessUsage]) -> Markup:
 
 
 def _row(process: ProcessUsage) -> tuple[str, ...]:
-    cpu = [values["cpu_percent"] for _, values in process.samples[1:]]  # the first has no time behind it to be busy in
+    cpu = [values["cpu_percent"] for _, values in process.samples[1:]]  # the first sample covers no interval
     memory = [values["rss_bytes"] for _, values in process.samples]
     return (
         process.label,
@@ -77,14 +77,14 @@ def _row(process: ProcessUsage) -> tuple[str, ...]:
 
 
 def _gpu_peak(process: ProcessUsage) -> str:
-    """Empty for a process without a GPU."""
+    """Return the peak GPU memory as text, or an empty string for a process without a GPU."""
     if not any("gpu_bytes" in values for _, values in process.samples):
         return ""
     return format_bytes(max(values.get("peak_gpu_bytes", 0) for _, values in process.samples))
 
 
 def _line(process: ProcessUsage, key: str) -> Line:
-    """A gap where another process took over; the first sample of each has no time behind it to be busy in."""
+    """Return the line for ``key``, with a gap at each restart. A new process's first CPU sample covers no interval."""
     xs: list[float] = []
     ys: list[float] = []
     pid = None

@@ -1,4 +1,4 @@
-"""The section "Where time went": how long each process computed, communicated, waited and read data."""
+"""The "Time breakdown" section: how long each process spent computing, communicating, waiting and loading data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.report.page.timeline import Timeline
 from weft.report.summary import SHARES
 
 MAX_CHARTS = 16
-OTHER = "other"  # evaluating, saving and starting, which no share covers
+OTHER = "other"  # startup, evaluation and checkpointing
 EXPLANATION = Markup(
     "<p>Compute is forward, backward and the optimizer; communication is moving and adding up; waiting is for "
     "others to come to an exchange: who waits least is who the others wait for. Other is starting, evaluating and saving: over time, what is left blank.</p>"
@@ -23,7 +23,7 @@ EXPLANATION = Markup(
 
 
 def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
-    """Bars and a table of the whole run, and an area chart over time for each of the first processes."""
+    """Return bars and a table for the whole run, and a chart over time for the first ``MAX_CHARTS`` processes."""
     reporting = {who: member for who, member in members.items() if member.ticks}
     if not reporting:
         return note("No process has reported its times yet.")
@@ -44,7 +44,7 @@ def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
 
 
 def _shares(member: Member, run_seconds: float) -> dict[str, float]:
-    """Shares of the time since the process first reported; what it did not report is other."""
+    """Return each activity's fraction of the time since the process began training. The remainder is "other"."""
     seconds = {name: member.total(name) for name in SHARES}
     whole = max(run_seconds - member.ticks[0].begin, sum(seconds.values())) or 1.0
     shares = {name: s / whole for name, s in seconds.items()}
@@ -74,9 +74,9 @@ def _charts_over_time(members: Mapping[Who, Member], timeline: Timeline) -> Mark
 
 
 def _shares_over_time(member: Member, timeline: Timeline) -> dict[str, list[float]]:
-    """For each share, its part of every interval."""
+    """Return each activity's fraction of every interval."""
     parts = {name: timeline.rates((t.begin, t.end, t.seconds[name]) for t in member.ticks) for name in SHARES}
-    for k in range(timeline.num_intervals):  # clocks of a tick's ends and of its parts differ by a little
+    for k in range(timeline.num_intervals):  # clock differences can push the total slightly above 1
         if (whole := sum(shares[k] for shares in parts.values())) > 1:
             for shares in parts.values():
                 shares[k] /= whole

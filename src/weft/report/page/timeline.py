@@ -1,4 +1,4 @@
-"""The charts over time: all share one axis, with the same events marked on it."""
+"""The time axis and event markers that all charts over time share."""
 
 from __future__ import annotations
 
@@ -12,45 +12,45 @@ from weft.report.charts import GLYPHS, line_chart
 from weft.report.history import History, spread
 
 MAX_INTERVALS = 100
-INTERVAL_S = 0.5  # processes report their time a few times a second
-MAX_LINES = 8  # of more, a chart shows the least, the median and the greatest
+INTERVAL_S = 0.5  # processes report their timings a few times per second
+MAX_LINES = 8  # with more lines, a chart shows only their minimum, median and maximum
 
 
 class Timeline:
-    """The time that a run was at work, in equal intervals, and the events to mark on it."""
+    """The active time of a run, divided into equal intervals, and the events to mark on it."""
 
     def __init__(self, history: History) -> None:
         self.seconds = history.seconds
-        self.length = history.seconds or 1.0  # of the axis, which cannot be empty
+        self.length = history.seconds or 1.0  # an axis cannot have zero length
         self.num_intervals = max(1, min(MAX_INTERVALS, int(history.seconds / INTERVAL_S)))
         self.marks = [m for m in history.marks if m.kind in GLYPHS and m.kind != "finished"]
 
     def rates(self, amounts: Iterable[tuple[float, float, float]]) -> list[float]:
-        """The amount per second in each interval, from (begin, end, amount)."""
+        """Convert (begin, end, amount) triples to the amount per second in each interval."""
         width = self.length / self.num_intervals
         return [amount / width for amount in spread(amounts, self.length, self.num_intervals)]
 
     def rate_line(self, label: str, amounts: Iterable[tuple[float, float, float]]) -> Line:
-        """The same as a curve that is level within each interval."""
+        """Return the ``rates`` as a line that is constant within each interval."""
         width = self.length / self.num_intervals
         edges = [k * width for k in range(self.num_intervals + 1)]
         xs = [x for k in range(self.num_intervals) for x in edges[k : k + 2]]
         return Line(label, xs, [rate for rate in self.rates(amounts) for _ in (0, 1)])
 
     def chart(self, key: str, title: str, lines: list[Line], text: Callable[[float], str]) -> Markup:
-        """A chart of amounts, one line for each process; ``text`` formats an amount."""
+        """Render a chart with one line per process. ``text`` formats the y values."""
         chart = Chart(title, "", summarise_lines(lines), from_zero=True)
         return line_chart(key, chart, text, seconds=self.length, marks=self.marks)
 
     def mark_legend(self) -> Markup:
-        """What the glyphs on the axis mean."""
+        """Render the legend of the event markers."""
         kinds = [kind for kind in GLYPHS if any(m.kind == kind for m in self.marks)]
         items = Markup("").join(Markup('<li><b class="{}">{}</b> {}</li>').format(k, GLYPHS[k], k) for k in kinds)
         return Markup('<ul class="legend">{}</ul>').format(items) if kinds else Markup("")
 
 
 def summarise_lines(lines: list[Line]) -> list[Line]:
-    """Too many to tell apart become the least, the median and the greatest, each over equal intervals of x."""
+    """Replace more than ``MAX_LINES`` lines with their maximum, median and minimum over equal intervals of x."""
     if len(lines) <= MAX_LINES:
         return lines
     xs = [x for line in lines for x in line.xs]

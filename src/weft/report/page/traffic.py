@@ -1,4 +1,4 @@
-"""The section "What travelled": bytes sent over time, by link and by process."""
+"""The "Communication" section: bytes sent over time, by link and by process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.report.page.timeline import Timeline
 
 
 def traffic(members: Mapping[Who, Member], links: Sequence[LinkPlan], timeline: Timeline) -> Markup:
-    """``links``: those that were planned, to compare with what was measured."""
+    """Render the measured traffic, and compare it with the planned ``links``."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
     if not any(member.num_bytes for member in labelled.values()):
         return note("Nothing travelled between processes.")

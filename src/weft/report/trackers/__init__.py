@@ -1,7 +1,7 @@
-"""Experiment trackers (``--track``): which there are, and which of them a run asks for.
+"""Experiment trackers (``--track``).
 
-All show the same ``scalars``. TensorBoard's files are written by the launcher. MLflow and W&B may be slow or out of reach, so each
-has a process of its own (``upload_process``) that follows the run's events.jsonl (``upload``).
+All trackers receive the same ``scalars``. The launcher writes TensorBoard's files itself. MLflow and W&B may be slow or
+unreachable, so each runs in a separate process (``upload_process``) that follows the run's events.jsonl (``upload``).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NAMES = (*UPLOADED, "tensorboard")
 
 
 def parse_trackers(track: str | Sequence[str]) -> list[str]:
-    """The names in "wandb,mlflow" or in a list, each once. "" and "none" name no tracker."""
+    """Return the unique tracker names in a list or a string such as "wandb,mlflow". "" and "none" select none."""
     given = track.split(",") if isinstance(track, str) else track
     if not isinstance(given, Sequence):
         raise ConfigError(f"track={track!r} is not possible: name one or more of {', '.join(NAMES)}.")
@@ -37,8 +37,8 @@ def trackers_of(config: Config) -> list[str]:
 
 
 def check_trackers(config: Config) -> None:
-    """Raise ConfigError for a tracker that is unknown or not installed. None is imported, which would take seconds."""
+    """Raise ConfigError if a tracker is unknown or not installed. Nothing is imported, because that takes seconds."""
     for name in trackers_of(config):
         spec = importlib.util.find_spec(name)
-        if spec is None or spec.origin is None:  # a folder of logs, such as ./wandb, passes for a namespace package
+        if spec is None or spec.origin is None:  # a log folder such as ./wandb looks like a namespace package
             raise ConfigError(f"--track {name} needs a package that is not installed: pip install 'weft[{name}]'.")

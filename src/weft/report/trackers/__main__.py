@@ -1,4 +1,4 @@
-"""Send a run to a tracker, or the part of it that the tracker has missed."""
+"""Upload a run to a tracker, or the part of it that the tracker has missed."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from weft.utils.safe_text import sanitize
 
 
 def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
-    """The other end of ``UploadProcess``: notices go to stdout, and the run's status comes from stdin."""
+    """Run as the child of an ``UploadProcess``. Write notices to stdout, and read the final status from stdin."""
     die_with_parent(launcher)
     survive_sigterm()
     notices = os.dup(1)
-    os.dup2(2, 1)  # what the tracker's library prints goes to the log
+    os.dup2(2, 1)  # send the tracker library's output to the log
 
     def tell(kind: str, text: str) -> None:
         os.write(notices, msgspec.json.encode([kind, text]) + b"\n")

@@ -1,4 +1,4 @@
-"""A run in MLflow. Only the uploading process imports this."""
+"""The MLflow tracker. Only the upload process imports this module."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from weft.report.trackers.scalars import Row
 
 STATUSES = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED"}
 SQLITE = "sqlite:///"
-MAX_NAME = 240  # MLflow takes 250 characters, and a prefix may be added
+MAX_NAME = 240  # MLflow allows 250 characters, and a prefix may be added
 
 
 class MlflowRun:
-    """A ``TrackedRun``. The store and the experiment are those that MLflow takes from its environment variables."""
+    """A ``TrackedRun`` in MLflow. MLflow's environment variables select the store and the experiment."""
 
     def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
-        os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")  # whoever names a folder as the store means it
+        os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")  # accept a folder if the user chose one as the store
         uri = _absolute(os.environ.get("MLFLOW_TRACKING_URI") or before.get("uri") or mlflow.get_tracking_uri())
         shown = Redaction(uri).settings
         mlflow.set_tracking_uri(uri)
@@ -54,7 +54,7 @@ class MlflowRun:
             raise
 
     def _log_settings(self, settings: Mapping[str, Any], params: Mapping[str, str], tags: Mapping[str, str]) -> None:
-        """A parameter cannot be changed, so what a resume changes becomes a tag."""
+        """Log the settings as parameters. MLflow parameters are immutable, so values changed on resume become tags."""
         now = {valid_name(name): str(value) for name, value in settings.items()}
         mlflow.log_params({name: value for name, value in now.items() if name not in params})
         for name, value in now.items():
@@ -70,7 +70,10 @@ class MlflowRun:
         self._client.log_batch(self._id, metrics, synchronous=True)
 
     def _name(self, name: str) -> str:
-        """A file store makes paths of names, so it cannot hold both "loss" and "loss/test": the later one gets an underscore."""
+        """Return the MLflow key for a metric.
+
+        A file store maps keys to paths, so "loss" and "loss/test" would collide. The later key gets an underscore.
+        """
         if name not in self._names:
             key = valid_name(name)
             for other in self._names.values() if self._in_files else ():
@@ -89,13 +92,13 @@ class MlflowRun:
 
 
 def valid_name(name: str) -> str:
-    """The name with "_" for what MLflow refuses: "recall@10" becomes "recall_10"."""
+    """Replace the characters that MLflow rejects with "_": "recall@10" becomes "recall_10"."""
     parts = re.sub(r"[^/\w.\- :]", "_", name[:MAX_NAME]).split("/")
     return "/".join(re.sub(r"^\.+", "_", part) or "_" for part in parts)
 
 
 def _absolute(uri: str) -> str:
-    """The address of a local store as a resume finds it from any working directory."""
+    """Make the URI of a local store absolute, so that a resume finds it from any working directory."""
     if uri.startswith(SQLITE):
         return SQLITE + os.path.abspath(uri.removeprefix(SQLITE))
     path = uri.removeprefix("file:")

@@ -1,4 +1,4 @@
-"""From a run's events to the named values by step that every tracker shows."""
+"""Conversion of a run's events to the named scalars that every tracker logs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Row(NamedTuple):
 
 
 class Scalars:
-    """Give it every event in order. Steps that a restart or a resume repeats give rows again."""
+    """A converter from events to rows. Pass events in order. Steps repeated after a restart yield rows again."""
 
     def __init__(self) -> None:
         self._loss_step = self._speed_step = 0
@@ -41,7 +41,7 @@ class Scalars:
 
 
 def goes_back_to(event: Event) -> int | None:
-    """The step from which training goes on, if the event says so. A launch begins at 0 unless "resumed" follows."""
+    """Return the step that the event rolls training back to, or None. A launch starts at 0 unless "resumed" follows."""
     match event.kind:
         case "plan":
             return 0

@@ -1,4 +1,4 @@
-"""A run's settings as trackers list them: flat, with the pattern's defaults, and without secrets."""
+"""A run's settings for trackers: flattened, with the pattern's defaults filled in and secrets removed."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def settings_of(config: Config, plan: Plan | None) -> dict[str, Any]:
     if plan:
         settings |= {name: getattr(plan, name) or None for name in ("steps", "batch", "dtype", "num_parameters")}
     flat = _flat(Redaction(msgspec.to_builtins(settings, enc_hook=str)).settings)
-    # Only a script knows its epochs, or whether it clips: None would say that it does not.
+    # Weft does not know a script's epochs or gradient clipping, and None would suggest that they are unset.
     return {name: value for name, value in flat if value is not None or config.cluster != SCRIPT}
 
 
 def _script_options(args: str) -> dict[str, Any]:
-    """ "--lr 0.1 --amp --seed=3" -> {"lr": "0.1", "amp": True, "seed": "3"}"""
+    """Parse a script's arguments: "--lr 0.1 --amp --seed=3" -> {"lr": "0.1", "amp": True, "seed": "3"}."""
     words, options = shlex.split(args), dict[str, Any]()
     for word, following in zip(words, [*words[1:], "--"]):
         if option := re.fullmatch(r"--(\w[\w-]*)(=.*)?", word, re.DOTALL):
@@ -56,7 +56,7 @@ def _flat(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
 
 
 def _typed(value: Any) -> Any:
-    """`-t lr=0.1` is text until the task is built; a tracker can sort and plot by it only as a number."""
+    """Convert a string option such as `-t lr=0.1` to a number or bool, so that trackers can sort and plot by it."""
     try:
         return msgspec.json.decode(value, type=int | float | bool) if isinstance(value, str) else value
     except msgspec.MsgspecError:

@@ -1,4 +1,4 @@
-"""A run as TensorBoard events. The writer is TensorBoard's own (no torch, no TensorFlow): who can write can also look."""
+"""The TensorBoard tracker. It uses TensorBoard's own writer, so it needs neither torch nor TensorFlow."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ except ImportError as error:
 
 
 class TensorBoardWriter:
-    """Scalars by step, and the settings as text.
+    """An exporter that writes scalars by step, and the settings as text.
 
-    Steps that a restart takes back are taken back here too (a SessionLog START purges what was written after it).
+    When a restart rolls steps back, a SessionLog START event purges them from TensorBoard too.
     """
 
     name = "--track tensorboard"
@@ -38,7 +38,7 @@ class TensorBoardWriter:
         self._folder, self._config = folder, config
         self._writer: EventFileWriter | None = None
         self._scalars = Scalars()
-        self._starts_over = False  # a launch repeats all steps, unless it turns out to resume
+        self._starts_over = False  # a launch starts from step 0 unless a "resumed" event follows
 
     def on_plan(self, plan: Plan) -> None:
         self._writer = EventFileWriter(str(self._folder))

@@ -1,4 +1,4 @@
-"""Sends a run's events.jsonl to a tracker, from where the last upload ended. The file is the queue: training never waits for it."""
+"""Incremental upload of events.jsonl to a tracker. The file acts as the queue, so training never waits for it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,12 @@ RETRY_S = 30.0
 
 
 class TrackedRun(Protocol):
-    """A tracker's record of a run. ``identity``: by what it is found again, with "id" among it. ``address``: where a person finds it."""
+    """A tracker's record of a run.
+
+    Attributes:
+        identity: The fields needed to reopen the run, including "id".
+        address: Where the user can view the run.
+    """
 
     identity: dict[str, str]
     address: str
@@ -37,14 +42,14 @@ class TrackedRun(Protocol):
 
 
 class Bookmark(msgspec.Struct):
-    """Which run of the tracker this is, and how many bytes of events.jsonl it has been sent."""
+    """The upload position: the tracker's run, and how many bytes of events.jsonl have been sent to it."""
 
     identity: dict[str, str] = {}
     sent: int = 0
 
 
 def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> TrackedRun:
-    """``before``: the identity of the run to continue; empty for a new one."""
+    """Open the run in a tracker. ``before`` is the identity of the run to resume, or empty for a new one."""
     name, settings = folder.path.resolve().name, settings_of(folder.config(), read_plan(folder))
     if tracker == "mlflow":
         from weft.report.trackers.mlflow import MlflowRun
@@ -56,7 +61,7 @@ def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> Tracked
 
 
 class Upload:
-    """``tell(kind, text)`` reaches the user."""
+    """The upload of one run to one tracker. ``tell(kind, text)`` shows a notice to the user."""
 
     def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[str, str], None]) -> None:
         self._tracker, self._folder, self._tell = tracker, folder, tell
@@ -65,13 +70,16 @@ class Upload:
         self._run = open_run(tracker, folder, before.identity)
         self._sent = before.sent if self._run.identity.get("id") == before.identity.get("id") else 0
         self._read = 0
-        self._rows: list[Row] = []  # read, and not yet sent
+        self._rows: list[Row] = []  # read but not yet sent
         self._scalars = Scalars()
         self._save_bookmark()
         tell("tracker", hide_passwords(f"{tracker}: {self._run.address}"))
 
     def follow(self, wait_for_end: Callable[[float], str]) -> None:
-        """Send events as they come. ``wait_for_end(seconds)`` returns the run's status, or "" if it still goes on by then."""
+        """Send events as they are written, until the run ends.
+
+        ``wait_for_end(seconds)`` returns the run's final status, or "" if it is still running after that time.
+        """
         failing = False
         while not (status := wait_for_end(RETRY_S if failing else POLL_S)):
             try:
@@ -98,7 +106,7 @@ class Upload:
                 self._save_bookmark()
 
     def _read_batch(self) -> bool:
-        """Whether there were whole lines to read."""
+        """Read the next batch of events. Return False if there were no complete lines."""
         with self._folder.events.open("rb") as file:
             file.seek(self._read)
             lines = list(itertools.takewhile(lambda line: line.endswith(b"\n"), itertools.islice(file, BATCH_EVENTS)))

@@ -1,4 +1,4 @@
-"""The launcher's side of MLflow and W&B: it starts a process that uploads, and never waits for it until training has ended."""
+"""Management of the MLflow and W&B upload processes. The launcher waits for them only after training has ended."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from weft.plan import Plan
 from weft.report.redaction import Redaction
 
 MODULE = "weft.report.trackers"
-FINISH_S = 60.0  # for all trackers together, after the run has ended
-SILENT_S = 5.0  # of these, before the user is told what is waited for
+FINISH_S = 60.0  # the timeout for all trackers together, after the run has ended
+SILENT_S = 5.0  # after waiting this long, tell the user which trackers are still uploading
 
 
 def tracker_folder(folder: RunFolder, tracker: str) -> Path:
@@ -33,12 +33,12 @@ def tracker_folder(folder: RunFolder, tracker: str) -> Path:
 
 
 def in_one_line(error: Exception) -> str:
-    """The error in one line, without the password of a server's address."""
+    """Format the error as one line, with any password in a URL hidden."""
     return f"{type(error).__name__}: {Redaction(' '.join(str(error).split())).settings[:500].rstrip('.')}"
 
 
 class UploadProcess:
-    """The process of one tracker. ``tell`` hears where the run is found, and what went wrong."""
+    """The upload process of one tracker. ``tell`` receives the run's address in the tracker and any warnings."""
 
     def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[Event], None]) -> None:
         self.tracker, self._tell = tracker, tell
@@ -53,7 +53,7 @@ class UploadProcess:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(str(path) for path in sys.path if path)},
-                start_new_session=True,  # Ctrl-C is for the launcher
+                start_new_session=True,  # only the launcher should receive Ctrl-C
             )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -61,13 +61,13 @@ class UploadProcess:
         os.set_blocking(self._notices.fileno(), False)
 
     def poll(self) -> bool:
-        """Pass on its notices. Returns whether it is still at work."""
+        """Forward the process's notices, and return True if it is still running."""
         if self._ended:
             return False
         code = self._process.poll()
         *lines, self._heard = (self._heard + (self._notices.read() or b"")).split(b"\n")
         for line in lines:
-            with contextlib.suppress(msgspec.MsgspecError):  # something may print while Python starts
+            with contextlib.suppress(msgspec.MsgspecError):  # Python's startup may print other text
                 kind, text = msgspec.json.decode(line, type=tuple[str, str])
                 if kind == "error":
                     self._cause = text
@@ -104,7 +104,7 @@ class UploadProcess:
 
 
 class Uploads:
-    """The Exporter for all trackers that have a process. ``status``: what they are told when it is closed."""
+    """The exporter for trackers with an upload process. ``status`` is the final status that ``close`` sends them."""
 
     name = "--track"
 
@@ -120,7 +120,7 @@ class Uploads:
     def on_event(self, event: Event) -> None:
         if event.kind in ("finished", "failed", "stopped"):
             self.status = event.kind
-        while self._unstarted and event.kind == "started":  # a run that is refused before leaves nothing in a tracker
+        while self._unstarted and event.kind == "started":  # a run rejected earlier leaves nothing in a tracker
             self._processes.append(UploadProcess(self._unstarted.pop(0), self._folder, self._tell))
         for process in self._processes:
             process.poll()
@@ -152,7 +152,7 @@ class Uploads:
 
 @contextlib.contextmanager
 def _counting_signals() -> Iterator[list[int]]:
-    """Ctrl-C is noted in the list and raises nothing, so that the run's result is not lost."""
+    """Record Ctrl-C in the yielded list instead of raising, so that the run's result is not lost."""
     signals: list[int] = []
     with contextlib.ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():

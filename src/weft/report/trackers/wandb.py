@@ -1,4 +1,4 @@
-"""A run in Weights & Biases. Only the uploading process imports this."""
+"""The Weights & Biases tracker. Only the upload process imports this module."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ import wandb
 
 from weft.report.trackers.scalars import Row
 
-#: The x axis of all charts. W&B's own step only goes forward, and would drop what a slower worker reports or a restart repeats.
+#: The x axis of all charts. W&B's own step must increase, so it would drop late reports from slower workers and steps
+#: that are repeated after a restart.
 STEP = "weft/step"
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 255}  # 255 is W&B's own code for Ctrl-C
 
 
 class WandbRun:
-    """A ``TrackedRun``. What W&B takes from its environment variables and settings files goes before our defaults."""
+    """A ``TrackedRun`` in W&B. W&B's environment variables and settings files override Weft's defaults."""
 
     def __init__(self, name: str, settings: Mapping[str, Any], before: Mapping[str, str]) -> None:
-        os.environ.pop("WANDB_SERVICE", None)  # it belongs to a run that the user's program has opened itself
+        os.environ.pop("WANDB_SERVICE", None)  # it belongs to a W&B run that the user's program opened
         if before.get("mode") == "offline":
             os.environ.setdefault("WANDB_MODE", "offline")
         own = wandb.setup().settings
