@@ -153,7 +153,7 @@ def test_a_study_url_reaches_sqlalchemy_whole_and_is_shown_without_password(
 
     monkeypatch.setattr(optuna.storages, "get_storage", refuse)
     storage = Storage(tmp_path, url + name)
-    with pytest.raises(ConfigError, match="cannot use the database") as caught:
+    with pytest.raises(ConfigError, match="Cannot use the database") as caught:
         storage.definition()
     assert (opened, storage._name) == ([url], name[1:] or "weft")
     assert "ter2" not in "".join(traceback.format_exception(caught.value))

@@ -116,7 +116,7 @@ def test_suggest(run_dir: Path) -> None:
 
 def test_report(run_dir: Path, tmp_path: Path) -> None:
     assert output_of("report", run_dir, "--out", tmp_path / "page.html") == f"{tmp_path / 'page.html'}\n"
-    assert "It did all 6 steps" in (tmp_path / "page.html").read_text()
+    assert "Completed all 6 steps" in (tmp_path / "page.html").read_text()
 
 
 def test_trace(run_dir: Path, tmp_path: Path) -> None:

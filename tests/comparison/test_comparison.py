@@ -44,9 +44,9 @@ def test_all_are_all_that_there_are_and_a_mesh_takes_four_workers() -> None:
         ("allreduce,alreduce", "Did you mean 'allreduce'"),
         ("allreduce,ps,allreduce", "'allreduce' twice"),
         ("localsgd:every=10,localsgd:every=10", "twice"),
-        ("all,ps", "'all' stands alone"),
+        ("all,ps", "cannot combine 'all' with other names"),
         ("allreduce,", "an empty name"),
-        ("localsgd:10", "is no option: write localsgd:KEY=VALUE"),
+        ("localsgd:10", "is not an option. Write localsgd:KEY=VALUE"),
         ("localsgd:evry=10", "Did you mean 'every'"),
     ],
 )
@@ -61,13 +61,13 @@ def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
     assert asked_goal(parse_target("rmse:min=0.2"), known).direction == "min"
     for text, said in (
         ("rmse=0.2", "rmse:max=0.2 or rmse:min=0.2"),
-        ("loss:max=0.2", "by the task, loss:min is better"),
-        ("auc=0.2", "does not measure 'auc'. Possible: accuracy, loss, rmse"),
+        ("loss:max=0.2", "contradicts the task, which declares loss:min"),
+        ("auc=0.2", "does not measure 'auc'. Choose from: accuracy, loss, rmse"),
     ):
         with pytest.raises(ConfigError, match=said):
             asked_goal(parse_target(text), known)
     for text in ("accuracy", "accuracy=high", "accuracy:up=0.9", "=0.9", "accuracy=nan"):
-        with pytest.raises(ConfigError, match="write accuracy=0.95"):
+        with pytest.raises(ConfigError, match="Write accuracy=0.95"):
             parse_target(text)
 
 
@@ -164,9 +164,7 @@ def test_the_first_is_recommended_with_its_reason() -> None:
     slow = [trial(evaluation(2, accuracy=0.9), evaluation(2.1, accuracy=0.9), waiting=0.5)] * 2
     found = advise([row("slow", *slow), row("quick", *quick)], GOAL)
     assert (found.winner, found.runner_up, found.is_close) == ("quick", "slow", False)
-    assert found.text.startswith(
-        "Take quick: it comes to accuracy 0.8 in 1 s, 2 times as soon as the next, slow (2 s)."
-    )
+    assert found.text.startswith("Use quick: it reaches accuracy 0.8 in 1 s, 2x faster than the runner-up, slow (2 s).")
 
 
 def test_what_runs_of_one_pattern_differ_by_decides_nothing() -> None:
@@ -181,7 +179,7 @@ def test_what_runs_of_one_pattern_differ_by_decides_nothing() -> None:
 def test_short_runs_that_were_not_repeated_differ_by_chance() -> None:
     once = advise([row("a", rising(0.5)), row("b", rising(0.7))], GOAL)
     assert once.is_close
-    assert "--rounds 3 tells more" in once.text
+    assert "Use --rounds 3 to find out" in once.text
     assert not advise([row("a", rising(100.0)), row("b", rising(140.0))], GOAL).is_close
 
 
@@ -192,22 +190,19 @@ def test_fewer_examples_are_a_reason_and_as_many_are_none() -> None:
         return [trial(msgspec.structs.replace(last, examples=done))] * 2
 
     found = advise([row("few", *learning(100, 1.0)), row("many", *learning(100, 2.0))], GOAL)
-    assert found.text.endswith("It comes there after 50 % of the examples that many needs.")
+    assert found.text.endswith("It needs only 50 % of the examples that many needs.")
 
 
 def test_who_passed_nearest_came_nearest() -> None:
     """Also if it went away again."""
     away = trial(evaluation(1, accuracy=0.79), evaluation(2, accuracy=0.6))
-    assert (
-        "a came nearest, to 0.7900 at its best, b to 0.7000"
-        in advise([row("a", away), row("b", rising(1.0, 0.7))], GOAL).text
-    )
+    assert "Best values: a 0.7900, b 0.7000" in advise([row("a", away), row("b", rising(1.0, 0.7))], GOAL).text
 
 
 def test_a_goal_that_nobody_reaches_says_who_came_nearest() -> None:
     found = advise([row("a", rising(2.0, 0.6)), row("b", rising(1.0, 0.7))], GOAL)
     assert found.winner == ""
-    assert "b came nearest, to 0.7000" in found.text
+    assert "Best values: b 0.7000" in found.text
 
 
 @pytest.mark.parametrize(

@@ -31,13 +31,13 @@ LIMIT_S = 120.0
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("100", "'100' has no unit: write 100mbit"),
-        ("1.5", "write 1.5mbit for megabits a second, or 1.5gbit"),
+        ("100", "'100' has no unit. Write 100mbit"),
+        ("1.5", "Write 1.5mbit for megabits per second, or 1.5gbit"),
         ("100mb", "such as 100mbit or 1gbit"),
-        ("fast", "'fast' is no speed"),
-        ("", "is no speed"),
-        ("0mbit", "'0mbit' is no speed"),
-        ("-5mbit", "is no speed"),
+        ("fast", "'fast' is not a valid rate"),
+        ("", "is not a valid rate"),
+        ("0mbit", "'0mbit' is not a valid rate"),
+        ("-5mbit", "is not a valid rate"),
     ],
 )
 def test_a_rate_that_says_nothing_is_refused(text: str, said: str) -> None:
@@ -46,7 +46,7 @@ def test_a_rate_that_says_nothing_is_refused(text: str, said: str) -> None:
 
 
 def test_one_worker_has_no_network() -> None:
-    with pytest.raises(ConfigError, match="there is only one"):
+    with pytest.raises(ConfigError, match="no effect with a single worker"):
         weft.compare("digits-mlp", "allreduce", workers=1, network="1gbit")
 
 

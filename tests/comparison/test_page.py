@@ -104,9 +104,15 @@ def test_the_page_says_what_to_take_and_on_what_grounds() -> None:
     found = usual(warnings=["2 workers share 1 core"], predictions=predictions())
     text = Text(render(found)).text
     for words in (
-        *(found.advice.text, "allreduce comes to accuracy 0.9 first", "digits · 2 workers · 3 epochs", "this machine"),
-        *("2 workers share 1 core", "it takes 4 workers", "not reached", "In figures", "What was sent"),
-        *("Where time went", "If a process dies", "Left out", "Over other links", "median of 2 runs"),
+        *(found.advice.text, "allreduce reaches accuracy 0.9 first", "digits · 2 workers · 3 epochs", "this machine"),
+        *("2 workers share 1 core", "it takes 4 workers", "not reached", "Results", "total bytes sent"),
+        *(
+            "Time breakdown",
+            "If a process fails",
+            "Failed or skipped",
+            "Predictions for other networks",
+            "median of 2 runs",
+        ),
         "weft compare digits --patterns allreduce,localsgd,ps,mesh --workers 2 --epochs 3 --target accuracy:max=0.9 --rounds 2",
     ):
         assert words in text
@@ -173,17 +179,20 @@ def test_a_comparison_without_a_result_has_a_page_too() -> None:
     failed = Row(entry="ps", pattern="ps", failure="the data are gone")
     text = Text(render(comparison(failed, goal=None))).text
     assert "the data are gone" in text
-    assert "Nothing was measured" in text
-    assert "What was sent Nothing." in Text(render(comparison(row("allreduce", learning(1.0, sent=0)), workers=1))).text
+    assert "No run finished" in text
+    assert (
+        "Communication No data was sent."
+        in Text(render(comparison(row("allreduce", learning(1.0, sent=0)), workers=1))).text
+    )
     diverged = trial(evaluation(1.0), evaluation(2.0))
-    assert "all diverged" in Text(render(comparison(row("ps", diverged)))).text
-    assert "No pattern comes to accuracy 0.9" in Text(render(comparison(row("ps", learning(1.0, end=0.5))))).text
+    assert "all of them diverged" in Text(render(comparison(row("ps", diverged)))).text
+    assert "No pattern reaches accuracy 0.9" in Text(render(comparison(row("ps", learning(1.0, end=0.5))))).text
 
 
 def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
     assert write_page(usual(), tmp_path) == tmp_path / "comparison.html"
     assert [path.name for path in tmp_path.iterdir()] == ["comparison.html"]
-    with pytest.raises(RunFolderError, match="cannot write the page"):
+    with pytest.raises(RunFolderError, match="Cannot write the page"):
         write_page(usual(), tmp_path / "nowhere")
 
 
@@ -303,8 +312,8 @@ def test_the_command_of_the_page_goes_on_with_the_same_comparison(tmp_path: Path
     page = folder / "comparison.html"
     assert said.splitlines()[-1] == f"page  {page}"
     text = Text(page.read_text()).text
-    assert "All settings of the runs" in text
-    command = re.search(r"The same again: weft (compare .* --rounds 1) ", text)
+    assert "All run settings" in text
+    command = re.search(r"To reproduce this comparison: weft (compare .* --rounds 1) ", text)
     assert command
     before = sorted(folder.glob("*/events.jsonl"))
     written = [path.stat().st_mtime_ns for path in before]
@@ -317,7 +326,7 @@ def test_the_command_of_the_page_goes_on_with_the_same_comparison(tmp_path: Path
 def test_a_task_that_was_given_as_an_object_has_no_command(tmp_path: Path) -> None:
     found = weft.compare(Regression(), "allreduce", workers=1, steps=3, batch=4, rounds=1, run_dir=tmp_path / "race")
     page = (tmp_path / "race" / "comparison.html").read_text()
-    assert "The same again" not in page
+    assert "To reproduce this comparison" not in page
     assert found.advice.text in Text(page).text
 
 

@@ -70,7 +70,7 @@ def test_one_that_cannot_run_says_why_and_the_others_go_on(tmp_path: Path) -> No
     found = weft.compare(Refuses(), "sharded,allreduce,mesh", rounds=1, run_dir=tmp_path / "all", **SETTINGS)
     assert [len(row.trials) for row in found] == [0, 1, 0]
     assert "freezes parameter" in found["sharded"].failure
-    assert "from 4 on" in found["mesh"].failure
+    assert "an even number of workers, at least 4" in found["mesh"].failure
     assert found.advice.winner == "allreduce"
     assert read(tmp_path / "all") == found
 
@@ -118,7 +118,7 @@ def test_after_an_interruption_the_same_call_goes_on(tmp_path: Path) -> None:
     again = weft.compare(Slow(), "allreduce,localsgd", workers=2, batch=24, steps=40, rounds=1, run_dir=folder)
     assert again["allreduce"].trials == stopped["allreduce"].trials
     assert len(again["localsgd"].trials) == 1
-    with pytest.raises(RunFolderError, match="holds a comparison with workers 2, and now it is 3"):
+    with pytest.raises(RunFolderError, match="holds a comparison with workers 2, but 3 was requested"):
         weft.compare(Slow(), "allreduce", workers=3, batch=24, steps=40, run_dir=folder)
 
 
@@ -151,7 +151,7 @@ def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
     told = json.loads(done.stdout.splitlines()[-1])
     assert [row["entry"] for row in told["rows"]] == ["allreduce", "localsgd:every=5"]
     assert all(row["figures"]["seconds_to_goal"]["middle"] is None for row in told["rows"])
-    assert "came nearest" in told["advice"]["text"]
+    assert "Best values:" in told["advice"]["text"]
     assert isinstance(read(tmp_path / "all"), Comparison)
     assert (tmp_path / "all" / SAVED).stat().st_size < 100_000
     assert not torch.cuda.is_initialized()
@@ -159,7 +159,7 @@ def test_the_command_tells_the_same_as_json(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("target", [None, "loss=1"])
 def test_if_none_can_be_tried_that_is_refused(target: str | None, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"mesh cannot be tried: .* use --workers 4"):
+    with pytest.raises(ConfigError, match=r"mesh cannot run: .* Use --workers 4"):
         weft.compare(Regression(), "mesh", target=target, run_dir=tmp_path / "all", **SETTINGS)
     assert not (tmp_path / "all").exists()
 
@@ -189,7 +189,7 @@ def test_a_race_that_shows_nothing_is_told(tmp_path: Path) -> None:
     )
     said = " ".join(found.warnings)
     assert "allreduce:compress=topk:0.1: no tensor of this model is large enough" in said
-    assert "set a harder --target" in said
+    assert "Set a harder --target" in said
 
 
 def test_a_pattern_that_is_far_behind_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -51,7 +51,7 @@ def test_a_terminal_shows_progress_and_stdout_stays_the_programs(capsys: pytest.
     assert capsys.readouterr().out.split() == [each.kind for each in read_events(Path("run/events.jsonl"))]
     with redirect_stderr(Screen()) as screen:
         weft.resume("run")
-    for text in ("6 steps of", "resumed at step", "so far", "run folder"):
+    for text in ("6 steps of", "resumed at step", "elapsed", "run folder"):
         assert text in screen.getvalue()
 
 
@@ -97,7 +97,7 @@ def test_an_observer_need_not_derive() -> None:
 
 @pytest.mark.parametrize("given", [{"observer": Prints}, {"observer": print}, {"pattern": weft.LocalSGD}])
 def test_what_is_no_instance_is_refused(given: dict[str, Any]) -> None:
-    with pytest.raises(weft.ConfigError, match="give an instance"):
+    with pytest.raises(weft.ConfigError, match="Pass an instance"):
         weft.run("digits-mlp", **JOB, **given)
 
 

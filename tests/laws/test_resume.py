@@ -493,7 +493,7 @@ def test_a_changed_run_is_reported_compared_and_summed(tmp_path: Path) -> None:
     stop(tmp_path / "run", LocalSGD(every=2), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern="allreduce", workers=3)
     page = write_report(tmp_path / "run").read_text()
-    assert "by allreduce" in page
+    assert "with allreduce" in page
     assert "saved by localsgd with 2 workers" in page
     assert diff_runs(tmp_path / "run", tmp_path / "run").max_abs == 0.0
     (resumed,) = [e for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "resumed"]

@@ -231,4 +231,4 @@ def test_an_exporter_that_fails_is_told_and_left_out() -> None:
     observers.close()
     assert breaks.heard == 1
     assert hears.kinds == ["plan", "warning", "plan", "plan"]
-    assert hears.texts == ["--breaks gave up: OSError: the disk is full. The run itself goes on."]
+    assert hears.texts == ["--breaks failed and was disabled: OSError: the disk is full. The run continues."]

@@ -123,18 +123,18 @@ def test_every_state_has_a_page(tmp_path: Path, state: str) -> None:
     for section in SECTIONS:
         assert section in text
     if state == "one NaN":
-        assert "1 not finite (NaN or infinite), the first at 21" in text
+        assert "1 non-finite (NaN or infinite), the first at 21" in text
     if state == "all NaN":
-        assert "40 not finite" in text
+        assert "40 non-finite" in text
         assert "training: no finite value" in text
     if state == "many steps":
         assert "1000001" in text.replace(",", "") or "1.000e+06" in text, "the spike is told"
         assert len(page) < 400_000
     if state == "many workers":
-        assert "greatest of 40" in text
+        assert "max of 40" in text
         assert "worker 39" in text
     if state == "GPU":
-        assert "GPU busy" in text
+        assert "GPU utilization" in text
         assert "2 GB" in text
 
 
@@ -178,10 +178,10 @@ def test_an_interrupted_run_says_how_to_go_on(tmp_path: Path) -> None:
 
 def test_a_run_that_is_still_going_says_so(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "run", whole_run()[:-3])
-    assert "ended without a word" in render(folder)
+    assert "ended unexpectedly" in render(folder)
     with folder.locked():
         text = " ".join(check(render(folder)).text)
-    assert "still going" in text
+    assert "running" in text
     assert folder.writer() is None
     with (folder.path / LOCK).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # asking left no lock behind
@@ -191,7 +191,7 @@ def test_a_restart_shows_what_was_taken_back(tmp_path: Path) -> None:
     events = [*whole_run()[:-3], event("failed", 2.2, 1, cause="killed by SIGKILL", traceback="")]
     events += [event("restarted", 2.4, attempt=1, from_step=20, reason="killed"), tick(3.0, 0, 21, [0.1] * 20)]
     page, text = page_of(tmp_path / "run", events)
-    assert "taken back by a restart" in text
+    assert "rolled back by a restart" in text
     assert 'class="mark restarted"' in page
     assert "attempt 1, from step 20: killed" in text
 
@@ -218,7 +218,7 @@ def test_a_torn_last_line_is_no_reason_to_fail(tmp_path: Path) -> None:
     folder = make_folder(tmp_path / "run", whole_run()[:-1])
     with folder.events.open("ab") as file:
         file.write(b'{"kind":"tic')
-    assert "ended without a word" in render(folder)
+    assert "ended unexpectedly" in render(folder)
 
 
 def test_the_page_is_written_whole_or_not_at_all(tmp_path: Path) -> None:

@@ -178,5 +178,5 @@ def test_a_truncated_curve_goes_on_as_if_the_rest_had_never_been(length: int, ke
 
 
 def test_an_odd_curve_is_refused() -> None:
-    with pytest.raises(ValueError, match="max_points is 7"):
+    with pytest.raises(ValueError, match="max_points=7 is invalid"):
         Curve(max_points=7)

@@ -99,10 +99,10 @@ def test_plan_is_compact_and_tells_what_travels() -> None:
     flat = " ".join(text.split())
     for told in (
         "codelm · allreduce · 2 workers · local · stable",
-        "3.26M parameters · float32 · 98,765 examples to train on, 7,654 held out",
+        "3.26M parameters · float32 · 98,765 training examples, 7,654 for validation",
         "who talks to whom all workers with all",
-        "12.5 MB a step from each: gradients (float32) · 2 workers, over shm",
-        "52 MB each: parameters 13 MB + gradients 13 MB + optimizer 26 MB",
+        "12.5 MB per process per step: gradients (float32) · 2 workers, over shm",
+        "52 MB per process: parameters 13 MB + gradients 13 MB + optimizer 26 MB",
         "300 steps of 16 examples = 0.43 epochs",
         "link = shm: all workers are on this host",
         "running statistics are averaged at saves",
@@ -114,10 +114,10 @@ def test_plan_is_compact_and_tells_what_travels() -> None:
 def test_members_that_do_the_same_share_a_row() -> None:
     others = make_plan(8).members[1:]
     other = MemberPlan(role="worker", member=0, device="cpu", does="trains and saves", examples_per_step=8, memory={})
-    assert "workers 0-7  cpu · 8 examples a step · trains" in text_of(render_plan(make_plan(8)))
+    assert "workers 0-7  cpu · 8 examples per step · trains" in text_of(render_plan(make_plan(8)))
     text = text_of(render_plan(make_plan(8, members=[other, *others])))
-    assert "worker 0     cpu · 8 examples a step · trains and saves" in text
-    assert "workers 1-7  cpu · 8 examples a step · trains\n" in text
+    assert "worker 0     cpu · 8 examples per step · trains and saves" in text
+    assert "workers 1-7  cpu · 8 examples per step · trains\n" in text
     assert "52 MB workers 1-7: parameters" in text
 
 
@@ -146,7 +146,7 @@ def test_several_choices_stand_under_one_label() -> None:
 def test_a_brief_plan_names_choices_without_their_reasons() -> None:
     plan = make_plan(choices={"link": "shm (all workers on one host)", "device": "cpu (auto)"}, notes=["no BatchNorm"])
     whole, brief = (" ".join(text_of(render_plan(plan, brief)).split()) for brief in (False, True))
-    assert "auto link = shm, device = cpu (weft explain tells why)" in brief
+    assert "auto link = shm, device = cpu (see weft explain for the reasons)" in brief
     assert "no BatchNorm" in brief
     assert "all workers on one host" in whole
     assert "where do parameters live" in whole
@@ -155,7 +155,7 @@ def test_a_brief_plan_names_choices_without_their_reasons() -> None:
 
 
 def test_frozen_parameters_are_told() -> None:
-    assert "3.26M parameters (5,130 trained)" in text_of(render_plan(make_plan(num_trainable=5130)))
+    assert "3.26M parameters (5,130 trainable)" in text_of(render_plan(make_plan(num_trainable=5130)))
 
 
 def test_markup_in_a_plan_is_only_text() -> None:
@@ -178,7 +178,7 @@ def test_not_interactive_means_no_control_code_whatever_happens(force_terminal: 
     assert not re.search(r"[\x00-\x09\x0b-\x1f\x7f]", text)
     assert text.splitlines() == [
         "step 2/300 (1 %)  loss nan  3.2 examples/s  compute 60 %  communication 20 %  waiting 20 %  data 0 %",
-        "step 2: held-out loss nan  accuracy 0.5000",
+        "step 2: validation loss nan  accuracy 0.5000",
         "step 2: saved 1 kB in 100 ms",
         "step 2: worker 1 takes 6 [of] 16",
         "resumed at step 2 from runs/x/checkpoints/2",
@@ -259,7 +259,7 @@ def test_the_picture_shows_progress_loss_evaluation_speed_and_every_member() -> 
         text = text_of(view._picture(), width)
         lines = text.splitlines()
         assert max(map(len, lines)) <= width
-        assert "1 min 05 s so far" in text
+        assert "1 min 05 s elapsed" in text
         assert "150 of 300  ━" in text
         assert "50 %  2 min 30 s left" in text
         assert "loss 2.500  accuracy 0.9672  at step 100" in text
@@ -328,11 +328,11 @@ def test_closing_summary_of_a_finished_run() -> None:
     flat = " ".join(text.split())
     for told in (
         "codelm · allreduce · 2 workers · local · done",
-        "held-out loss 2.440 accuracy 0.9712",
+        "validation loss 2.440 accuracy 0.9712",
         "0.87 below unigram entropy 3.31",
         "300 steps in 41.2 s · 523 examples/s",
         "compute 70 % communication 10 % waiting 20 % data 0 %",
-        "900 kB in all · 1 kB to 2 kB a step from each",
+        "900 kB total · 1 kB to 2 kB per process per step",
         "1 saved, the last at step 300 (39 MB)",
         "run folder runs/a",
         "weft report runs/a",
@@ -348,7 +348,7 @@ def test_shares_and_bottleneck_stand_in_the_live_view_and_at_the_end() -> None:
     summary.add(Event(kind="balance", member=0, step=34, values={"shares": [10, 6], "reason": ""}))
     said = "waiting for worker 1: --balance auto has [done] what it can"
     flat = " ".join(text_of(closing_summary(result(bottleneck=said), summary, make_plan())).split())
-    assert "shares 10 + 6 of 16 examples · changed 2 times" in flat
+    assert "local batch 10 + 6 of 16 examples · rebalanced 2 times" in flat
     assert f"bottleneck {said}" in flat
     console = Console(file=io.StringIO(), force_terminal=True, width=80)
     with LiveView(make_plan(), console, interactive=True) as view:
@@ -356,7 +356,7 @@ def test_shares_and_bottleneck_stand_in_the_live_view_and_at_the_end() -> None:
         view.on_event(Event(kind="balance", member=0, step=17, values={"shares": [1] * 9 + [3], "reason": "so it is"}))
         drawn = console.file.getvalue()  # type: ignore[attr-defined]
     assert "step 17: so it is" in drawn
-    assert "1 to 3 of 12 examples · changed once" in drawn
+    assert "1 to 3 of 12 examples · rebalanced once" in drawn
 
 
 def test_closing_summary_of_a_stopped_run_says_how_to_go_on() -> None:
@@ -372,7 +372,7 @@ def test_the_summary_of_a_resumed_run_tells_its_parts_apart() -> None:
     assert [" ".join(line.split()) for line in lines[begin : begin + 3]] == [
         "whole run 300 steps in 42 s",
         "resumed at step 120; since then:",
-        "speed 180 steps in 12 s · 523 examples/s",
+        "throughput 180 steps in 12 s · 523 examples/s",
     ]
 
 
@@ -405,7 +405,7 @@ def test_a_member_s_failure_leads_with_the_cause_then_its_traceback_then_what_to
     )
     lines = text_of(render_error(error)).splitlines()
     assert lines[0] == "error: worker 1 failed at step 5: ValueError: sizes differ"
-    assert lines[1] == "  traceback of member 1:"
+    assert lines[1] == "  traceback of process 1:"
     assert [line[2:] for line in lines[2:-2]] == TRACEBACK.splitlines()
     assert lines[-2:] == [echoes, hint]
     colored = text_of(render_error(error), force_terminal=True, color_system="standard", no_color=False)

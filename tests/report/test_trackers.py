@@ -95,7 +95,7 @@ def test_a_run_that_fails_and_is_resumed_is_one_run_with_the_same_numbers_in_all
         assert board.curves[name][-1] == pytest.approx(points[-1], rel=1e-6), name
     for store in (mlflow, wandb):
         assert (len(store.ids), store.project) == (1, "mine")
-        assert "It did all 30 steps" in store.report
+        assert "Completed all 30 steps" in store.report
     assert [store.settings["task_options.lr"] for store in (mlflow, wandb, board)] == ["0.02", 0.02, "0.02"]
     assert (mlflow.settings["keep"], mlflow.tags["resumed.keep"], wandb.settings["keep"]) == ("3", "5", 5)
 
@@ -132,7 +132,7 @@ def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> 
         assert store.curves["loss_aux" if store is mlflow else "loss/aux"][-1] == (3, 3)
     holders = {file.name for file in tmp_path.rglob("*") if file.is_file() and SECRET.encode() in file.read_bytes()}
     assert holders == {"config.json", "events.jsonl"}
-    assert "It was stopped at step 3.<" in mlflow.report
+    assert "The run was stopped at step 3.<" in mlflow.report
     assert [f"logged{k}" in mlflow.report for k in range(4)] == [True, True, True, False]
     assert "0 steps" not in mlflow.report
 
@@ -177,7 +177,7 @@ def test_a_tracker_that_hangs_or_dies_is_a_warning(
 @pytest.mark.multiprocess
 def test_the_warning_has_the_command_that_sends_what_was_missed(tmp_path: Path) -> None:
     (tmp_path / "mlruns").write_text("a file is in the way")
-    with pytest.warns(UserWarning, match="--track mlflow gave up: .*mlruns") as caught:
+    with pytest.warns(UserWarning, match="--track mlflow failed: .*mlruns") as caught:
         result = weft.run("digits-mlp", cluster="inprocess", steps=5, track=["mlflow"], run_dir=tmp_path / "a run")
     (tmp_path / "mlruns").unlink()
     (command,) = (text.partition("with: python ")[2] for each in caught if "--track" in (text := str(each.message)))

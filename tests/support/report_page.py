@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 SECTIONS = [
-    "Learning",
-    "Where time went",
-    "What travelled",
-    "Processor and memory",
-    "What happened",
-    "The plan",
-    "Settings in full",
+    "Learning curves",
+    "Time breakdown",
+    "Communication",
+    "CPU and memory",
+    "Events",
+    "Plan",
+    "Configuration",
 ]

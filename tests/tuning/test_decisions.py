@@ -43,19 +43,19 @@ def space_of(**given: Any) -> list[Dimension]:
     [
         ("lr", "1..1", "is empty"),
         ("lr", (2, 1), "is reversed"),
-        ("lr", "0..1:log", "0 has no logarithm"),
-        ("lr", "0..inf", "no range of numbers"),
-        ("lr", "0...5", "no range of numbers"),
-        ("lr", "0,1..0,5", "a point as the decimal sign"),
-        ("lr", "0.1", "leaves nothing to choose"),
-        ("lr", [], "lacks a value"),
+        ("lr", "0..1:log", "must be positive and this one starts at 0"),
+        ("lr", "0..inf", "not a range of finite numbers"),
+        ("lr", "0...5", "not a range of finite numbers"),
+        ("lr", "0,1..0,5", "a period as the decimal separator"),
+        ("lr", "0.1", "has only one value"),
+        ("lr", [], "is missing a value"),
         ("lr", "1,1.0", "a value twice"),
         ("lr", [abs, round], "cannot be a choice"),
-        ("lr", (1, 2, 3), "give choices as a list"),
-        ("width", "0.5..4", "takes whole numbers"),
-        ("compress", "1..4", "has no range"),
+        ("lr", (1, 2, 3), "a list for choices"),
+        ("width", "0.5..4", "takes integers"),
+        ("compress", "1..4", "is a range, but the option has type"),
         ("widht", "1..4", "width"),
-        ("staleness", "1..4", "give --pattern ps"),
+        ("staleness", "1..4", "Use --pattern ps"),
         ("start", "1..4", "task.start or pattern.start"),
     ],
 )
@@ -139,7 +139,7 @@ def test_a_task_object_is_built_again_or_refused() -> None:
             self.lr = 2 * lr
 
     assert name_task(Digits(width=4), {}) == ("weft.tasks.digits:Digits", {"width": "4"}, Digits)
-    with pytest.raises(ConfigError, match="give the class"):
+    with pytest.raises(ConfigError, match="Pass the class"):
         name_task(Doubles(), {})
 
 
@@ -234,7 +234,7 @@ def test_a_setting_at_its_default_is_not_left_open() -> None:
     saved = Request(settings={"seed": 3}, task_options={"width": "8"})
     Request(settings={"dtype": "auto"}).check_same(saved, "s")
     for asked in (Request(settings={"seed": 0}), Request(task_options={})):
-        with pytest.raises(ConfigError, match="the study s has"):
+        with pytest.raises(ConfigError, match="The study s has"):
             asked.check_same(saved, "s")
 
 

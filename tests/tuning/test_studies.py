@@ -110,9 +110,9 @@ def test_the_best_trial_is_what_its_command_trains(study: Study, tmp_path: Path)
 def test_studies_that_cannot_be_joined_stay_as_they_are(study: Study, tmp_path: Path) -> None:
     journal = (study.folder / JOURNAL).read_bytes()
     for asked, cause in [
-        ({"task": "digits"}, "has task 'digits-mlp', and now it is 'digits'"),
-        ({"space": {"lr": "1..2"}}, "now it is 'lr=1..2'"),
-        ({"steps": 30}, "has steps 20, and now it is 30"),
+        ({"task": "digits"}, "has task 'digits-mlp', but 'digits' was requested"),
+        ({"space": {"lr": "1..2"}}, "but 'lr=1..2' was requested"),
+        ({"steps": 30}, "has steps 20, but 30 was requested"),
         ({"halving": False}, "has halving True"),
     ]:
         with pytest.raises(ConfigError, match=cause):
@@ -218,7 +218,7 @@ def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
                 self.left -= 1
                 signal.raise_signal(signal.SIGINT)
 
-    with pytest.raises(weft.Interrupted, match="Go on with: weft tune --study"):
+    with pytest.raises(weft.Interrupted, match="Resume with: weft tune --study"):
         weft.tune(
             DigitsMLP(hidden=8), SPACE, trials=2, halving=False, study=tmp_path / "study", watcher=Stops(), **SHORT
         )
@@ -230,7 +230,7 @@ def test_it_goes_on_after_ctrl_c(tmp_path: Path, signals: int) -> None:
 def test_a_full_disk_fails_no_trial(tmp_path: Path) -> None:
     with disks.small(tmp_path / "disk", "4m") as disk:
         (disk / "other").write_bytes(bytes(3_700_000))
-        with pytest.raises(RunFolderError, match="Go on with"):
+        with pytest.raises(RunFolderError, match="Resume with"):
             weft.tune("digits-mlp", SPACE, trials=4, study=disk / "study", **SHORT)
         (disk / "other").unlink()
         states = sorted(trial.state for trial in weft.tune(study=disk / "study", parallel=1).trials)
@@ -244,7 +244,7 @@ def test_a_search_in_which_all_fail_stops_early(tmp_path: Path) -> None:
         def schedule(self, optimizer: Any, total_steps: int) -> Any:
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (3 - step))
 
-    with pytest.raises(weft.MemberFailed, match="6 of the 6 that failed have one cause: ZeroDivisionError"):
+    with pytest.raises(weft.MemberFailed, match="6 of the 6 failed trials have the same cause: ZeroDivisionError"):
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path, **SHORT)
 
 
@@ -271,7 +271,7 @@ def test_no_more_trials_begin_while_a_slow_one_decides_whether_all_fail(tmp_path
             if sum(trial.state == "failed" for trial in trials) >= 6:
                 gate.touch()
 
-    with pytest.raises(weft.MemberFailed, match=r"(?s)7 of the 7 that failed.*go on with: weft tune --study"):
+    with pytest.raises(weft.MemberFailed, match=r"(?s)7 of the 7 failed trials.*resume with: weft tune --study"):
         weft.tune(Breaks, SPACE, trials=50, study=tmp_path / "study", watcher=Opens(), **SHORT | {"parallel": 2})
 
 

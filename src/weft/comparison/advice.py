@@ -34,7 +34,7 @@ class Racer(NamedTuple):
 def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     measured = [row for row in rows if row.trials]
     if goal is None or not measured:
-        return Advice(winner="", text="Nothing was measured, so nothing can be recommended.")
+        return Advice(winner="", text="No run finished, so no pattern can be recommended.")
     if is_meaningless(measured, goal):
         return Advice(
             winner="",
@@ -58,7 +58,7 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     if not cut_short:
         return advice
     caveat = (
-        f"{', '.join(cut_short)} might be faster, having been stopped before then. Raise --max-slowdown to find out."
+        f"{', '.join(cut_short)} might be faster but was stopped before that time. Raise --max-slowdown to find out."
     )
     return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
 
@@ -66,24 +66,27 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
 def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advice:
     """Compare the two fastest patterns. ``arrived`` holds those that reached the goal, fastest first."""
     first, *others = arrived
-    text = f"Take {first.row.entry}: it comes to {goal} in {format_seconds(first.seconds.middle)}"
+    text = f"Use {first.row.entry}: it reaches {goal} in {format_seconds(first.seconds.middle)}"
     if not others:
-        alone = "" if len(measured) == 1 else ", and no other comes there in this budget"
+        alone = "" if len(measured) == 1 else ", and no other pattern reaches that goal within the budget"
         if any(row.stopped for row in measured):
-            alone = ", and no other pattern got there before it finished or was stopped"
+            alone = ", and no other pattern reached that goal before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
     second = others[0]
     ahead = second.seconds.middle / first.seconds.middle
-    next_best = f"{second.row.entry} ({format_seconds(second.seconds.middle)})"
+    runner_up_time = format_seconds(second.seconds.middle)
     if ahead - 1 <= max(first.noise, second.noise):
         why = (
-            "in one run each that is no difference (--rounds 3 tells more)"
+            "With a single run, this difference may be noise. Use --rounds 3 to find out."
             if min(len(first.row.trials), len(second.row.trials)) < 2
-            else "runs of one pattern differ by as much"
+            else "This difference is within the run-to-run noise."
         )
-        text = f"Too close to call: {first.row.entry} comes to {goal} in {format_seconds(first.seconds.middle)}, and {next_best} is as good, for {why}."
+        text = (
+            f"Too close to call: {first.row.entry} reaches {goal} in {format_seconds(first.seconds.middle)} "
+            f"and {second.row.entry} in {runner_up_time}. {why}"
+        )
         return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry, is_close=True)
-    text = f"{text}, {ahead:.3g} times as soon as the next, {next_best}. {reason(first, second)}"
+    text += f", {ahead:.3g}x faster than the runner-up, {second.row.entry} ({runner_up_time}). {reason(first, second)}"
     return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry)
 
 
@@ -91,10 +94,13 @@ def about_failure(rows: Sequence[Row], goal: Goal) -> str:
     ends = {row.entry: row.best(goal).middle for row in rows}
     known = {entry: end for entry, end in ends.items() if math.isfinite(end)}
     if not known:
-        return f"No pattern came to {goal}: all diverged. Lower the learning rate."
+        return f"No pattern reached {goal}, because all of them diverged. Lower the learning rate."
     nearest, *others = sorted(known, key=lambda entry: known[entry], reverse=goal.direction == "max")
-    rest = "".join(f", {entry} to {format_metric(known[entry])}" for entry in others)
-    return f"No pattern came to {goal} in this budget: {nearest} came nearest, to {format_metric(known[nearest])} at its best{rest}. Give more --epochs or --steps, or another --target."
+    rest = "".join(f", {entry} {format_metric(known[entry])}" for entry in others)
+    return (
+        f"No pattern reached {goal} within the budget. Best values: {nearest} {format_metric(known[nearest])}{rest}. "
+        "Increase --epochs or --steps, or set an easier --target."
+    )
 
 
 def reason(first: Racer, second: Racer) -> str:
@@ -103,16 +109,19 @@ def reason(first: Racer, second: Racer) -> str:
     fewer = second.examples / first.examples if first.examples else 1.0
     quicker = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
     if fewer > max(quicker, CLEAR):
-        return f"It comes there after {format_share(1 / fewer)} of the examples that {other} needs."
+        return f"It needs only {format_share(1 / fewer)} of the examples that {other} needs."
     if quicker < CLEAR:
-        return "They differ little in how many examples they need, and in how many they train on in a second."
-    text = f"It trains {quicker:.2g} times as many examples a second"
+        return "The two differ little in throughput and in the number of examples they need."
+    text = f"Its throughput is {quicker:.2g}x as high"
     sent, others = (racer.row.spread("bytes_per_worker").middle for racer in (first, second))
     spent, lost = (time_beside(racer.row) for racer in (first, second))
     if others > (1 + quicker) / 2 * sent and lost > spent:
-        text += f", since {other} sends {format_bytes(others)} from each worker and {name} {format_bytes(sent)}"
+        text += f", because {other} sends {format_bytes(others)} per worker and {name} only {format_bytes(sent)}"
     elif lost > CLEAR * spent:
-        text += f", since {other} spends {format_share(lost)} of its time exchanging and waiting, and {name} {format_share(spent)}"
+        text += (
+            f", because {other} spends {format_share(lost)} of its time communicating and waiting, and {name} only "
+            f"{format_share(spent)}"
+        )
     return f"{text}."
 
 

@@ -95,15 +95,15 @@ def compare(
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     if rounds < 0:
-        raise ConfigError(f"rounds={rounds} is not possible: give 1 or more, or 0 for as many as take a minute.")
+        raise ConfigError(f"rounds={rounds} is invalid. Use 1 or more, or 0 for up to three rounds within a minute.")
     if max_slowdown is not None and not 1 < max_slowdown < float("inf"):
-        raise ConfigError(f"max_slowdown={max_slowdown:g} is out of range. Give a factor greater than 1, such as 3.")
+        raise ConfigError(f"max_slowdown={max_slowdown:g} is invalid. Use a factor greater than 1, such as 3.")
     if max_slowdown is not None and seconds is not None:
         raise ConfigError(
             "max_slowdown has no effect with seconds, because every pattern trains equally long. Remove one of them."
         )
     if workers < 1:
-        raise ConfigError(f"workers={workers} is not possible: give 1 or more.")
+        raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
     entries = parse_entries(patterns, workers)
     if max_slowdown is not None and len(entries) == 1:
@@ -118,7 +118,8 @@ def compare(
     trials = Trials(asked, place, folder, watcher or Watcher(), interrupts)
     if workers > (cores := int(usable_cores())):
         trials.warnings.append(
-            f"{workers} workers share {cores} cores: patterns that wait for each other are slower than on machines of their own."
+            f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
+            "on dedicated machines."
         )
         trials.watcher.on_warning(trials.warnings[-1])
     with interrupts, place:
@@ -133,7 +134,8 @@ def compare(
                     found = with_checks(found, trials, slower)
         except Interrupted as error:
             raise Interrupted(
-                f"stopped: what was compared stays in {str(folder)!r}. The same command with --run-dir {shlex.quote(str(folder))} goes on."
+                f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "
+                f"--run-dir {shlex.quote(str(folder))}."
             ) from error
         save(found, folder)
         from weft.comparison.page import write_page  # imported late, because jinja2 is slow to load
@@ -147,8 +149,8 @@ def length_of(**given: float | None) -> dict[str, float]:
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())
-        raise ConfigError(f"{said} both say how long to train: give one of them.")
+        raise ConfigError(f"{said} both set the length of training. Use only one of them.")
     for name, value in asked.items():
         if not 0 < value < float("inf"):
-            raise ConfigError(f"{name}={value:g} is not possible: give a positive number.")
+            raise ConfigError(f"{name}={value:g} is invalid. Use a positive number.")
     return asked

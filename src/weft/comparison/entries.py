@@ -30,15 +30,16 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
     if texts == [ALL]:
         return [suited(name, workers) for name in registry.PATTERNS]
     if ALL in texts:
-        raise ConfigError("--patterns: 'all' stands alone, or leave it out and name the patterns that you want.")
+        raise ConfigError("--patterns cannot combine 'all' with other names. Use 'all' alone, or list the patterns.")
     if not all(texts):
         raise ConfigError(
-            f"--patterns {patterns!r} has an empty name: write names with a comma between them, or all. Possible: {', '.join(registry.PATTERNS)}."
+            f"--patterns {patterns!r} has an empty name. Use 'all' or a comma-separated list of: "
+            f"{', '.join(registry.PATTERNS)}."
         )
     entries = [suited(t, workers) if t in registry.PATTERNS else parse_entry(t) for t in texts]
     for k, entry in enumerate(entries):
         if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
-            raise ConfigError(f"--patterns has {entry.text!r} twice: leave one out, or give it another option.")
+            raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
     return entries
 
 
@@ -56,7 +57,8 @@ def parse_entry(text: str) -> Entry:
             options[-1] += f":{part}"
         else:
             raise ConfigError(
-                f"--patterns: {part!r} in {text!r} is no option: write {name}:KEY=VALUE (`weft patterns {name}` lists them)."
+                f"--patterns: {part!r} in {text!r} is not an option. Write {name}:KEY=VALUE. "
+                f"Run `weft patterns {name}` to list the options."
             )
     given = parse_assignments(options, "pattern")
     registry.build(name, given)  # raises for unknown patterns and options
@@ -68,11 +70,11 @@ def suited(name: str, workers: int) -> Entry:
     if name != "mesh":
         return Entry(name, name, {})
     if workers < LEAST_FOR_MESH or workers % 2:
-        why = f"it combines other patterns, which takes an even number of workers from {LEAST_FOR_MESH} on"
+        why = f"it combines other patterns, so it needs an even number of workers, at least {LEAST_FOR_MESH}"
         return Entry(
             name,
             name,
             {},
-            refusal=f"{why}: use --workers {LEAST_FOR_MESH}, or give degrees, such as mesh:sharded={workers}",
+            refusal=f"{why}. Use --workers {LEAST_FOR_MESH}, or set the degrees, such as mesh:sharded={workers}",
         )
     return Entry(name, name, {"data": "2", "sharded": str(workers // 2)})

@@ -39,7 +39,9 @@ def open_folder(
     before = read(folder)
     if before is None:
         if folder.is_dir() and any(folder.iterdir()):
-            raise RunFolderError(f"{str(folder)!r} holds something else than a comparison: choose another --run-dir.")
+            raise RunFolderError(
+                f"{str(folder)!r} is not empty and does not hold a comparison. Choose another --run-dir."
+            )
         return folder
     was = {
         "task": before.task,
@@ -51,11 +53,13 @@ def open_folder(
     was, now = was | before.settings, now | dict(settings)
     if before.code != code:
         raise RunFolderError(
-            f"{str(folder)!r} holds a comparison of {task}, whose code has changed since: what was measured would not go with what follows. Choose another --run-dir."
+            f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
+            "comparable with the saved ones. Choose another --run-dir."
         )
     if other := next((name for name in [*was, *now] if was.get(name) != now.get(name)), ""):
         raise RunFolderError(
-            f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, and now it is {now.get(other)!r}: choose another --run-dir."
+            f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, but {now.get(other)!r} was "
+            "requested. Choose another --run-dir."
         )
     return folder
 
@@ -64,7 +68,7 @@ def make_folder(path: Path) -> None:
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise RunFolderError(f"cannot make {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
+        raise RunFolderError(f"Cannot create {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
 
 
 def is_done(path: Path) -> bool:
@@ -83,7 +87,7 @@ def save(found: Comparison, folder: Path) -> None:
         write_whole(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
     except OSError as error:
         raise RunFolderError(
-            f"cannot write {str(target)!r}: {error.strerror}. Free the disk; the same command then goes on."
+            f"Cannot write {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to resume."
         ) from error
 
 
@@ -95,4 +99,4 @@ def read(folder: Path) -> Comparison | None:
     try:
         return decode_json(path.read_bytes(), Comparison)
     except msgspec.MsgspecError as error:
-        raise RunFolderError(f"{str(path)!r} is damaged or of another version of Weft: {error}") from error
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error

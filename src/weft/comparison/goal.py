@@ -10,13 +10,13 @@ from weft.comparison.results import Row, Spread
 from weft.errors import ConfigError
 from weft.report.measurement import Direction, Goal
 
-NEAR = 0.1  # the default goal is this fraction of the best pattern's progress short of its best value
+NEAR = 0.1  # the default goal falls short of the best value by this fraction of the best pattern's progress
 
 
 def parse_target(text: str) -> tuple[str, str, float]:
     """Parse "rmse:min=0.2" into ("rmse", "min", 0.2). The direction is empty if it is omitted."""
     if not isinstance(text, str):
-        raise ConfigError(f"target={text!r} is no text: write 'accuracy=0.95', or 'rmse:min=0.2'.")
+        raise ConfigError(f"target={text!r} is invalid. Use a string such as 'accuracy=0.95' or 'rmse:min=0.2'.")
     name, equals, value = text.partition("=")
     metric, _, direction = name.strip().partition(":")
     try:
@@ -25,7 +25,8 @@ def parse_target(text: str) -> tuple[str, str, float]:
         number = math.nan
     if not equals or not metric or not math.isfinite(number) or direction not in ("", "min", "max"):
         raise ConfigError(
-            f"--target {text!r} is not of the form METRIC=VALUE: write accuracy=0.95, or, with the direction that is better, rmse:min=0.2."
+            f"--target {text!r} is not of the form METRIC=VALUE. Write accuracy=0.95, or include the direction, as in "
+            "rmse:min=0.2."
         )
     return metric, direction, number
 
@@ -35,16 +36,18 @@ def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal
     metric, direction, value = target
     if metric not in known:
         raise ConfigError(
-            f"--target {metric}={value:g}: the task does not measure {metric!r}. Possible: {', '.join(known)}."
+            f"--target {metric}={value:g}: the task does not measure {metric!r}. Choose from: {', '.join(known)}."
         )
     if not (direction or known[metric]):
         raise ConfigError(
-            f"--target {metric}={value:g}: is more better, or less? Write {metric}:max={value:g} or {metric}:min={value:g}; a task says it "
-            f"once for all with metric_goals = {{{metric!r}: 'max'}}."
+            f"--target {metric}={value:g} does not say whether higher or lower is better. Write "
+            f"{metric}:max={value:g} or {metric}:min={value:g}, or declare the direction in the task with "
+            f"metric_goals = {{{metric!r}: 'max'}}."
         )
     if direction and known[metric] not in ("", direction):
         raise ConfigError(
-            f"--target {metric}:{direction}={value:g}: by the task, {metric}:{known[metric]} is better. Write {metric}={value:g}, or change its metric_goals."
+            f"--target {metric}:{direction}={value:g} contradicts the task, which declares {metric}:{known[metric]}. "
+            f"Write {metric}={value:g}, or change the task's metric_goals."
         )
     return Goal(metric=metric, direction=cast(Direction, direction or known[metric]), value=value, asked=True)
 
@@ -84,7 +87,7 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
     warnings, gains = [], _gains(rows, goal)
     if gains and all(each[-1] < 0 for each in gains):
         warnings.append(
-            f"The held-out {goal.metric} got worse: every pattern ended worse than at its first evaluation. "
+            f"The validation {goal.metric} got worse: every pattern ended worse than at its first evaluation. "
             "The model may be overfitting or diverging. Train for fewer steps or lower the learning rate."
         )
     firsts = [curve[0] for row in rows for curve in row.curves(goal.metric)]
@@ -93,8 +96,8 @@ def goal_warnings(rows: Sequence[Row], goal: Goal | None) -> list[str]:
             f"No pattern improved {goal.metric} after its first evaluation, so the times say nothing about learning."
         )
     elif firsts and all(map(goal.is_reached, firsts)):
-        remedy = "set a harder --target" if goal.asked else "train for more steps"
+        remedy = "Set a harder --target" if goal.asked else "Train for more steps"
         warnings.append(
-            f"Every pattern reached {goal} at its first evaluation, so the times say nothing about learning: {remedy}."
+            f"Every pattern reached {goal} at its first evaluation, so the times say nothing about learning. {remedy}."
         )
     return warnings

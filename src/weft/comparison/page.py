@@ -33,10 +33,10 @@ from weft.utils.shell_commands import weft_command
 from weft.version import __version__
 
 PARTS_OF_TIME = {
-    "compute": "forward, backward and the optimizer",
-    "communication": "moving and adding up",
-    "waiting": "for others to come to an exchange",
-    "data": "reading examples",
+    "compute": "forward pass, backward pass and optimizer step",
+    "communication": "transferring and reducing tensors",
+    "waiting": "waiting for other processes",
+    "data": "loading examples",
 }
 OWN = ("pattern", "pattern_options", "steps", "eval_every")  # run settings that can differ between entries
 
@@ -48,7 +48,8 @@ def write_page(found: Comparison, folder: Path) -> Path:
         write_whole(target, render(found).encode())
     except OSError as error:
         raise RunFolderError(
-            f"cannot write the page {str(target)!r}: {error.strerror}. Free the disk; the same command then goes on."
+            f"Cannot write the page {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to "
+            "resume."
         ) from error
     return target
 
@@ -100,15 +101,15 @@ class Page:
         if goal and is_meaningless(self.measured, goal):
             return f"No pattern improves {goal.metric}"
         if not advice.winner:
-            return f"No pattern comes to {goal}"
+            return f"No pattern reaches {goal}"
         if advice.is_close:
-            return f"{advice.winner} and {advice.runner_up} come to {goal} first"
-        return f"{advice.winner} comes to {goal} first"
+            return f"{advice.winner} and {advice.runner_up} tie for first to reach {goal}"
+        return f"{advice.winner} reaches {goal} first"
 
     @property
     def conditions(self) -> str:
         found, most = self.found, max(len(row.trials) for row in self.measured)
-        runs = f" · median of {most} runs, each of them faint" if most > 1 else ""
+        runs = f" · median of {most} runs (faint lines show each run)" if most > 1 else ""
         workers = f"{found.workers} worker{'s' * (found.workers != 1)}"
         return f"{found.task} · {workers} · {found.budget} · {found.network}{runs}"
 
@@ -122,21 +123,22 @@ class Page:
         found, goal, parts = self.found, self.found.goal, list[Part]()
         if self.measured:
             table = figures_table(self.measured, goal, found.advice.leaders)
-            parts.append(Part("table", "In figures", table + note(MEASURED)))
+            parts.append(Part("table", "Results", table + note(MEASURED)))
         if self.measured and goal:
             sent = any(each.bytes for row in self.measured for trial in row.trials for each in trial.evaluations)
-            parts.append(Part("bytes", "What was sent", metric_over_bytes(found, goal) if sent else note("Nothing.")))
+            chart = metric_over_bytes(found, goal) if sent else note("No data was sent.")
+            parts.append(Part("bytes", "Communication", chart))
         if self.measured:
-            parts.append(Part("time", "Where time went", time_split(self.measured)))
+            parts.append(Part("time", "Time breakdown", time_split(self.measured)))
         entries = [row.entry for row in self.measured]
         winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
         if predicted := [*winners, *map(note, found.prediction_notes())]:
-            parts.append(Part("map", "Over other links", Markup("").join(predicted)))
+            parts.append(Part("map", "Predictions for other networks", Markup("").join(predicted)))
         if self.measured:
             fates = [(", ".join(entries), fate) for fate, entries in found.fates()]
-            parts.append(Part("failures", "If a process dies", html_table(["patterns", "what happens"], fates)))
+            parts.append(Part("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
         if failures := [(row.entry, row.failure) for row in found if row.failure]:
-            parts.append(Part("left-out", "Left out", html_table(["pattern", "why"], failures)))
+            parts.append(Part("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
         return [*parts, Part("settings", "Settings", settings(found))]
 
 
@@ -145,7 +147,14 @@ def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Mar
     if goal:
         rows = sorted(rows, key=lambda row: row.seconds_to(goal).middle)
     metric = goal.metric if goal else "loss"
-    heads = ["pattern", f"to {goal}" if goal else "", metric, "examples/s", "sent by a worker", "step memory"]
+    heads = [
+        "pattern",
+        f"time to {goal}" if goal else "",
+        f"final {metric}",
+        "examples/s",
+        "sent per worker",
+        "step memory",
+    ]
     body = []
     for row in rows:
         end = row.at_end(metric).middle
@@ -167,7 +176,8 @@ def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Mar
         )
     sorted_by = Markup(' aria-sort="ascending"')
     return Markup(
-        '<div class="scroll" tabindex="0" role="region" aria-label="figures"><table class="sortable"><thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>'
+        '<div class="scroll" tabindex="0" role="region" aria-label="results"><table class="sortable">'
+        "<thead><tr>{}</tr></thead><tbody>{}</tbody></table></div>"
     ).format(
         Markup("").join(
             Markup('<th scope="col"{}>{}</th>').format(sorted_by if goal and n == 1 else "", text)
@@ -189,7 +199,7 @@ def time_split(rows: list[Row]) -> Markup:
     told = "; ".join(f"{name}: {PARTS_OF_TIME[name]}" for name in names if name in PARTS_OF_TIME)
     shares = [(row.entry, *(format_share(row.time.get(name, 0.0)) for name in names)) for row in rows]
     return (
-        note(f"Of the workers' time. {told[:1].upper()}{told[1:]}.")
+        note(f"How the workers spent their training time. {told[:1].upper()}{told[1:]}.")
         + share_legend(names)
         + share_bars([(row.entry, row.time) for row in rows])
         + Markup("<details><summary>Table</summary>{}</details>").format(html_table(["pattern", *names], shares))
@@ -203,27 +213,27 @@ def settings(found: Comparison) -> Markup:
     configs = {row.entry: config for row in found if row.trials and (config := _config(row))}
     parts = list[Markup]()
     if command := repeat(found, configs):
-        parts.append(Markup("<p>The same again:</p><pre>{}</pre>").format(command))
+        parts.append(Markup("<p>To reproduce this comparison:</p><pre>{}</pre>").format(command))
     given = {"task": found.task, **{f"task: {name}": value for name, value in hide_options(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
         better, source = (
-            ("or more", "or less")[found.goal.direction == "min"],
-            "" if found.goal.asked else ", set from what the patterns came to",
+            ("or higher", "or lower")[found.goal.direction == "min"],
+            "" if found.goal.asked else ", derived from the best pattern's results",
         )
         given["goal"] = f"{found.goal} {better}{source}"
-    given["runs of each"] = max((len(row.trials) for row in found), default=0)
+    given["runs per pattern"] = max((len(row.trials) for row in found), default=0)
     parts.append(html_table(["setting", "value"], [(name, _text(value)) for name, value in given.items()]))
     own = [
         (row.entry, row.pattern, _text(row.options), ", ".join(t.run_dir for t in row.trials) or "-") for row in found
     ]
-    parts.append(html_table(["entry", "pattern", "its options", "runs"], own))
+    parts.append(html_table(["entry", "pattern", "options", "run folders"], own))
     if configs:
         first = next(iter(configs.values()))
         first = {**first, "task": first["task"] | {"options": hide_options(first["task"]["options"])}}
         rows = [(name, _text(value)) for name, value in first.items() if name not in OWN]
         parts.append(
-            Markup("<details><summary>All settings of the runs</summary>{}</details>").format(
+            Markup("<details><summary>All run settings</summary>{}</details>").format(
                 html_table(["setting", "value"], rows)
             )
         )

@@ -17,7 +17,10 @@ from weft.report.html_elements import html_table
 from weft.report.measurement import Evaluation, Goal, Trial
 
 FAR = 4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
-CALCULATED = "Calculated from the computing that was measured here and from what each pattern sends, for workers with processors of their own; each pattern is taken to need as many examples there as here."
+CALCULATED = (
+    "These predictions use the compute time measured here and the traffic of each pattern. They assume that each "
+    "worker has its own CPU cores, and that each pattern needs as many examples as it did here."
+)
 
 
 def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
@@ -26,12 +29,12 @@ def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
     arrivals = {row.entry: row.seconds_to(goal).middle for row in rows}
     first = min(arrivals.values())
     end = min(whole, FAR * first) if math.isfinite(first) else whole
-    return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "seconds of training", end)
+    return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "training time", end)
 
 
 def metric_over_bytes(found: Comparison, goal: Goal) -> Markup:
     arrivals = {row.entry: Spread.of(t.bytes_to(goal) for t in row.trials).middle for row in found if row.trials}
-    return _picture("bytes", found, goal, lambda e: e.bytes, arrivals, format_bytes, "sent by all processes together")
+    return _picture("bytes", found, goal, lambda e: e.bytes, arrivals, format_bytes, "total bytes sent")
 
 
 def _picture(
@@ -61,7 +64,7 @@ def _picture(
     flags.sort(key=lambda flag: arrivals[rows[flag.line].entry])
     return line_chart(
         key,
-        Chart(f"{goal.metric} on held-out data", x_label, lines),
+        Chart(f"Validation {goal.metric}", x_label, lines),
         format_metric,
         seconds=end,
         x_text=None if end else x_text,
@@ -108,9 +111,10 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         for workers in counts
     )
     return Markup(
-        '<figure><figcaption>First at the goal, as predicted</figcaption><div class="scroll" tabindex="0" role="region" aria-label="map of winners">'
-        '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div><p class="note">{}</p></figure>'
-        "<details><summary>Predicted seconds of all</summary>{}</details>"
+        "<figure><figcaption>Predicted fastest pattern and its time to the goal</figcaption>"
+        '<div class="scroll" tabindex="0" role="region" aria-label="predicted winners">'
+        '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div>'
+        '<p class="note">{}</p></figure><details><summary>Predicted times of all patterns</summary>{}</details>'
     ).format(head, body, how_far_off(predictions), _all_predictions(cells, list(colours)))
 
 
@@ -126,7 +130,7 @@ def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Mark
         first.entry,
         format_seconds(first.known),
         then,
-        Markup(' <small title="a run there was measured">measured</small>') if any(p.measured for p in order) else "",
+        Markup(' <small title="checked with a real run">measured</small>') if any(p.measured for p in order) else "",
     )
 
 
@@ -135,7 +139,7 @@ def _all_predictions(cells: Mapping[tuple[int, float], Sequence[Prediction]], en
     for (workers, mbit), predictions in sorted(cells.items()):
         seconds = {p.entry: _with_measured(p) for p in predictions}
         rows.append((workers, format_link(mbit), *(seconds.get(entry, "-") for entry in entries)))
-    return html_table(["workers", "link", *entries], rows, "Predicted seconds to the goal")
+    return html_table(["workers", "link speed", *entries], rows, "Predicted time to the goal")
 
 
 def _with_measured(p: Prediction) -> str:
@@ -145,6 +149,7 @@ def _with_measured(p: Prediction) -> str:
 
 def how_far_off(predictions: Iterable[Prediction]) -> str:
     if not (off := errors_of(predictions)):
-        return f"{CALCULATED} No run over such a link has checked it."
+        return f"{CALCULATED} No run has checked them."
     runs = "one run" if len(off) == 1 else f"{len(off)} runs"
-    return f"{CALCULATED} Checked with {runs}: predictions were off by {format_share(median(off))}{' (median)' * (len(off) > 1)}."
+    error = format_share(median(off)) + " (median)" * (len(off) > 1)
+    return f"{CALCULATED} In a check with {runs}, they were off by {error}."

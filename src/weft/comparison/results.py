@@ -153,8 +153,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         predicted, notes = {each.entry for each in self.predictions}, []
         if assumed := [entry for entry in missed if entry in predicted]:
             notes.append(
-                f"Predicted without having reached the goal: {', '.join(assumed)}. A pattern that equals a single "
-                "process is assumed to need as many examples as the patterns that did reach it."
+                f"Predicted without having reached the goal: {', '.join(assumed)}. A pattern that is equivalent to a "
+                "single process is assumed to need as many examples as the patterns that did reach it."
             )
         if unknown := [entry for entry in missed if entry not in predicted]:
             notes.append(

@@ -29,7 +29,7 @@ def place_for(network: str | None, task: Task | str, task_options: Mapping[str, 
         return ThisMachine(task, task_options, workers)
     rate = parse_rate(network)
     if workers < 2:
-        raise ConfigError(f"network={network!r} joins workers, and there is only one: use more, or leave it out.")
+        raise ConfigError(f"network={network!r} has no effect with a single worker. Use more workers, or remove it.")
     if reason := why_not():
         return PacedSockets(task, task_options, workers, rate, reason)
     return ShapedNetwork(task, task_options, workers, rate)
@@ -39,12 +39,13 @@ def parse_rate(text: str) -> str:
     """Normalize a rate such as "100 Mbit/s" to the syntax of ``tc``."""
     rate = re.sub(r"\s", "", text.lower()).removesuffix("/s")
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", rate):
-        raise ConfigError(f"network={text!r} has no unit: write {rate}mbit for megabits a second, or {rate}gbit.")
+        raise ConfigError(f"network={text!r} has no unit. Write {rate}mbit for megabits per second, or {rate}gbit.")
     try:
         bits_per_s(rate)
     except ConfigError:
         raise ConfigError(
-            f"network={text!r} is no speed: write a number and one of {', '.join(UNITS)} (a second), such as 100mbit or 1gbit."
+            f"network={text!r} is not a valid rate. Use a number followed by one of {', '.join(UNITS)} (per second), "
+            "such as 100mbit or 1gbit."
         ) from None
     return rate
 
@@ -88,7 +89,10 @@ class PacedSockets(ThisMachine):
         super().__init__(task, task_options, workers)
         self.bytes_per_s = round(bits_per_s(rate) / 8)
         if self.bytes_per_s > MOST_PACED:
-            raise ConfigError(f"{in_words(rate)} is more than sockets can be paced to, and {why}: use 17gbit or less.")
+            raise ConfigError(
+                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {in_words(rate)}. Use "
+                "17gbit or less."
+            )
         self.network = f"paced to {in_words(rate)} by Weft itself, short messages less ({why})"
 
     def __enter__(self) -> Self:

@@ -19,15 +19,11 @@ from weft.report.formatting import format_bytes, format_count, format_metric, fo
 from weft.report.measurement import Goal, Trial
 
 MEASURED = (
-    "Times and throughput cover training only, without startup, evaluations and checkpoints. Memory is the peak of a "
-    "step in one worker, without Python and torch. A run's report calls them training time and step memory."
-)
-EXPLAINED = (
-    "ex/s: examples per second of all workers. sent: by one worker. c/e/w: time spent computing, exchanging and "
-    f"waiting. {MEASURED}"
+    "Times and throughput cover training only, without startup, evaluations and checkpoints. Step memory is the peak "
+    "of a step in one worker, without Python and torch. Throughput is the total of all workers."
 )
 STOPPED = " (stopped early)"
-ENTRY_WIDTH = 26  # longer entries get their options on a second line, to fit 80 columns
+ENTRY_WIDTH = 26  # longer entries get their options on a second line
 
 
 class Live(Watcher):
@@ -35,7 +31,7 @@ class Live(Watcher):
 
     def __init__(self, console: Console) -> None:
         self.console = console
-        self.status = Status("planning each pattern", console=console)
+        self.status = Status("Planning each pattern", console=console)
         self.doing = ""
 
     def __enter__(self) -> Live:
@@ -57,13 +53,13 @@ class Live(Watcher):
         self._say(f"{entry}: {last_metrics(trial)} after {trained}")
 
     def on_failure(self, entry: str, why: str) -> None:
-        self._say(f"{entry}: left out: {why}")
+        self._say(f"{entry}: skipped: {why}")
 
     def on_warning(self, text: str) -> None:
         self._say(f"warning: {text}")
 
     def on_check(self, entry: str) -> None:
-        self.status.update(f"checking what is predicted of {entry} over {MBIT} Mbit/s")
+        self.status.update(f"Checking the prediction for {entry} at {MBIT} Mbit/s")
 
     def _say(self, text: str) -> None:
         self.console.print(text, markup=False, highlight=False)
@@ -72,8 +68,8 @@ class Live(Watcher):
 def render(found: Comparison) -> RenderableType:
     goal = found.goal
     title = Text(f"\n{found.task} · {found.workers} workers · {found.budget} · {found.network}", style="bold")
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
-    table.add_column("pattern", overflow="fold", min_width=min(20, max(len(row.entry) for row in found)))
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
+    table.add_column("pattern", overflow="fold", min_width=min(16, max(len(row.entry) for row in found)))
     for name in heads(goal):
         table.add_column(name, justify="right", no_wrap=True)
     for row in found:
@@ -81,7 +77,7 @@ def render(found: Comparison) -> RenderableType:
             style = "bold green" if row.entry in found.advice.leaders else ""
             entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
             table.add_row(entry + f"\n{STOPPED}" * row.stopped, *cells(row, goal), style=style)
-    parts: list[RenderableType] = [title, table, Text(EXPLAINED), Text(fates(found))]
+    parts: list[RenderableType] = [title, Text(), table, Text(), Text(MEASURED), Text(fates(found))]
     parts += [Text(f"warning: {text}") for text in found.warnings]
     parts += [Text(line) for line in elsewhere(found)]
     return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *about_winner(found))
@@ -96,18 +92,18 @@ def elsewhere(found: Comparison) -> Iterator[str]:
             there = [each for each in predictions if (each.mbit, each.workers) == (mbit, workers)]
             if there:
                 first.setdefault(min(there, key=lambda each: each.known).entry, []).append(workers)
-        yield f"Predicted over {format_link(mbit)}: " + ", ".join(
+        yield f"Predicted fastest at {format_link(mbit)}: " + ", ".join(
             f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )
     yield from found.prediction_notes()
     if off := errors_of(predictions):
-        over = f"with some steps over {MBIT} Mbit/s" if not found.asked_network else "with the runs above"
-        yield f"Checked {over}: {len(off)} predictions were off by {format_share(median(off))} (median)."
+        over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
+        yield f"Checked {len(off)} predictions against {over}: the median error was {format_share(median(off))}."
 
 
 def about_winner(found: Comparison) -> list[RenderableType]:
     """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
-    results = [f"{entry}: held-out {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
+    results = [f"{entry}: validation {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
     label = "tied" if found.advice.is_close else "winner"
     return [Text(f"\n{label}  {'; '.join(results)}")] if results else []
 
@@ -117,8 +113,15 @@ def last_metrics(trial: Trial) -> str:
 
 
 def heads(goal: Goal | None) -> list[str]:
-    to, metric = (f"to {goal.value:.4g}", goal.metric) if goal else ("to the goal", "loss")
-    return [to, metric, "ex/s", "sent", "memory", "c/e/w %"]
+    to, metric = (f"{goal.value:.4g}", goal.metric) if goal else ("goal", "loss")
+    return [
+        f"time to\n{to}",
+        f"final\n{metric}",
+        "examples\nper sec",
+        "sent\nper\nworker",
+        "step\nmemory",
+        "compute/\ncomm./\nwait (%)",
+    ]
 
 
 def cells(row: Row, goal: Goal | None) -> list[str]:
@@ -151,8 +154,4 @@ def with_spread(spread: Spread) -> str:
 
 def fates(found: Comparison) -> str:
     """Describe what happens under each pattern when a process fails."""
-    return (
-        "If a process of such a run dies: "
-        + ". ".join(f"{', '.join(entries)}: {fate}" for fate, entries in found.fates())
-        + "."
-    )
+    return "\n".join(f"If a process fails under {', '.join(entries)}: {fate}." for fate, entries in found.fates())

@@ -115,7 +115,7 @@ class Trials:
         if errors and not self.prepared:  # the task or a shared setting is at fault, so report it once
             raise next(iter(errors.values()))
         if not self.prepared:
-            raise ConfigError(" ".join(f"{text} cannot be tried: {why}." for text, why in self.failures.items()))
+            raise ConfigError(" ".join(f"{text} cannot run: {why}." for text, why in self.failures.items()))
         for text, why in self.failures.items():
             self.watcher.on_failure(text, why)
         for text, prepared in self.prepared.items():
@@ -293,7 +293,8 @@ class Trials:
         if not off:
             return []
         return [
-            f"The budget was {format_seconds(seconds)}, but {', '.join(off)}: the machine's pace changed, or steps are too long for it."
+            f"The budget was {format_seconds(seconds)}, but {', '.join(off)}. "
+            "Either the machine's speed changed, or the steps are too long for this budget."
         ]
 
     def _stopped(self, rows: Sequence[Row]) -> list[str]:

@@ -28,13 +28,14 @@ class Audience(Observer):
     def __init__(self, observer: Observer | None, quiet: bool) -> None:
         if isinstance(observer, type):
             raise ConfigError(
-                f"the observer is the class {observer.__name__}: give an instance, {observer.__name__}()."
+                f"observer is the class {observer.__name__}. Pass an instance instead: {observer.__name__}()."
             )
         self._warns = observer is None
         self._observer = OnlyWarnings() if observer is None else observer
         if not any(hasattr(self._observer, method) for method in METHODS):
             raise ConfigError(
-                f"observer={observer!r} has none of the methods {', '.join(METHODS)}: give an instance of a class that derives from weft.Observer."
+                f"observer={observer!r} has none of the methods {', '.join(METHODS)}. Pass an instance of a subclass "
+                "of weft.Observer."
             )
         self._display = None if quiet else _open_display()
 

@@ -202,9 +202,9 @@ def line_chart(
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
-        legend.append(("undone", "taken back by a restart"))
+        legend.append(("undone", "rolled back by a restart"))
     if bad:
-        legend.append(("bad", f"{len(bad)} not finite (NaN or infinite), the first at {x_text(bad[0])}"))
+        legend.append(("bad", f"{len(bad)} non-finite (NaN or infinite), the first at {x_text(bad[0])}"))
     described = _describe(whole, y_text, x_text, y_axis.log)
     return _figure(
         key,
@@ -277,7 +277,7 @@ def share_legend(names: Iterable[str]) -> Markup:
     return Markup('<ul class="legend">{}</ul>').format(Markup("").join(items))
 
 
-# -- pieces ----------------------------------------------------------------------------------------------------------
+# -- helpers ---------------------------------------------------------------------------------------------------------
 
 
 def _within(line: Line) -> Line:
@@ -350,7 +350,8 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
     wide, half = (lay_out(places, [width / whole for width in widths]) for whole in FLAG_WIDTHS)
     out = [
         Markup(
-            '<span class="flag{}" style="left:{}%;--own:var(--c{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}"><span><b>{}</b> {}</span></span>'
+            '<span class="flag{}" style="left:{}%;--own:var(--c{});--lane:{};--flip:{};--half-lane:{};--half-flip:{}">'
+            "<span><b>{}</b> {}</span></span>"
         ).format(
             " strong" * flag.strong,
             f"{100 * place:.2f}",
@@ -432,7 +433,8 @@ def _figure(
     )
     items = Markup("").join(Markup('<li><i class="swatch {}"></i>{}</li>').format(c, text) for c, text in legend)
     return Markup(
-        '<figure class="{}"><figcaption>{}</figcaption><div class="plot"><div class="glyphs" aria-hidden="true">{}</div>'
+        '<figure class="{}"><figcaption>{}</figcaption><div class="plot">'
+        '<div class="glyphs" aria-hidden="true">{}</div>'
         '<div class="y" aria-hidden="true">{}</div>'
         '<svg viewBox="0 0 {} {}" preserveAspectRatio="none" role="img" aria-labelledby="{}-t {}-d">'
         '<title id="{}-t">{}</title><desc id="{}-d">{}</desc><path class="grid" d="{}"/>{}{}</svg>'
@@ -517,7 +519,7 @@ def _points_table(
             )
             out.append((line.label, where, *told) if per > 1 else (line.label, where, told[0]))
     long = any(len(row) == 5 for row in out)
-    columns = ["line", chart.x_label or "at", *(["mean", "least", "greatest"] if long else ["value"])]
+    columns = ["series", chart.x_label or "time", *(["mean", "min", "max"] if long else ["value"])]
     return html_table(
         columns, [row if len(row) == len(columns) else (*row, row[2], row[2]) for row in out], chart.title
     )

@@ -122,7 +122,7 @@ class Observers:
                 act(exporter)
             except Exception as error:
                 self.exporters.remove(exporter)
-                text = f"{exporter.name} gave up: {type(error).__name__}: {error}. The run itself goes on."
+                text = f"{exporter.name} failed and was disabled: {type(error).__name__}: {error}. The run continues."
                 self.main.on_event(Event(kind="warning", role="driver", values={"text": text}))
 
 

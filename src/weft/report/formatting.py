@@ -57,12 +57,13 @@ def format_share(share: float) -> str:
 def format_view(values: Mapping[str, Any]) -> str:
     """Describe a change of membership among peers, or among servers that replicate each other's shards."""
     if "members" in values:
-        come = f", {format_members('peer', values['new'])} new among them" if values["new"] else ""
-        return f"{format_members('peer', values['members'])} go on together{come}, from the mean of their models"
+        new = f" (new: {format_members('peer', values['new'])})" if values["new"] else ""
+        return f"training continues with {format_members('peer', values['members'])}{new} from their averaged model"
     gone = ", ".join(map(str, values["gone"]))
-    why = f"without server {gone}" if gone else "with all of them"
+    servers = f"without server {gone}" if gone else "with all servers"
     fewest = min(len(chain) for chain in values["chains"])
-    return f"servers go on {why}: server {values['lead']} leads epoch {values['epoch']}; copies of each range: {fewest}"
+    leader = f"server {values['lead']} leads epoch {values['epoch']}"
+    return f"training continues {servers}: {leader}; replicas per shard: {fewest}"
 
 
 def format_members(role: str, members: Iterable[int]) -> str:
@@ -93,17 +94,17 @@ def _scale(value: float, units: list[str]) -> tuple[float, str]:
 
 def plan_size(plan: Plan) -> str:
     text = f"{format_count(plan.num_parameters)} parameters"
-    trained = f" ({format_count(plan.num_trainable)} trained)" if plan.num_trainable != plan.num_parameters else ""
+    trained = f" ({format_count(plan.num_trainable)} trainable)" if plan.num_trainable != plan.num_parameters else ""
     return text + trained
 
 
 def plan_length(plan: Plan) -> str:
     if not plan.steps:
-        return "as many steps as the script takes" + (f", of {plan.batch:,} examples each" if plan.batch else "")
+        return "set by the script" + (f", {plan.batch:,} examples per step" if plan.batch else "")
     text = f"{format_count(plan.steps)} steps of {plan.batch:,} examples"
     return text if plan.epochs is None else f"{text} = {format_count(plan.epochs)} epoch{'s' * (plan.epochs != 1)}"
 
 
 def plan_examples(plan: Plan) -> str:
-    train = "a stream" if plan.train_examples is None else f"{format_count(plan.train_examples)} examples"
-    return f"{train} to train on, {format_count(plan.test_examples)} held out"
+    train = "a stream of" if plan.train_examples is None else format_count(plan.train_examples)
+    return f"{train} training examples, {format_count(plan.test_examples)} for validation"

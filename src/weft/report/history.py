@@ -196,7 +196,7 @@ def describe(event: Event) -> str | None:
     values = event.values
     match event.kind:
         case "started":
-            return f"process {values.get('pid', '?')}"
+            return f"pid {values.get('pid', '?')}"
         case "eval":
             return ", ".join(f"{name} {format_metric(number(value))}" for name, value in values.items())
         case "saved":
@@ -211,13 +211,13 @@ def describe(event: Event) -> str | None:
                 ": "
             )
         case "open":
-            return f"others may join at {values['address']}, up to {values['most']} workers"
+            return f"accepting up to {values['most']} workers at {values['address']}"
         case "joined":
-            return f"member {values['member']} joined, on {values['host']}"
+            return f"worker {values['member']} joined from {values['host']}"
         case "left":
-            return f"member {values['member']}: {values['cause']}"
+            return f"process {values['member']}: {values['cause']}"
         case "back":
-            return "was started anew, and is given copies"
+            return "restarted, and is receiving its state from the others"
         case "view":
             return format_view(values)
         case "failed":

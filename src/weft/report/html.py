@@ -38,8 +38,8 @@ OUTCOMES: dict[Outcome, str] = {
     "finished": "finished",
     "failed": "failed",
     "stopped": "interrupted",
-    "going": "still going",
-    "lost": "ended without a word",
+    "going": "running",
+    "lost": "ended unexpectedly",
 }
 
 
@@ -55,7 +55,7 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
         write_whole(target, page.encode())
     except OSError as error:
         raise RunFolderError(
-            f"cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
+            f"Cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
         ) from error
     return target
 
@@ -82,7 +82,7 @@ def read_plan(folder: RunFolder) -> Plan | None:
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
-        raise RunFolderError(f"{str(path)!r} is damaged or of another version of Weft: {error}") from error
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error
 
 
 def events_of(folder: RunFolder) -> Iterable[Event]:
@@ -111,7 +111,7 @@ class Page:
 
     @property
     def title(self) -> str:
-        return f"{self.config.task.name} by {self.config.pattern}"
+        return f"{self.config.task.name} with {self.config.pattern}"
 
     @property
     def status(self) -> str:
@@ -131,23 +131,26 @@ class Page:
         """A short description of the outcome."""
         h, of = self.history, self._of_steps
         own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
-        go_on = "" if own_loop else f" Go on with: {weft_command('resume', self.folder.path)}"
+        go_on = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
                 if why := self.result.get("ended_early"):
-                    return f"It ended early at step {h.step:,}{of}: {why}."
-                return f"It did all {h.step:,} steps in {format_seconds(h.seconds)}."
+                    return f"Training ended early at step {h.step:,}{of}: {why}."
+                return f"Completed all {h.step:,} steps in {format_seconds(h.seconds)}."
             case "going":
-                return f"Process {self.writer} is at step {h.step:,}{of}; this page shows the run as it was at {self.made}."
+                return f"As of {self.made}, the run is at step {h.step:,}{of} (pid {self.writer})."
             case "stopped":
-                return f"It was stopped at step {h.step:,}{of}{'' if own_loop else ', and saved'}.{go_on}"
+                return f"The run was stopped{'' if own_loop else ' and saved'} at step {h.step:,}{of}.{go_on}"
             case "failed":
                 event = self.history.failure
                 assert event is not None
                 who = format_members(event.role, [event.member])
                 return f"{who} failed after step {h.step:,}{of}: {event.values['cause']}"
             case "lost":
-                return f"The last that is known is step {h.step:,}{of}: its launcher was killed, or the machine went down.{go_on}"
+                return (
+                    f"The last recorded step is {h.step:,}{of}. The launcher was killed, or the machine went "
+                    f"down.{go_on}"
+                )
 
     @property
     def made(self) -> str:
@@ -171,23 +174,23 @@ class Page:
             rows.append(("training time", format_seconds(training_s)))
         for name, stretch in h.evals.items():
             if stretch.values:
-                rows.append((f"held-out {name}", format_metric(stretch.values[-1])))
+                rows.append((f"validation {name}", format_metric(stretch.values[-1])))
         latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
         rows += latest[:MAX_LOGGED_FACTS]
         late = h.loss.values[-50:]
         if late:
             rows.append(("training loss", format_metric(sum(late) / len(late))))
         if self.result.get("examples_per_s"):
-            rows.append(("overall speed", f"{format_count(self.result['examples_per_s'])} examples/s"))
-        rows.append(("sent in all", format_bytes(sum(m.num_bytes for m in self.members.values()))))
+            rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s"))
+        rows.append(("total sent", format_bytes(sum(m.num_bytes for m in self.members.values()))))
         if peak := max((m.peak("peak_rss_bytes") for m in self.members.values()), default=0.0):
-            rows.append(("peak memory", f"{format_bytes(peak)} a process"))
+            rows.append(("peak memory", f"{format_bytes(peak)} per process"))
         if step_bytes := max((m.memory.get("peak_bytes", 0) for m in self.members.values()), default=0):
             rows.append(("step memory", format_bytes(step_bytes)))
         if h.started_at is not None:
             rows.append(("started", f"{datetime.datetime.fromtimestamp(h.started_at).astimezone():%Y-%m-%d %H:%M:%S}"))
         if equivalence := self.result.get("equivalence"):
-            rows.append(("checked", equivalence))
+            rows.append(("equivalence check", equivalence))
         if h.launches > 1:
             rows.append(("launches", str(h.launches)))
         return rows
@@ -197,16 +200,16 @@ class Page:
         h, timeline = self.history, Timeline(self.history)
         links = self.plan.links if self.plan else []
         found = [
-            Part("curves", "Learning", learning_curves(h)),
-            Part("time", "Where time went", time_shares(self.members, timeline)),
-            Part("traffic", "What travelled", traffic(self.members, links, timeline)),
-            Part("usage", "Processor and memory", resource_usage(self.members, timeline)),
-            Part("events", "What happened", event_table(h)),
-            Part("plan", "The plan", plan_tables(self.plan, self.members)),
+            Part("curves", "Learning curves", learning_curves(h)),
+            Part("time", "Time breakdown", time_shares(self.members, timeline)),
+            Part("traffic", "Communication", traffic(self.members, links, timeline)),
+            Part("usage", "CPU and memory", resource_usage(self.members, timeline)),
+            Part("events", "Events", event_table(h)),
+            Part("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
         for number, section in enumerate(pattern_sections(self.config, events_of(self.folder))):
             found.append(Part(f"own{number}", section.title, render_section(section, f"own{number}")))
-        return [*found, Part("config", "Settings in full", format_settings(self.config))]
+        return [*found, Part("config", "Configuration", format_settings(self.config))]
 
 
 def format_settings(config: Config) -> Markup:

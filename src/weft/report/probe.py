@@ -14,10 +14,10 @@ from weft.report.formatting import format_share
 
 def render_probe(probe: Probe) -> RenderableType:
     title = Text.assemble((f"{probe.world} workers", "bold"), f" over {probe.transport}")
-    exchanged = Text.assemble(("an exchange of ", ""), (format_size(probe.nbytes), "bold"), f" ({probe.what})")
+    exchanged = Text.assemble(("One exchange of ", ""), (format_size(probe.nbytes), "bold"), f" ({probe.what})")
     parts: list[RenderableType] = [title, _links(probe), Text(), exchanged, _codecs(probe), Text()]
     if probe.step_s:
-        parts.append(Text(f"a step of the task computes for {format_time(probe.step_s)}", "dim"))
+        parts.append(Text(f"One step of the task takes {format_time(probe.step_s)} of compute.", "dim"))
     return Group(*parts, Text(advice(probe), "bold"))
 
 
@@ -30,7 +30,7 @@ def _table(*columns: str) -> Table:
 
 
 def _links(probe: Probe) -> Table:
-    table = _table("link", "latency", "MB/s", "rate")
+    table = _table("link", "latency", "MB/s", "bit rate")
     for row in probe.links:
         a, b = row.members[0], row.members[-1]
         who = f"worker {a} - worker {b}" if row is not probe.links[-1] else f"all {len(row.members)} at once"
@@ -40,7 +40,7 @@ def _links(probe: Probe) -> Table:
 
 
 def _codecs(probe: Probe) -> Table:
-    table = _table("--compress", "encode", "decode", "bytes", "takes", "gain", "pays below")
+    table = _table("--compress", "encode", "decode", "size", "time", "speedup", "helps below")
     whole = probe.ways[0]
     for way in probe.ways:
         takes, style = way.seconds(probe.speed), "bold" if way.compress == probe.choice.compress else ""

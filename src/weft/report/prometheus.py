@@ -11,7 +11,8 @@ try:
     from prometheus_client import CollectorRegistry, Counter, Gauge, Info, start_http_server
 except ImportError as error:
     raise ConfigError(
-        f"--metrics-port needs prometheus_client, which cannot be imported here ({error}): pip install 'weft[prometheus]'."
+        f"--metrics-port requires prometheus_client, which cannot be imported ({error}). "
+        "Install it with: pip install 'weft[prometheus]'."
     ) from error
 
 HOST = "127.0.0.1"
@@ -32,22 +33,22 @@ class MetricsServer:
             self._server, self._thread = start_http_server(port, HOST, registry)
         except OSError as error:
             raise AddressInUse(
-                f"metrics_port={port}: cannot listen on {HOST}:{port} ({error.strerror}). "
-                "Choose another --metrics-port, or 0 for any that is free."
+                f"metrics_port={port}: cannot listen on {HOST}:{port} ({error.strerror}). Choose another "
+                "--metrics-port, or 0 for any free port."
             ) from error
-        self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run goes)"}
-        self._info = Info("weft_run", "what is trained and how", registry=registry)
-        self._step = Gauge("weft_step", "updates applied so far", registry=registry)
-        self._steps = Gauge("weft_steps", "updates of the whole run", registry=registry)
-        self._loss = Gauge("weft_train_loss", "mean over the global batch of the latest step", registry=registry)
-        self._eval = Gauge("weft_eval", "latest held-out metrics", ["metric"], registry=registry)
-        self._examples = Counter("weft_examples", "joined examples trained on", registry=registry)
-        self._sent = Counter("weft_sent_bytes", "bytes sent to other members", MEMBER, registry=registry)
-        self._seconds = Counter("weft_time_seconds", "what time went into", [*MEMBER, "into"], registry=registry)
-        self._cpu = Gauge("weft_cpu_percent", "of the member's process; 100 is one core", MEMBER, registry=registry)
-        self._rss = Gauge("weft_rss_bytes", "resident memory of the member's process", MEMBER, registry=registry)
-        self._gpu = Gauge("weft_gpu_bytes", "GPU memory held by the member", MEMBER, registry=registry)
-        self._events = Counter("weft_events", "events by kind", ["kind"], registry=registry)
+        self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run is active)"}
+        self._info = Info("weft_run", "Task, pattern and cluster of the run", registry=registry)
+        self._step = Gauge("weft_step", "Updates applied so far", registry=registry)
+        self._steps = Gauge("weft_steps", "Total updates planned", registry=registry)
+        self._loss = Gauge("weft_train_loss", "Mean loss over the latest global batch", registry=registry)
+        self._eval = Gauge("weft_eval", "Latest validation metrics", ["metric"], registry=registry)
+        self._examples = Counter("weft_examples", "Training examples processed by all workers", registry=registry)
+        self._sent = Counter("weft_sent_bytes", "Bytes sent to other processes", MEMBER, registry=registry)
+        self._seconds = Counter("weft_time_seconds", "Time spent per activity", [*MEMBER, "into"], registry=registry)
+        self._cpu = Gauge("weft_cpu_percent", "CPU utilization (100 is one core)", MEMBER, registry=registry)
+        self._rss = Gauge("weft_rss_bytes", "Resident memory of the process", MEMBER, registry=registry)
+        self._gpu = Gauge("weft_gpu_bytes", "GPU memory reserved by the process", MEMBER, registry=registry)
+        self._events = Counter("weft_events", "Events by kind", ["kind"], registry=registry)
         # Every process reports the global number of examples, so only this one is counted.
         self._first: tuple[str, int] | None = None
 

@@ -49,7 +49,9 @@ class Curve:
 
     def __init__(self, max_points: int = 512) -> None:
         if max_points < 2 or max_points % 2:
-            raise ValueError(f"max_points is {max_points}: neighbours merge in pairs, so use an even number, 2 or more")
+            raise ValueError(
+                f"max_points={max_points} is invalid. Bins merge in pairs, so use an even number of 2 or more."
+            )
         self.max_points = max_points
         self.stretch = 1
         self._means: list[float] = []

@@ -73,7 +73,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     if brief:
         if plan.choices:
             chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
-            training.append(("auto", f"{chosen} (weft explain tells why)"))
+            training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
         return Group(*head, Facts([*takes, *training, *notes]))
     reasons: list[tuple[str, RenderableType]] = [
         ("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()
@@ -87,7 +87,7 @@ def _member_facts(plan: Plan) -> list[tuple[str, str]]:
     return [
         (
             format_members(role, [m.member for m in members]),
-            " · ".join([device, *([f"{examples:,} examples a step"] if examples else []), does]),
+            " · ".join([device, *([f"{examples:,} examples per step"] if examples else []), does]),
         )
         for (role, device, does, examples), members in alike.items()
     ]
@@ -101,7 +101,7 @@ def _link_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
         if len(links) > 1:
             who += f" … {links[-1].members} ({len(links)} links)"
         way = f" over {transport}" if brief else f": {what} · {who}, over {transport}"
-        text = Text.assemble((format_bytes(num_bytes), "bold"), f" a step from each{way}")
+        text = Text.assemble((format_bytes(num_bytes), "bold"), f" per process per step{way}")
         if num_bytes and transport not in SAME_MEMORY:
             slow, fast = (format_seconds(8 * num_bytes / bits_per_s) for bits_per_s in (100e6, 1e9))
             text.append(f" ({slow} at 100 Mbit/s, {fast} at 1 Gbit/s)", "dim")
@@ -113,7 +113,7 @@ def _memory_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
     alike = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
     rows = []
     for (role, memory), members in alike.items():
-        who = "each" if len(alike) == 1 else format_members(role, [m.member for m in members])
+        who = "per process" if len(alike) == 1 else format_members(role, [m.member for m in members])
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
         rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {who}{parts}")))
     return rows
@@ -125,7 +125,8 @@ def _step_facts(plan: Plan) -> list[tuple[str, Text]]:
     parts = " + ".join(f"{what} {format_seconds(seconds)}" for what, seconds in plan.step.seconds.items() if seconds)
     predicted = f"{format_seconds(plan.step.whole_s)} predicted: {parts} ({plan.step.link})"
     if plan.step.tried_s:
-        return [("step", Text.assemble((format_seconds(plan.step.tried_s), "bold"), f" in a trial; {predicted}"))]
+        measured = format_seconds(plan.step.tried_s)
+        return [("step", Text.assemble((measured, "bold"), f" measured in a trial; {predicted}"))]
     return [("step", Text(predicted))]
 
 
@@ -211,7 +212,7 @@ class LiveView:
         values, step = event.values, event.step
         match event.kind:
             case "eval":
-                return Text(f"step {step}: held-out {_metrics(values)}")
+                return Text(f"step {step}: validation {_metrics(values)}")
             case "saved":
                 seconds = format_seconds(values["seconds"])
                 return Text(f"step {step}: saved {format_bytes(values['bytes'])} in {seconds}")
@@ -222,18 +223,18 @@ class LiveView:
             case "resumed":
                 return Text(f"resumed at step {values['step']} from {values['path']}", "bold")
             case "restarted":
-                lost = f"; {n} steps since then are lost" if (n := values.get("lost_steps", 0)) else ""
+                lost = f"; {n} steps are lost" if (n := values.get("lost_steps", 0)) else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
-                return Text(f"others may join, up to {values['most']} workers: {command}")
+                return Text(f"up to {values['most']} workers can join with: {command}")
             case "joined":
-                return Text(f"step {step}: worker {values['member']} joined, on {values['host']}", "bold")
+                return Text(f"step {step}: worker {values['member']} joined from {values['host']}", "bold")
             case "left":
                 who = format_members(values.get("role", "worker"), [values["member"]])
-                return Text(f"step {step}: {who} is gone: {values['cause']}", "yellow")
+                return Text(f"step {step}: {who} left: {values['cause']}", "yellow")
             case "back":
-                return Text(f"step {step}: {format_members(event.role, [event.member])} was started anew", "bold")
+                return Text(f"step {step}: {format_members(event.role, [event.member])} restarted", "bold")
             case "view":
                 return Text(f"step {step}: {format_view(values)}", "yellow")
             case "warning" if values["text"] not in self.summary.warnings:
@@ -242,7 +243,7 @@ class LiveView:
                 cause = values["cause"].partition("\n")[0]
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
             case "best" if values["step"] == step:
-                return Text(f"step {step}: the best {values['metric']} so far")
+                return Text(f"step {step}: best {values['metric']} so far")
             case "ended_early":
                 return Text(f"step {step}: ending early, {values['reason']}", "bold")
             case "stopped":
@@ -265,7 +266,7 @@ class LiveView:
             _shares_text(s.shares).plain,
         ]
         if s.agreed is not None:
-            parts.append(f"distance {format_metric(number(s.agreed.values['distance']))}")
+            parts.append(f"consensus distance {format_metric(number(s.agreed.values['distance']))}")
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
 
     def _waiting(self) -> str:
@@ -283,7 +284,7 @@ class LiveView:
 
     def _picture(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
-        title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} so far", "dim"))
+        title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim"))
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
@@ -298,13 +299,13 @@ class LiveView:
         ]
         if s.evals:
             at, metrics = s.evals[-1]
-            rows.append(("held-out", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
+            rows.append(("validation", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
         speed = f"{format_count(s.examples_per_s)} examples/s"
-        rows.append(("speed", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
+        rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
         if s.agreed is not None:
             rows.append(("peers", _agreement(s.agreed)))
         if s.balances:
-            rows.append(("shares", _shares_of_batch(s)))
+            rows.append(("local batch", _shares_of_batch(s)))
         return Group(title, Facts(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
 
     def _unfinished(self) -> list[Text]:
@@ -381,7 +382,7 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
-    rows: list[tuple[str, RenderableType]] = [("held-out", Text(_metrics(metrics), "bold"))]
+    rows: list[tuple[str, RenderableType]] = [("validation", Text(_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):
@@ -399,9 +400,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if summary.agreed is not None:
         rows.append(("peers", _agreement(summary.agreed)))
     if summary.balances:
-        rows.append(("shares", _shares_of_batch(summary)))
+        rows.append(("local batch", _shares_of_batch(summary)))
     if result.get("equivalence"):
-        rows.append(("checked", result["equivalence"]))
+        rows.append(("equivalence", result["equivalence"]))
     if result.get("bottleneck"):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     rows += [
@@ -424,7 +425,7 @@ def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
     """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
-    rows = [("speed", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
+    rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
     if begun:
         whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
         rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]
@@ -443,21 +444,24 @@ def _note(name: str, value: float, loss: float) -> str:
 def _agreement(agreed: Event) -> str:
     values = agreed.values
     distance = format_metric(number(values["distance"]))
-    return f"distance {distance} at step {values['at']} · all {values['peers']} confirm their mean, digest {values['digest']}"
+    return (
+        f"consensus distance {distance} at step {values['at']} · all {values['peers']} agree on the averaged model, "
+        f"digest {values['digest']}"
+    )
 
 
 def _sent(summary: Summary) -> str:
     each = [m.bytes_per_step for m in summary.members.values()]
     least, most = format_bytes(min(each)), format_bytes(max(each))
     between = least if least == most else f"{least} to {most}"
-    return f"{format_bytes(summary.bytes_sent)} in all · {between} a step from each"
+    return f"{format_bytes(summary.bytes_sent)} total · {between} per process per step"
 
 
 def _memory(summary: Summary, plan: Plan) -> str:
     """Describe the highest peak of any process, and the plan's prediction for that process."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
-    return f"{format_bytes(most)} at most in a step of one worker · {format_bytes(predicted)} predicted"
+    return f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
 
 
 def _shares_of_batch(summary: Summary) -> str:
@@ -465,7 +469,7 @@ def _shares_of_batch(summary: Summary) -> str:
     shares = summary.balances[-1][1]
     shown = " + ".join(map(str, shares)) if len(shares) <= MAX_ROWS else f"{min(shares)} to {max(shares)}"
     times = f"{n} times" if (n := len(summary.balances)) > 1 else "once"
-    return f"{shown} of {sum(shares)} examples · changed {times}"
+    return f"{shown} of {sum(shares)} examples · rebalanced {times}"
 
 
 def _checkpoints(summary: Summary) -> str:
@@ -503,7 +507,7 @@ def render_error(error: WeftError) -> RenderableType:
     first, *more = cause.splitlines() or [type(error).__name__]
     parts = [Text.assemble(("error: ", "bold red"), (first, "red")), *(Text(line) for line in more)]
     if isinstance(error, MemberFailed) and error.traceback and not error.page:
-        parts.append(_traceback(f"traceback of member {error.member}:", error.traceback))
+        parts.append(_traceback(f"traceback of process {error.member}:", error.traceback))
     if isinstance(error, MemberFailed) and error.page:
         parts += [Text(f"  {line}".rstrip(), "dim") for line in error.page.splitlines()]
     rest = after.split("\n")[1:]
@@ -554,7 +558,7 @@ def _list(rows: Iterable[Mapping[str, Any]], flag: str) -> RenderableType:
     return Group(*parts[:-1])
 
 
-# -------------------------------------------------------------------------------------------------------- shared pieces
+# -------------------------------------------------------------------------------------------------------------- helpers
 
 
 def _title(plan: Plan, right: Text) -> Text:

@@ -105,7 +105,7 @@ def merge(folder: Path, target: Path, events: Iterable[Event] = ()) -> Path:
     files = sorted(folder.glob("*.jsonl"))
     sources = [(header, path) for path in files if (header := read_header(path)) is not None]
     if not sources:
-        raise RunFolderError(f"{str(folder)!r} holds no spans: run with --trace to record them.")
+        raise RunFolderError(f"{str(folder)!r} holds no spans. Run with --trace to record them.")
     packed = target.with_name(target.name + ".gz")
     large = sum(path.stat().st_size for path in files) > LARGE_BYTES
     chosen, other = (packed, target) if large else (target, packed)
@@ -148,7 +148,7 @@ def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Ite
                 beside, shown = name.startswith(BESIDE), name.removeprefix(BESIDE)
                 if beside and number not in with_second:
                     with_second.add(number)
-                    yield _name("thread_name", number, f"{header.role} {header.member}, beside backward") | {"tid": 2}
+                    yield _name("thread_name", number, f"{header.role} {header.member}, background") | {"tid": 2}
                 yield {
                     "ph": "X",
                     "name": shown,

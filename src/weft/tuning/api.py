@@ -150,9 +150,9 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
     counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
     for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
         if not 1 <= value <= MOST_TRIALS:
-            raise ConfigError(f"{name}={value} is not possible: give 1 to {MOST_TRIALS}.")
+            raise ConfigError(f"{name}={value} is invalid. Use an integer from 1 to {MOST_TRIALS}.")
         if show:
-            raise ConfigError(f"{name}={value} has no effect with --show, which trains nothing: leave one out.")
+            raise ConfigError(f"{name}={value} has no effect with --show, which does not train. Remove one of them.")
     return counts
 
 
@@ -163,7 +163,10 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
         own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
         storage = Storage(Path(run_dir or own).absolute(), study)
     elif study and run_dir:
-        raise ConfigError(f"--study {study} is the folder of its trials, too: --run-dir goes with a database URL.")
+        raise ConfigError(
+            f"--run-dir applies only to a study in a database. --study {study} already sets the folder for the "
+            "trials, so remove --run-dir."
+        )
     else:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         path = Path(study or run_dir or f"runs/tune-{request.task.rpartition(':')[2]}-{when}").absolute()
@@ -174,13 +177,16 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
             storage.folder = storage.folder if run_dir else Path(definition.folder)
             if not (storage.folder / LOCKS).is_dir():
                 raise RunFolderError(
-                    f"the trials of this study are not in {str(storage.folder)!r}: all launchers need that folder. Say with --run-dir where this host has it."
+                    f"The trials of this study are not in {str(storage.folder)!r}. All launchers must share that "
+                    "folder. Set --run-dir to its path on this host."
                 )
     elif show or not (request.task and request.space):
-        none = f"there is no study {storage.shown}" if study else "no --study is named"
-        raise ConfigError(f"{none}, and a new one needs a task and a space: weft tune digits --space lr=1e-4..1:log")
+        none = f"The study {storage.shown} does not exist" if study else "No --study was given"
+        raise ConfigError(
+            f"{none}, and a new study needs a task and a space. For example: weft tune digits --space lr=1e-4..1:log"
+        )
     elif storage.folder.is_file() or (any(storage.folder.glob("*")) and not (storage.folder / LOCKS).exists()):
-        raise RunFolderError(f"{str(storage.folder)!r} is neither a study nor an empty folder: choose another one.")
+        raise RunFolderError(f"{str(storage.folder)!r} is neither a study nor an empty folder. Choose another folder.")
     return storage, definition
 
 
@@ -192,7 +198,8 @@ def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[s
         request.check_same(saved.request, storage.shown)
         if code != saved.code:
             raise ConfigError(
-                f"the code of {saved.request.task} is not what the study {storage.shown} began with, so new trials would not go with its others: restore it, or choose another --study."
+                f"The code of {saved.request.task} has changed since the study {storage.shown} began. New trials "
+                "would not be comparable with the earlier ones. Restore the code, or choose another --study."
             )
         definition = msgspec.structs.replace(saved, **counts)
         storage.define(definition)
@@ -206,7 +213,7 @@ def _work(search: Search, interrupts: Interrupts) -> None:
     try:
         search.run(interrupts)
     except (Interrupted, RunFolderError, DeadlineExceeded) as error:
-        raise type(error)(f"{error.message.rstrip('.')}. Go on with: {command}") from error
+        raise type(error)(f"{error.message.rstrip('.')}. Resume with: {command}") from error
 
 
 @contextlib.contextmanager

@@ -43,7 +43,9 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             is_open = value is None or (value in ("", {}, []) and name != "task_options")
             if not is_open and value != had.get(name):
                 raise ConfigError(
-                    f"the study {study} has {name.replace('_', ' ')} {_in_words(had.get(name))}, and now it is {_in_words(value)}: leave that out to go on with it, or choose another --study."
+                    f"The study {study} has {name.replace('_', ' ')} {_in_words(had.get(name))}, but "
+                    f"{_in_words(value)} was requested. Omit that argument to resume the study, or choose another "
+                    "--study."
                 )
 
 

@@ -32,9 +32,11 @@ def parse_goals(texts: Sequence[str], of_task: Mapping[str, str]) -> list[Goal]:
         if metric not in known:
             raise UnknownName.of("goal", metric, known)
         if (direction := direction or known[metric]) not in ("min", "max"):
-            raise ConfigError(f"--goal {text}: is more better, or less? Write {metric}:max or {metric}:min.")
+            raise ConfigError(
+                f"--goal {text} does not say whether higher or lower is better. Write {metric}:max or {metric}:min."
+            )
         if metric in goals:
-            raise ConfigError(f"--goal names {metric} twice: leave one out.")
+            raise ConfigError(f"--goal lists {metric} twice. Remove one.")
         goals[metric] = Goal(metric, cast(Literal["min", "max"], direction))
     return list(goals.values())
 

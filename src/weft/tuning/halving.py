@@ -16,9 +16,8 @@ from weft.tuning.results import Trial
 
 PAUSES = (0.2, 0.4)  # fractions of a run
 BRACKET = 8
-HEAD_START = (
-    1.1  # times as long at most may another have trained, which could not pause sooner, to count against a trial
-)
+# A trial that could not pause on time counts against another only if it trained at most this many times as long.
+HEAD_START = 1.1
 FINALISTS = 3  # the number of trials that are repeated with other seeds
 
 

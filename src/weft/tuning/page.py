@@ -23,5 +23,5 @@ def write_page(study: Study) -> None:
         write_whole(study.folder / PAGE, page.encode())
     except OSError as error:
         raise RunFolderError(
-            f"cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {cure_of(error)}; --show writes it again."
+            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {cure_of(error)}; --show writes it again."
         ) from error

@@ -79,7 +79,8 @@ def parallel_coordinates(study: Study) -> Markup:
         )
         parts += [Markup('<text x="{}" y="{}">{}</text>').format(x - 6, y(at) + 4, text) for at, text in axis.ticks]
     return Markup(
-        '<svg class="coordinates" viewBox="0 0 {} {}" role="img" aria-label="Settings and result of each trial, as in the table">{}</svg>'
+        '<svg class="coordinates" viewBox="0 0 {} {}" role="img" '
+        'aria-label="Settings and result of each trial, as in the table">{}</svg>'
     ).format(WIDTH, HEIGHT, Markup("").join(parts))
 
 
@@ -123,7 +124,7 @@ def curves(study: Study) -> Markup:
         if t.curve
     ]
     lines[:2] = reversed(lines[:2])  # the best trial has the second color in every chart
-    chart = Chart("training loss of the best trials", "step", lines)
+    chart = Chart("Training loss of the best trials", "step", lines)
     return line_chart("curves", chart, format_metric, noisy=True) if lines else Markup("")
 
 

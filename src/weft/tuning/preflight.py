@@ -64,9 +64,9 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
     for each in space:
         if each.option in fixed[each.owner]:
             value = shown_value(each.option, fixed[each.owner][each.option])
-            raise ConfigError(f"{each.option} is both searched and set to {value}: leave one out.")
+            raise ConfigError(f"{each.option} is both searched and set to {value}. Remove one of the two.")
         if each.owner == "run" and each.option in ("batch", "workers") and str in map(type, each.choices):
-            raise ConfigError(f"--space {each.name}={each} is not possible: give whole numbers.")
+            raise ConfigError(f"--space {each.name}={each} is invalid. Use integers.")
 
 
 def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:

@@ -29,14 +29,18 @@ def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str
     if isinstance(task, type):
         return _target_of(task), flat_options(options) or None, task
     if options:
-        raise ConfigError("task_options are for a task given by name or as a class: set them on the task itself.")
+        raise ConfigError(
+            "task_options cannot be used with a task instance. Set the options on the instance, or pass the task's "
+            "name or class."
+        )
     cls, own = type(task), flat_options(arguments_of(task))
     with contextlib.suppress(WeftError):
         again = construct(cls, parse_assignments([f"{name}={value}" for name, value in own.items()], "task"), "task")
         if _is_same(again, task):
             return _target_of(cls), own, cls
     raise ConfigError(
-        f"each trial builds its own {cls.__name__}, and the attributes of this one do not tell how it was built: give the class, weft.tune({cls.__name__}, task_options={{...}}, ...)."
+        f"Each trial builds its own {cls.__name__}, but this instance cannot be rebuilt from its attributes. Pass the "
+        f"class instead: weft.tune({cls.__name__}, task_options={{...}}, ...)."
     )
 
 

@@ -92,9 +92,9 @@ class Search:
     def _turn(self, signals: int) -> bool:
         """Run one scheduling iteration. Return False when there is nothing left to wait for."""
         if signals > 1:
-            raise Interrupted("stopped at once; what trials did after their newest checkpoints is lost.")
+            raise Interrupted("Stopped immediately. Progress since each trial's latest checkpoint is lost.")
         if signals and self.error is None:
-            self.error = Interrupted("stopped, and all trials are saved.")
+            self.error = Interrupted("Stopped. All trials are saved.")
         with self.storage.locked():
             self._read()
             for number in [number for number, each in self.running.items() if each.future.done()]:
@@ -113,7 +113,7 @@ class Search:
 
     def _read(self) -> None:
         if (definition := self.storage.definition()) is None:
-            raise RunFolderError(f"the study {self.storage.shown} has been removed.")
+            raise RunFolderError(f"The study {self.storage.shown} has been removed.")
         self.definition: Definition = definition
         self.trials = self.storage.trials()
         points = grid(definition.space, definition.trials)
@@ -140,7 +140,7 @@ class Search:
             self._record_error(trial, error)
         else:
             if missing := [g.metric for g in self.definition.goals if g.metric not in outcome.result.metrics]:
-                trial.state, trial.failure = "failed", f"its held-out {missing[0]} is not a finite number"
+                trial.state, trial.failure = "failed", f"validation {missing[0]} is NaN or infinite"
             else:
                 trial.results, trial.curve = [*trial.results, outcome.result], outcome.curve
                 trial.state = "finished" if outcome.finished else "waiting"
@@ -151,12 +151,11 @@ class Search:
     def _record_error(self, trial: Trial, error: WeftError) -> None:
         cause = cause_of(error)
         if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
-            self.error = self.error or RunFolderError(
-                f"trial {trial.number}: {cause}"
-            )  # the disk's fault, not the trial's
+            # A storage problem is not the trial's fault, so it stops the search instead.
+            self.error = self.error or RunFolderError(f"Trial {trial.number}: {cause}")
         elif cause.startswith("killed by") and trial.killed < MOST_KILLS:
             trial.killed += 1
-            self.watcher.on_killed(trial, f"a process of it was {cause}")
+            self.watcher.on_killed(trial, f"one of its processes was {cause}")
         else:
             trial.state, trial.failure = "failed", cause
 
@@ -167,7 +166,7 @@ class Search:
                 lock.close()
                 trial.state, trial.killed = "waiting", trial.killed + 1
                 self._save(trial)
-                self.watcher.on_killed(trial, f"its launcher ({trial.launcher}) is gone")
+                self.watcher.on_killed(trial, f"its launcher ({trial.launcher}) has exited")
 
     def _waiting(self, decision: str) -> list[Trial]:
         known = (self._searched, self.total, self.definition.goals)
@@ -273,7 +272,8 @@ class Search:
             self._sign_of_life = sizes, time.monotonic()
         elif running and time.monotonic() - self._sign_of_life[1] > SILENCE_S:
             raise DeadlineExceeded(
-                f"trial {running[0].number} has been silent for {SILENCE_S:g} s, and its launcher ({running[0].launcher}) still holds it: end that one if it hangs."
+                f"Trial {running[0].number} has written no events for {SILENCE_S:g} s, but its launcher "
+                f"({running[0].launcher}) still holds its lock. Kill that launcher if it hangs."
             )
         time.sleep(TURN_S)
 
@@ -285,7 +285,8 @@ def common_failure(trials: Sequence[Trial], study: str, total: int) -> MemberFai
     cause = next(failure for failure in failures if kind_of(failure) == kind)
     more = ("--trials", str(2 * total)) if len(trials) >= total else ()
     return MemberFailed(
-        f"no trial has finished, and {count} of the {len(failures)} that failed have one cause: {cause}\nFailed trials are not tried again. If the task's "
-        f"file has to change, begin a new study; else go on with: {weft_command('tune', '--study', study, *more)}",
+        f"No trial has finished, and {count} of the {len(failures)} failed trials have the same cause: "
+        f"{cause}\nFailed trials are not retried. If you have to change the task's file, start a new study. "
+        f"Otherwise, resume with: {weft_command('tune', '--study', study, *more)}",
         cause=cause,
     )

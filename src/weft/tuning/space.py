@@ -23,7 +23,7 @@ Owner = Literal["task", "pattern", "run"]
 
 #: The settings of a run that can be searched, with their types.
 OF_RUN = {"pattern": "str", "batch": "int", "workers": "int", "partition": "str"}
-FORMS = "write LOW..HIGH, LOW..HIGH:log or A,B,C"
+FORMS = "Write LOW..HIGH, LOW..HIGH:log or A,B,C"
 
 
 class Dimension(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,7 +75,7 @@ def split_assignments(texts: Iterable[str]) -> dict[str, str]:
     space: dict[str, str] = {}
     for name, _, values in (text.partition("=") for text in texts):
         if name in space:
-            raise ConfigError(f"--space {name} is given twice, {space[name]!r} and {values!r}: leave one out.")
+            raise ConfigError(f"--space {name} is given twice, as {space[name]!r} and {values!r}. Remove one.")
         space[name] = values
     return space
 
@@ -85,7 +85,8 @@ def parse_dimension(name: str, values: Any) -> Dimension:
     if isinstance(values, tuple):
         if len(values) < 2 or values[2:] not in ((), ("log",)):
             raise ConfigError(
-                f"space {name}={values!r}: a range is (low, high) or (low, high, 'log'); give choices as a list."
+                f"space {name}={values!r} is invalid. Use (low, high) or (low, high, 'log') for a range, and a list "
+                "for choices."
             )
         return _parse_range(name, f"{values[0]}..{values[1]}{':log' * len(values[2:])}")
     if isinstance(values, list | range):
@@ -102,11 +103,11 @@ def parse_dimension(name: str, values: Any) -> Dimension:
         choices = [choice.strip() for choice in split_items(text)]
     said = f"--space {name}={','.join(choices)}"
     if not choices or not all(choices):
-        raise ConfigError(f"{said} lacks a value: {FORMS}.")
+        raise ConfigError(f"{said} is missing a value. {FORMS}.")
     if any(re.fullmatch(r"[-\d.e]+\.\.[-\d.e]+(:log)?", choice) for choice in choices):
-        raise ConfigError(f"{said} mixes a range with choices: {FORMS}, with a point as the decimal sign.")
+        raise ConfigError(f"{said} mixes a range with choices. {FORMS}, with a period as the decimal separator.")
     if len(choices) == 1:
-        raise ConfigError(f"{said} leaves nothing to choose: {FORMS}, or set it as for `weft run`.")
+        raise ConfigError(f"{said} has only one value. {FORMS}, or set a fixed value as for `weft run`.")
     return Dimension(name=name, choices=tuple(choices))
 
 
@@ -118,13 +119,16 @@ def _parse_range(name: str, text: str) -> Dimension:
     except ValueError:
         low = high = math.nan
     if not math.isfinite(low + high) or "..." in text:
-        raise ConfigError(f"{said} is no range of numbers: {FORMS}.")
+        raise ConfigError(f"{said} is not a range of finite numbers. {FORMS}.")
     if low >= high:
         raise ConfigError(
-            f"{said} is {'empty' if low == high else 'reversed'}: the first number must be the smaller one."
+            f"{said} is {'empty' if low == high else 'reversed'}. The first number must be less than the second."
         )
     if log and low <= 0:
-        raise ConfigError(f"{said}: {low:g} has no logarithm. Begin above 0, or leave :log out.")
+        raise ConfigError(
+            f"{said} is invalid, because a log range must be positive and this one starts at {low:g}. Start above 0, "
+            "or remove :log."
+        )
     return Dimension(name=name, low=low, high=high, log=log, integer=all(e.strip(" -").isdecimal() for e in ends))
 
 
@@ -148,17 +152,20 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
     owners = [owner for owner, options in known.items() if name.removeprefix(f"{owner}.") in options]
     if not owners:
         others = [each for each, options in by_pattern.items() if name in options]
-        hint = f"It is an option of {', '.join(others)}: give --pattern {others[0]}." if others else ""
+        hint = f"It is an option of {', '.join(others)}. Use --pattern {others[0]}." if others else ""
         raise UnknownName.of("setting to search:", name, [*of_task, *of_patterns, *OF_RUN], hint)
     if len(owners) > 1:
         ways = " or ".join(f"{owner}.{name}" for owner in owners)
-        raise ConfigError(f"--space {name}: the {' and the '.join(owners)} have a setting of this name. Write {ways}.")
+        raise ConfigError(
+            f"--space {name} is ambiguous, because the {' and the '.join(owners)} have a setting with this name. "
+            f"Write {ways}."
+        )
     dimension = msgspec.structs.replace(dimension, owner=owners[0])
     kind = known[dimension.owner][dimension.option]
     having = tuple(each for each in patterns if dimension.option in by_pattern[each])
     choices = tuple(_typed(choice, kind.split("|")) for choice in dimension.choices)
     if len(set(choices)) < len(choices):
-        raise ConfigError(f"--space {name}={dimension} has a value twice: leave one out.")
+        raise ConfigError(f"--space {name}={dimension} lists a value twice. Remove one.")
     return msgspec.structs.replace(dimension, patterns=having, choices=choices, integer=_is_integer(dimension, kind))
 
 
@@ -198,9 +205,12 @@ def _is_integer(dimension: Dimension, kind: str) -> bool:
         return False
     said = f"--space {dimension.name}={dimension}"
     if "int" not in kind.split("|"):
-        raise ConfigError(f"{said}: it takes {kind}, which has no range. Give choices: A,B,C.")
+        raise ConfigError(f"{said} is a range, but the option has type {kind}. List choices instead: A,B,C.")
     if dimension.low % 1 or dimension.high % 1:
-        raise ConfigError(f"{said}: it takes whole numbers, so give such as the ends, or annotate the option as float.")
+        raise ConfigError(
+            f"{said} has a fractional end, but the option takes integers. Use integer ends, or annotate the option as "
+            "float."
+        )
     return True
 
 

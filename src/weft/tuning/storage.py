@@ -92,7 +92,8 @@ class Storage:
             if saved is None or saved["format"] != FORMAT:
                 by = f"another version of Weft (format {saved['format']}, not {FORMAT})" if saved else "another program"
                 raise RunFolderError(
-                    f"the study {self.shown} was written by {by}: open it with that, or choose another --study."
+                    f"The study {self.shown} was written by {by}. "
+                    "Open it with that software, or choose another --study."
                 )
             return _convert(saved, Definition)
 
@@ -118,7 +119,8 @@ class Storage:
     def add(self, trial: Trial, definition: Definition) -> None:
         if (folder := trial_folder(self.folder, trial.number)).exists():
             raise RunFolderError(
-                f"{str(folder)!r} is no trial of the study {self.shown}: move it away, or choose another folder."
+                f"{str(folder)!r} exists but is not a trial of the study {self.shown}. Move it, or choose another "
+                "folder."
             )
         new = frozen(trial, definition)
         new.set_user_attr(KEY, msgspec.to_builtins(trial))
@@ -146,7 +148,8 @@ class Storage:
         while (lock := self.claim("study")) is None:
             if time.monotonic() > until:
                 raise DeadlineExceeded(
-                    f"another launcher has kept the study {self.shown} locked for {LOCK_S:g} s: is it suspended? Let it go on, or end it."
+                    f"Another launcher has held the lock of the study {self.shown} for {LOCK_S:g} s. It may be "
+                    "suspended. Resume or kill it."
                 )
             time.sleep(0.01)
         with lock:
@@ -179,7 +182,7 @@ class Storage:
             journal = JournalFileBackend(str(path), _JournalGuard(path))
             with path.open("rb") as file:  # Optuna skips an unreadable last line, even if it is the only one
                 if file.peek(1)[:1] not in (b"", b"{"):
-                    raise ValueError("it is no journal")
+                    raise ValueError("not a journal file")
                 if any(map(is_too_deep, file)):
                     raise ValueError(TOO_DEEP)
             self._backend = JournalStorage(journal)
@@ -192,8 +195,8 @@ class Storage:
         except WeftError:
             raise
         except OSError as error:
-            cure = cure_of(error) or "It needs a file system with locks (flock)"
-            raise RunFolderError(f"cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
+            cure = cure_of(error) or "The study needs a file system that supports locks (flock)"
+            raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
         # each database driver has its own exceptions, and a damaged journal can raise anything
         except Exception as error:
             cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
@@ -202,9 +205,10 @@ class Storage:
                 why = TOO_DEEP
             if self.url:
                 raise ConfigError(
-                    f"cannot use the database {self.shown} ({why}): check the URL, and that its driver is installed."
+                    f"Cannot use the database {self.shown} ({why}). Check the URL, and that its driver is installed."
                     + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
                 ) from None  # the driver's error may quote the password
             raise RunFolderError(
-                f"{str(self.folder / JOURNAL)!r} is damaged, or no study of Weft's ({why}): restore it, or choose another --study. The runs in its folder stay as they are."
+                f"{str(self.folder / JOURNAL)!r} is damaged or is not a Weft study ({why}). Restore it, or choose "
+                "another --study. The runs in its folder are not affected."
             ) from error

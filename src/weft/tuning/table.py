@@ -52,7 +52,8 @@ def rows(study: Study) -> list[list[str]]:
 def _with_spread(study: Study, trial: Trial, metric: str) -> str:
     if trial.number in study.finalists and len(values := study.over_seeds(trial, metric)) > 1:
         spread = statistics.stdev(values)
-        return f"{format_goal(metric, statistics.fmean(values))} ± {format_goal(metric, spread) if metric in (SECONDS, BYTES) else f'{spread:.2g}'}"
+        deviation = format_goal(metric, spread) if metric in (SECONDS, BYTES) else f"{spread:.2g}"
+        return f"{format_goal(metric, statistics.fmean(values))} ± {deviation}"
     return format_goal(metric, trial.metrics[metric]) if trial.results else "-"
 
 
@@ -62,18 +63,22 @@ def remarks(study: Study) -> list[str]:
     for trial in study.trials:
         if trial.failure:
             failed.setdefault(kind_of(trial.failure), []).append(trial)
-    lines = [f"{len(same)} failed as trial {same[0].number} did: {same[0].failure}" for same in failed.values()]
+    lines = [f"{len(same)} failed (first: trial {same[0].number}): {same[0].failure}" for same in failed.values()]
     if len(study.finalists) < 2:
         return lines
     metric, (first, second, *_) = study.definition.goals[0].metric, study.finalists
     a, b = (study.over_seeds(study.trials[number], metric) for number in (first, second))
     if len(a) == 1:
-        return [*lines, "Each figure is of one seed: --seeds 3 repeats the finalists, and tells the noise."]
+        return [
+            *lines,
+            "Each result comes from one seed. Use --seeds 3 to repeat the finalists and estimate the noise.",
+        ]
     error = ((statistics.variance(a) + statistics.variance(b)) / len(a)) ** 0.5
-    by = "more" if abs(statistics.fmean(a) - statistics.fmean(b)) > 2 * error else "no more"
+    verdict = "exceeds" if abs(statistics.fmean(a) - statistics.fmean(b)) > 2 * error else "is within"
     return [
         *lines,
-        f"Finalists show mean ± standard deviation of {len(a)} seeds. In {metric} trial {first} leads trial {second} by {by} than noise (two standard errors).",
+        f"Finalists show the mean ± standard deviation of {len(a)} seeds. The lead of trial {first} over "
+        f"trial {second} in {metric} {verdict} the noise (two standard errors).",
     ]
 
 

@@ -25,14 +25,14 @@ CURVE_WIDTH = 10
 class Live(Watcher):
     def __init__(self, console: Console) -> None:
         self.console = console
-        self.status = Status("checking the task and the space", console=console)
+        self.status = Status("Checking the task and the search space", console=console)
         self.metrics: list[str] = []
 
     def on_begin(self, definition: Definition, join_command: str) -> None:
         self.metrics = [goal.metric for goal in definition.goals]
         goals = ", ".join(f"{goal.metric} ({goal.direction})" for goal in definition.goals)
-        self._say(f"searching {', '.join(each.name for each in definition.space)} for {goals}")
-        self._say(f"others join, and it goes on after Ctrl-C, with: {join_command}")
+        self._say(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
+        self._say(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
         super().on_turn(trials, total, running, warned)
@@ -54,7 +54,7 @@ class Live(Watcher):
         self._say(f"trial {trial.number} ({what}): {how}")
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        self._say(f"trial {trial.number}: {why}; it goes on from its newest checkpoint")
+        self._say(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
 
     def show(self, study: Study, whole: bool) -> None:
         """Print the results. The last line is the command that reproduces a winning trial."""
@@ -67,7 +67,7 @@ class Live(Watcher):
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
         self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:
-            self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
+            self._say(f"{len(rows) - shown.row_count} more trials are not shown. See the HTML page, or use --show.")
         if study.importance:
             self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
             if caveat := importance_caveat(study.ranking):

@@ -1,4 +1,4 @@
-// Columns of tables of class "sortable" sort by click, or by Enter on their heads. Without scripts the table stays as it is.
+// Sort "sortable" tables when a header is clicked or activated with Enter. Without JavaScript they keep their order.
 for (const table of document.querySelectorAll("table.sortable")) {
   const heads = [...table.tHead.rows[0].cells], body = table.tBodies[0];
   heads.forEach((head, column) => {
@@ -12,7 +12,7 @@ for (const table of document.querySelectorAll("table.sortable")) {
       const value = (row) => row.cells[column].dataset.value;
       const compare = (a, b) => {
         const [x, y] = [value(a), value(b)];
-        if (x === "" || y === "") return (x === "") - (y === "");  // what is unknown stands last
+        if (x === "" || y === "") return (x === "") - (y === "");  // missing values sort last
         return (isNaN(x) || isNaN(y) ? x.localeCompare(y) : x - y) * (down ? -1 : 1);
       };
       body.append(...[...body.rows].sort(compare));

@@ -20,11 +20,11 @@ ROUTINE = ("saved", "started")  # omitted first if there are too many events
 def event_table(history: History) -> Markup:
     marks = [m for m in history.marks if m.kind != "eval"]
     if not marks:
-        return note("Nothing yet.")
+        return note("No events yet.")
     shown = _select(marks)
-    table = html_table(["at", "step", "what", "who", "more"], [_row(mark) for mark in shown], "Events")
+    table = html_table(["time", "step", "event", "process", "details"], [_row(mark) for mark in shown], "Events")
     if left_out := len(marks) - len(shown):
-        table += note(f"{left_out} checkpoints and starts between are left out; all are in events.jsonl.")
+        table += note(f"{left_out} routine or older events are omitted. See events.jsonl for the full list.")
     return table + _traceback(history.failure)
 
 

@@ -15,7 +15,9 @@ MAX_DOTS = 50
 
 def learning_curves(history: History) -> Markup:
     if not history.loss.steps and not history.evals and not history.logged:
-        return note("Nothing was logged: run.log(...) draws curves here." if history.step else "No step has ended yet.")
+        if history.step:
+            return note("Nothing was logged. Call run.log(...) to plot values here.")
+        return note("No step has finished yet.")
     return _loss_chart(history) + _metric_charts(history) + _metrics_measured_once(history) + _logged(history)
 
 
@@ -29,7 +31,7 @@ def _logged(history: History) -> Markup:
             charts += line_chart(f"logged{number}", chart, format_metric, noisy=not few)
         elif logged.steps:
             once.append((name, format_metric(logged.values[0]), f"{logged.steps[0]:,}"))
-    return charts + html_table(("logged", "value", "step"), once) if once else charts
+    return charts + html_table(("logged metric", "value", "step"), once) if once else charts
 
 
 def _loss_chart(history: History) -> Markup:
@@ -37,7 +39,7 @@ def _loss_chart(history: History) -> Markup:
     loss, held_out = history.loss, history.evals.get("loss")
     lines = [Line("training", loss.steps, loss.values)] if loss.steps else []
     if held_out and held_out.steps:
-        lines.append(Line("held-out", held_out.steps, held_out.values, dots=True))
+        lines.append(Line("validation", held_out.steps, held_out.values, dots=True))
     if not lines:
         return Markup("")
     undone = [Line("", part.steps, part.values) for part in history.undone]
@@ -48,8 +50,8 @@ def _metric_charts(history: History) -> Markup:
     charts = []
     for number, (name, metric) in enumerate(history.evals.items()):
         if name != "loss" and len(metric.steps) > 1:
-            line = Line("held-out", metric.steps, metric.values, dots=True)
-            charts.append(line_chart(f"metric{number}", Chart(f"Held-out {name}", "step", [line]), format_metric))
+            line = Line("validation", metric.steps, metric.values, dots=True)
+            charts.append(line_chart(f"metric{number}", Chart(f"Validation {name}", "step", [line]), format_metric))
     return Markup("").join(charts)
 
 
@@ -62,4 +64,4 @@ def _metrics_measured_once(history: History) -> Markup:
     ]
     if not rows:
         return Markup("")
-    return html_table(("held-out", f"step {next(iter(history.evals.values())).steps[-1]:,}"), rows)
+    return html_table(("validation metric", f"step {next(iter(history.evals.values())).steps[-1]:,}"), rows)

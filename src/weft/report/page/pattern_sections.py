@@ -22,7 +22,7 @@ def pattern_sections(config: Config, events: Iterable[Event]) -> Sequence[Sectio
     try:
         pattern = registry.build(config.pattern, config.pattern_options)
     except WeftError as error:
-        return [Section(config.pattern, f"Its own section is missing: {error}")]
+        return [Section(config.pattern, f"This pattern's section is unavailable: {error}")]
     return pattern.report_sections(events)
 
 

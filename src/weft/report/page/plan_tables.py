@@ -13,16 +13,17 @@ from weft.report.html_elements import html_table, note
 
 MAX_ROWS = 300
 MEMORY_NOTE = (
-    "Measured in the first steps, beyond what the process had before it made the model: at the peak of a step, and between "
-    "two. The whole process also holds the data, Python and libraries, and, where it writes checkpoints, what it gathers for "
-    "them. On a GPU: torch's tensors, and for the whole process all that torch holds there."
+    "Step memory is measured during the first steps, both at the peak of a step and between steps. It excludes what "
+    "the process held before it built the model. The process peak also includes the data, Python, libraries, and any "
+    "state gathered for checkpoints. On a GPU, step memory counts torch's tensors, and the process peak counts all "
+    "memory that torch has reserved."
 )
 
 
 def plan_tables(plan: Plan | None, members: Mapping[Who, Member]) -> Markup:
     """Render the plan. ``members`` holds the measurements of each process."""
     if plan is None:
-        return note("The run ended before its plan was made.")
+        return note("The run ended before it was planned.")
     return _answers(plan) + _roles(plan) + _memory(plan, members) + note(MEMORY_NOTE)
 
 
@@ -36,7 +37,7 @@ def _answers(plan: Plan) -> Markup:
         *plan.choices.items(),
         *(("note", text) for text in plan.notes),
     ]
-    return html_table(["", ""], rows, f"{plan.task} by {plan.pattern} ({plan.tier})")
+    return html_table(["", ""], rows, f"{plan.task} with {plan.pattern} ({plan.tier})")
 
 
 def _roles(plan: Plan) -> Markup:
@@ -44,7 +45,7 @@ def _roles(plan: Plan) -> Markup:
         (format_members(m.role, [m.member]), m.device, m.does, m.examples_per_step or "")
         for m in plan.members[:MAX_ROWS]
     ]
-    return html_table(["process", "device", "does", "examples a step"], rows, "Who does what")
+    return html_table(["process", "device", "responsibility", "examples per step"], rows, "Processes")
 
 
 def _memory(plan: Plan, members: Mapping[Who, Member]) -> Markup:
@@ -52,7 +53,7 @@ def _memory(plan: Plan, members: Mapping[Who, Member]) -> Markup:
         (*_predicted_memory(planned), *_measured_memory(members.get((planned.role, planned.member))))
         for planned in plan.members[:MAX_ROWS]
     ]
-    columns = ["process", "predicted", "of which", "measured: in a step", "between steps", "whole process"]
+    columns = ["process", "predicted", "predicted breakdown", "step peak", "between steps", "process peak"]
     return html_table(columns, rows, "Memory")
 
 

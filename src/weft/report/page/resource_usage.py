@@ -16,12 +16,12 @@ from weft.report.page.timeline import Timeline
 
 #: For each chart: the key in a "usage" event, the title, and the value formatter.
 CHARTS: tuple[tuple[str, str, Callable[[float], str]], ...] = (
-    ("cpu_percent", "Processor (100 % is one core)", "{:.0f} %".format),
+    ("cpu_percent", "CPU utilization (100 % is one core)", "{:.0f} %".format),
     ("rss_bytes", "Memory (resident)", format_bytes),
-    ("gpu_bytes", "GPU memory held", format_bytes),
-    ("gpu_percent", "GPU busy (the whole device)", "{:.0f} %".format),
+    ("gpu_bytes", "GPU memory reserved", format_bytes),
+    ("gpu_percent", "GPU utilization (entire device)", "{:.0f} %".format),
 )
-COLUMNS = ("process", "CPU, mean", "CPU, greatest", "memory, mean", "memory, peak")
+COLUMNS = ("process", "mean CPU", "peak CPU", "mean memory", "peak memory")
 
 Sample = tuple[float, dict[str, Any]]  # time, and the values of a "usage" event
 
@@ -34,7 +34,7 @@ class ProcessUsage(NamedTuple):
 def resource_usage(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
     processes = _by_process(members)
     if not processes:
-        return note("No process has reported its use of processor and memory.")
+        return note("No process has reported its CPU and memory usage.")
     charts = []
     for key, title, text in CHARTS:
         lines = [line for process in processes if (line := _line(process, key)).xs]
@@ -61,7 +61,7 @@ def _by_process(members: Mapping[Who, Member]) -> list[ProcessUsage]:
 def _table(processes: Sequence[ProcessUsage]) -> Markup:
     has_gpu = any("gpu_bytes" in values for process in processes for _, values in process.samples)
     rows = [(*_row(process), *([_gpu_peak(process)] if has_gpu else [])) for process in processes]
-    return html_table([*COLUMNS, *(["GPU memory, peak"] if has_gpu else [])], rows, "Use by process")
+    return html_table([*COLUMNS, *(["peak GPU memory"] if has_gpu else [])], rows, "Usage by process")
 
 
 def _row(process: ProcessUsage) -> tuple[str, ...]:

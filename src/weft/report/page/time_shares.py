@@ -17,8 +17,9 @@ from weft.report.summary import SHARES
 MAX_CHARTS = 16
 OTHER = "other"  # startup, evaluation and checkpointing
 EXPLANATION = Markup(
-    "<p>Compute is forward, backward and the optimizer; communication is moving and adding up; waiting is for "
-    "others to come to an exchange: who waits least is who the others wait for. Other is starting, evaluating and saving: over time, what is left blank.</p>"
+    "<p>Compute covers the forward pass, backward pass and optimizer step. Communication is transferring and reducing "
+    "tensors. Waiting is time spent blocked on other processes, so the process that waits least is the one holding up "
+    "the rest. Other covers startup, evaluation and checkpointing, and is left blank in the charts over time.</p>"
 )
 
 
@@ -26,7 +27,7 @@ def time_shares(members: Mapping[Who, Member], timeline: Timeline) -> Markup:
     """Return bars and a table for the whole run, and a chart over time for the first ``MAX_CHARTS`` processes."""
     reporting = {who: member for who, member in members.items() if member.ticks}
     if not reporting:
-        return note("No process has reported its times yet.")
+        return note("No process has reported its timings yet.")
     bars, rows = [], []
     for (role, number), member in reporting.items():
         label, shares = format_members(role, [number]), _shares(member, timeline.seconds)
@@ -69,7 +70,7 @@ def _charts_over_time(members: Mapping[Who, Member], timeline: Timeline) -> Mark
     ]
     left_out = len(members) - len(charts)
     return Markup('<div class="many">{}</div>').format(Markup("").join(charts)) + (
-        note(f"{left_out} more processes are in the table only.") if left_out > 0 else Markup("")
+        note(f"{left_out} more processes are not charted. See the table above.") if left_out > 0 else Markup("")
     )
 
 

@@ -64,9 +64,9 @@ def summarise_lines(lines: list[Line]) -> list[Line]:
                 columns[min(num - 1, int((x - low) / width))].append(y)
     middles = [low + (k + 0.5) * width for k in range(num)]
     picks: dict[str, Callable[[list[float]], float]] = {
-        "greatest": max,
+        "max": max,
         "median": lambda column: sorted(column)[len(column) // 2],
-        "least": min,
+        "min": min,
     }
     return [
         Line(f"{name} of {len(lines)}", middles, [pick(column) if column else math.nan for column in columns])

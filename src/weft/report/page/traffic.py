@@ -17,7 +17,7 @@ def traffic(members: Mapping[Who, Member], links: Sequence[LinkPlan], timeline: 
     """Render the measured traffic, and compare it with the planned ``links``."""
     labelled = {format_members(role, [n]): member for (role, n), member in members.items() if member.ticks}
     if not any(member.num_bytes for member in labelled.values()):
-        return note("Nothing travelled between processes.")
+        return note("No data was sent between processes.")
     lines = [
         timeline.rate_line(label, ((t.begin, t.end, t.num_bytes) for t in member.ticks))
         for label, member in labelled.items()
@@ -35,7 +35,8 @@ def _links_table(links: Sequence[LinkPlan], members: Sequence[Member]) -> Markup
         sent = [m.num_bytes if len(links) == 1 else m.sent.get(link.group, 0) for m in members]
         measured = _range([num_bytes / m.steps for num_bytes, m in zip(sent, members)])
         rows.append((link.members, link.transport, link.what, format_bytes(link.bytes_per_step), measured))
-    return html_table(["link", "transport", "what", "planned: a step from each", "measured"], rows, "Bytes by link")
+    columns = ["link", "transport", "payload", "planned", "measured"]
+    return html_table(columns, rows, "Bytes per process per step, by link")
 
 
 def _members_table(labelled: Mapping[str, Member]) -> Markup:
@@ -43,8 +44,8 @@ def _members_table(labelled: Mapping[str, Member]) -> Markup:
         (label, format_bytes(m.num_bytes), format_bytes(m.num_bytes / max(1, m.steps)), m.steps)
         for label, m in labelled.items()
     ]
-    rows.append(("all", format_bytes(sum(m.num_bytes for m in labelled.values())), "", ""))
-    return html_table(["process", "sent", "a step", "steps done"], rows, "Bytes by process")
+    rows.append(("total", format_bytes(sum(m.num_bytes for m in labelled.values())), "", ""))
+    return html_table(["process", "total sent", "sent per step", "steps"], rows, "Bytes by process")
 
 
 def _range(bytes_per_step: Sequence[float]) -> str:

@@ -13,7 +13,7 @@ from weft.config import Config
 from weft.errors import ConfigError, UnknownName
 
 UPLOADED = ("mlflow", "wandb")
-#: Each is also the name of its module, and of the extra that installs it.
+#: Each name is also the tracker's importable package and the extra that installs it.
 NAMES = (*UPLOADED, "tensorboard")
 
 
@@ -21,13 +21,13 @@ def parse_trackers(track: str | Sequence[str]) -> list[str]:
     """Return the unique tracker names in a list or a string such as "wandb,mlflow". "" and "none" select none."""
     given = track.split(",") if isinstance(track, str) else track
     if not isinstance(given, Sequence):
-        raise ConfigError(f"track={track!r} is not possible: name one or more of {', '.join(NAMES)}.")
+        raise ConfigError(f"track={track!r} is invalid. Use one or more of {', '.join(NAMES)}.")
     names = [name for name in dict.fromkeys(str(each).strip() for each in given) if name]
     if names == ["none"]:
         return []
     for name in names:
         if name not in NAMES:
-            raise UnknownName.of("tracker", name, NAMES, "For any other, write a weft.Observer.")
+            raise UnknownName.of("tracker", name, NAMES, "For other trackers, write a weft.Observer.")
     return names
 
 
@@ -41,4 +41,6 @@ def check_trackers(config: Config) -> None:
     for name in trackers_of(config):
         spec = importlib.util.find_spec(name)
         if spec is None or spec.origin is None:  # a log folder such as ./wandb looks like a namespace package
-            raise ConfigError(f"--track {name} needs a package that is not installed: pip install 'weft[{name}]'.")
+            raise ConfigError(
+                f"--track {name} requires a package that is not installed. Install it with: pip install 'weft[{name}]'."
+            )

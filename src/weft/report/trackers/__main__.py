@@ -59,7 +59,7 @@ def after_a_run(tracker: str, run_dir: str) -> int:
 def main() -> None:
     parser = argparse.ArgumentParser(prog=f"python -m {MODULE}", description=__doc__)
     parser.add_argument("tracker", choices=UPLOADED)
-    parser.add_argument("run", help="the run's folder")
+    parser.add_argument("run", help="the run folder")
     parser.add_argument("--launcher", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     code = beside_a_run(args.tracker, args.run, args.launcher) if args.launcher else after_a_run(args.tracker, args.run)

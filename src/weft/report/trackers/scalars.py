@@ -28,7 +28,7 @@ class Scalars:
         self._speed.add(event)
         rows = []
         for step, loss in losses_of(event):
-            if step > self._loss_step:  # all ranks report the same
+            if step > self._loss_step:  # all ranks report the same loss
                 self._loss_step = step
                 rows.append(Row(step, event.time, {"train/loss": loss}))
         values = _values(event)

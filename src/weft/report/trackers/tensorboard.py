@@ -21,7 +21,8 @@ try:
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
 except ImportError as error:
     raise ConfigError(
-        f"--track tensorboard needs TensorBoard, which cannot be imported here ({error}): pip install 'weft[tensorboard]'."
+        f"--track tensorboard requires TensorBoard, which cannot be imported ({error}). "
+        "Install it with: pip install 'weft[tensorboard]'."
     ) from error
 
 

@@ -87,7 +87,10 @@ class Upload:
                 failing = False
             except Exception as error:
                 if not failing:
-                    text = f"--track {self._tracker} cannot send: {in_one_line(error)}. It keeps trying, and the run goes on."
+                    text = (
+                        f"--track {self._tracker} cannot upload: {in_one_line(error)}. Weft keeps retrying, and the "
+                        "run continues."
+                    )
                     self._tell("warning", text)
                 failing = True
         try:

@@ -76,7 +76,7 @@ class UploadProcess:
         if code is not None:
             self.kill()
         if code:
-            self.warn(self._cause or f"its process ended with status {code}")
+            self.warn(self._cause or f"the upload process exited with status {code}")
         return code is None
 
     def finish(self, status: str) -> None:
@@ -98,8 +98,8 @@ class UploadProcess:
     def warn(self, cause: str) -> None:
         self.say(
             "warning",
-            f"--track {self.tracker} gave up: {cause} (see {self._log}). Training is not affected. "
-            f"After the run, send what is missing with: python {shlex.join(self._arguments)}",
+            f"--track {self.tracker} failed: {cause} (see {self._log}). Training is not affected. After the run, "
+            f"upload the missing data with: python {shlex.join(self._arguments)}",
         )
 
 
@@ -141,12 +141,12 @@ class Uploads:
                 waited = time.monotonic() - began
                 if signals or waited > FINISH_S:
                     for process in busy:
-                        process.warn(f"it had not finished {waited:.0f} s after the run")
+                        process.warn(f"the upload had not finished {waited:.0f} s after the run ended")
                     return
                 if waited > say_at:
                     say_at = math.inf
                     names = " and ".join(process.tracker for process in busy)
-                    busy[0].say("tracker", f"waiting for {names}, {FINISH_S:.0f} s at most; Ctrl-C skips that")
+                    busy[0].say("tracker", f"Waiting up to {FINISH_S:.0f} s for {names}. Press Ctrl-C to skip.")
                 time.sleep(0.05)
 
 

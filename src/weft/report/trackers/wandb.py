@@ -40,12 +40,12 @@ class WandbRun:
         run.summary["weft/status"] = "running"
         self.identity: dict[str, str] = {}
         if run.disabled:
-            self.address = "nothing is recorded, as its mode is 'disabled'"
+            self.address = "nothing is recorded, because the W&B mode is 'disabled'"
             return
         self.identity = {"id": run.id, "entity": run.entity, "project": run.project, "name": run.name or name}
         if run.offline:
             self.identity["mode"] = "offline"
-            self.address = f"offline; to upload it: wandb sync {shlex.quote(str(Path(run.dir).parent))}"
+            self.address = f"offline; upload it with: wandb sync {shlex.quote(str(Path(run.dir).parent))}"
         else:
             self.address = str(run.url)
 
