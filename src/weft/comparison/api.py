@@ -1,4 +1,4 @@
-"""``weft.compare``: what was asked for, checked, and handed to the trials."""
+"""``weft.compare``: argument validation and the top-level flow of a comparison."""
 
 from __future__ import annotations
 
@@ -56,33 +56,54 @@ def compare(
     watcher: Watcher | None = None,
     interrupts: Interrupts | None = None,
 ) -> Comparison:
-    """Train ``task`` under each of ``patterns`` with the same seed, initial parameters and budget, and say which to take. The same as `weft compare`.
+    """Train a task under several patterns and recommend the one that reaches the goal first.
 
-    ``patterns``: "all", or names with options, such as "allreduce,localsgd:every=10,allreduce:compress=topk:0.01". The budget is ``seconds`` of training,
-    ``examples``, ``steps`` or ``epochs``, by default the task's own length. ``target``, "accuracy=0.95" or "rmse:min=0.2": what they race for; by default
-    nearly the best that one of them comes to. ``network``: what each worker can send to the others and receive, "100mbit" or "1gbit"; by default they share
-    this machine's memory. ``rounds``: how often each is run (0: again as long as that takes less than a minute).
-    ``max_slowdown``: stop a pattern that is behind once it has trained this many times as long as the fastest one.
-    ``checks``: also compare what is predicted of
-    other links with some steps over one of 100 Mbit/s, where this machine can have it. What is done stays in
-    ``run_dir``: after an interruption the same call goes on there.
+    This is the Python equivalent of `weft compare`. All patterns use the same seed, initial parameters and budget. Set
+    the budget with one of ``seconds``, ``examples``, ``steps`` and ``epochs``. It defaults to the task's own length.
+    Arguments that are not listed here have the same meaning as in ``weft.run``.
 
-        found = weft.compare("digits", "allreduce,localsgd,ps", workers=2)
-        print(found.advice.text, [row.seconds_to(found.goal) for row in found])
+    Args:
+        task: A ``Task``, or the name of one.
+        patterns: "all", or pattern names with options, such as "allreduce,localsgd:every=10".
+        target: The goal, such as "accuracy=0.95" or "rmse:min=0.2". Defaults to a value just short of the best that any
+            pattern reaches.
+        seconds: The approximate training time of each run.
+        examples: The number of examples that each run trains on.
+        network: The bandwidth of each worker, such as "100mbit" or "1gbit". By default, it is not limited.
+        rounds: The number of runs per pattern. 0 runs up to three rounds, as long as they fit in a minute.
+        max_slowdown: Stop a pattern that is behind once it has trained this many times as long as the fastest one.
+        checks: Whether to check the predictions for other networks with a few steps at 100 Mbit/s. The check is skipped
+            if this machine cannot create network namespaces.
+        run_dir: The folder for the results. Repeat the call with the same folder to resume after an interruption.
+        watcher: Receives progress callbacks.
+        interrupts: The signal handler to use instead of a new one.
+
+    Returns:
+        A ``Comparison`` with one row per pattern and the recommendation in ``advice``.
+
+    Raises:
+        ConfigError: If an argument is invalid, or if none of the patterns can run the task.
+        MemberFailed: If training fails under every pattern.
+        Interrupted: If the comparison is stopped with Ctrl-C.
+
+    Example:
+        >>> comparison = weft.compare("digits", "allreduce,localsgd,ps", workers=2)
+        >>> print(comparison.advice.text)
+        >>> print([row.seconds_to(comparison.goal) for row in comparison])
     """
     given = {name: value for name, value in locals().items() if name in COMPARED and name != "workers"}
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     if rounds < 0:
-        raise ConfigError(f"rounds={rounds} is not possible: give 1 or more, or 0 for as many as take a minute.")
+        raise ConfigError(f"rounds={rounds} is invalid. Use 1 or more, or 0 for up to three rounds within a minute.")
     if max_slowdown is not None and not 1 < max_slowdown < float("inf"):
-        raise ConfigError(f"max_slowdown={max_slowdown:g} is out of range. Give a factor greater than 1, such as 3.")
+        raise ConfigError(f"max_slowdown={max_slowdown:g} is invalid. Use a factor greater than 1, such as 3.")
     if max_slowdown is not None and seconds is not None:
         raise ConfigError(
             "max_slowdown has no effect with seconds, because every pattern trains equally long. Remove one of them."
         )
     if workers < 1:
-        raise ConfigError(f"workers={workers} is not possible: give 1 or more.")
+        raise ConfigError(f"workers={workers} is invalid. Use 1 or more.")
     race = parse_target(target) if target is not None else None
     entries = parse_entries(patterns, workers)
     if max_slowdown is not None and len(entries) == 1:
@@ -97,7 +118,8 @@ def compare(
     trials = Trials(asked, place, folder, watcher or Watcher(), interrupts)
     if workers > (cores := int(usable_cores())):
         trials.warnings.append(
-            f"{workers} workers share {cores} cores: patterns that wait for each other are slower than on machines of their own."
+            f"{workers} workers share {cores} cores. Patterns whose workers wait for each other will be slower than "
+            "on dedicated machines."
         )
         trials.watcher.on_warning(trials.warnings[-1])
     with interrupts, place:
@@ -112,22 +134,23 @@ def compare(
                     found = with_checks(found, trials, slower)
         except Interrupted as error:
             raise Interrupted(
-                f"stopped: what was compared stays in {str(folder)!r}. The same command with --run-dir {shlex.quote(str(folder))} goes on."
+                f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "
+                f"--run-dir {shlex.quote(str(folder))}."
             ) from error
         save(found, folder)
-        from weft.comparison.page import write_page  # and with it jinja2, which nobody should wait for before
+        from weft.comparison.page import write_page  # imported late, because jinja2 is slow to load
 
         write_page(found, folder)
         return found
 
 
 def length_of(**given: float | None) -> dict[str, float]:
-    """The length of each run: the one limit in ``given`` that is not None, or empty for the task's default."""
+    """Return the one length limit in ``given`` that is set, or an empty dict for the task's default."""
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())
-        raise ConfigError(f"{said} both say how long to train: give one of them.")
+        raise ConfigError(f"{said} both set the length of training. Use only one of them.")
     for name, value in asked.items():
         if not 0 < value < float("inf"):
-            raise ConfigError(f"{name}={value:g} is not possible: give a positive number.")
+            raise ConfigError(f"{name}={value:g} is invalid. Use a positive number.")
     return asked

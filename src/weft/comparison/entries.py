@@ -1,4 +1,4 @@
-"""What `--patterns` names: all, or some, each with options of its own (`localsgd:every=20`)."""
+"""Parsing of `--patterns`: "all", or a list of patterns with their options (`localsgd:every=20`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LEAST_FOR_MESH = 4  # workers
 
 
 class Entry(NamedTuple):
-    """``text`` names its row. ``refusal``: why it cannot be tried here; empty: it can."""
+    """One item of `--patterns`. ``text`` labels its row. ``refusal`` is the reason it cannot run, if any."""
 
     text: str
     pattern: str
@@ -25,25 +25,29 @@ class Entry(NamedTuple):
 
 
 def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
-    """ConfigError for one that is unknown, or given twice."""
+    """Parse `--patterns`. Raise ConfigError if an entry is unknown or repeated."""
     texts = [t.strip() for t in (patterns.split(",") if isinstance(patterns, str) else patterns)]
     if texts == [ALL]:
         return [suited(name, workers) for name in registry.PATTERNS]
     if ALL in texts:
-        raise ConfigError("--patterns: 'all' stands alone, or leave it out and name the patterns that you want.")
+        raise ConfigError("--patterns cannot combine 'all' with other names. Use 'all' alone, or list the patterns.")
     if not all(texts):
         raise ConfigError(
-            f"--patterns {patterns!r} has an empty name: write names with a comma between them, or all. Possible: {', '.join(registry.PATTERNS)}."
+            f"--patterns {patterns!r} has an empty name. Use 'all' or a comma-separated list of: "
+            f"{', '.join(registry.PATTERNS)}."
         )
     entries = [suited(t, workers) if t in registry.PATTERNS else parse_entry(t) for t in texts]
     for k, entry in enumerate(entries):
         if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
-            raise ConfigError(f"--patterns has {entry.text!r} twice: leave one out, or give it another option.")
+            raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
     return entries
 
 
 def parse_entry(text: str) -> Entry:
-    """``allreduce:compress=topk:0.01``: a colon that no option follows belongs to the value before it."""
+    """Parse an entry such as ``allreduce:compress=topk:0.01``.
+
+    A colon starts a new option only if ``KEY=`` follows it. Otherwise it is part of the previous value.
+    """
     name, *rest = text.split(":")
     options = list[str]()
     for part in rest:
@@ -53,23 +57,24 @@ def parse_entry(text: str) -> Entry:
             options[-1] += f":{part}"
         else:
             raise ConfigError(
-                f"--patterns: {part!r} in {text!r} is no option: write {name}:KEY=VALUE (`weft patterns {name}` lists them)."
+                f"--patterns: {part!r} in {text!r} is not an option. Write {name}:KEY=VALUE. "
+                f"Run `weft patterns {name}` to list the options."
             )
     given = parse_assignments(options, "pattern")
-    registry.build(name, given)  # refuses what it does not know
+    registry.build(name, given)  # raises for unknown patterns and options
     return Entry(text, name, given)
 
 
 def suited(name: str, workers: int) -> Entry:
-    """With its defaults; of a mesh, which has none, copies of a model that is spread over half of the workers."""
+    """Return the entry for a pattern without options. A mesh has no defaults, so it gets two sharded replicas."""
     if name != "mesh":
         return Entry(name, name, {})
     if workers < LEAST_FOR_MESH or workers % 2:
-        why = f"it combines other patterns, which takes an even number of workers from {LEAST_FOR_MESH} on"
+        why = f"it combines other patterns, so it needs an even number of workers, at least {LEAST_FOR_MESH}"
         return Entry(
             name,
             name,
             {},
-            refusal=f"{why}: use --workers {LEAST_FOR_MESH}, or give degrees, such as mesh:sharded={workers}",
+            refusal=f"{why}. Use --workers {LEAST_FOR_MESH}, or set the degrees, such as mesh:sharded={workers}",
         )
     return Entry(name, name, {"data": "2", "sharded": str(workers // 2)})

@@ -1,4 +1,4 @@
-"""The folder of a comparison: comparison.json, the page, and a run's folder for each trial."""
+"""The folder of a comparison, which holds comparison.json, the HTML page, and one run folder per trial."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def open_folder(
     network: str,
     code: str,
 ) -> Path:
-    """A new one, or that of the same comparison, which goes on; refused if it holds another. ``code``: see ``code_of``."""
+    """Return the folder for a new or resumed comparison.
+
+    Raise RunFolderError if ``run_dir`` holds anything but the same comparison. ``code`` comes from ``code_of``.
+    """
     if run_dir is None:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         return Path("runs") / f"compare-{Path(task).stem}-{when}"
@@ -36,7 +39,9 @@ def open_folder(
     before = read(folder)
     if before is None:
         if folder.is_dir() and any(folder.iterdir()):
-            raise RunFolderError(f"{str(folder)!r} holds something else than a comparison: choose another --run-dir.")
+            raise RunFolderError(
+                f"{str(folder)!r} is not empty and does not hold a comparison. Choose another --run-dir."
+            )
         return folder
     was = {
         "task": before.task,
@@ -48,11 +53,13 @@ def open_folder(
     was, now = was | before.settings, now | dict(settings)
     if before.code != code:
         raise RunFolderError(
-            f"{str(folder)!r} holds a comparison of {task}, whose code has changed since: what was measured would not go with what follows. Choose another --run-dir."
+            f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
+            "comparable with the saved ones. Choose another --run-dir."
         )
     if other := next((name for name in [*was, *now] if was.get(name) != now.get(name)), ""):
         raise RunFolderError(
-            f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, and now it is {now.get(other)!r}: choose another --run-dir."
+            f"{str(folder)!r} holds a comparison with {other} {was.get(other)!r}, but {now.get(other)!r} was "
+            "requested. Choose another --run-dir."
         )
     return folder
 
@@ -61,11 +68,11 @@ def make_folder(path: Path) -> None:
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise RunFolderError(f"cannot make {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
+        raise RunFolderError(f"Cannot create {str(path)!r}: {error.strerror}. Choose another --run-dir.") from error
 
 
 def is_done(path: Path) -> bool:
-    """A run that stands there and has not finished is removed: its seconds would tell nothing."""
+    """Return True if ``path`` holds a finished run. Delete an unfinished one, since resuming would skew its timing."""
     if not RunFolder.holds_run(path):
         return False
     if RunFolder.open(path).result() is not None:
@@ -80,16 +87,16 @@ def save(found: Comparison, folder: Path) -> None:
         write_whole(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
     except OSError as error:
         raise RunFolderError(
-            f"cannot write {str(target)!r}: {error.strerror}. Free the disk; the same command then goes on."
+            f"Cannot write {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to resume."
         ) from error
 
 
 def read(folder: Path) -> Comparison | None:
-    """What was compared there before; None: nothing."""
+    """Return the comparison saved in ``folder``, or None if there is none."""
     path = folder / SAVED
     if not path.is_file():
         return None
     try:
         return decode_json(path.read_bytes(), Comparison)
     except msgspec.MsgspecError as error:
-        raise RunFolderError(f"{str(path)!r} is damaged or of another version of Weft: {error}") from error
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error

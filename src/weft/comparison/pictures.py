@@ -1,4 +1,4 @@
-"""The pictures of a comparison's page: how the metric moves with seconds and with bytes, and who is first over which link with how many workers."""
+"""The charts of a comparison: the metric over time and over bytes sent, and the predicted winner by network."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from weft.report.formatting import format_bytes, format_metric, format_seconds, 
 from weft.report.html_elements import html_table
 from weft.report.measurement import Evaluation, Goal, Trial
 
-FAR = 4  # times as late as the first: what comes later is cut off, so that the others can be told apart
-CALCULATED = "Calculated from the computing that was measured here and from what each pattern sends, for workers with processors of their own; each pattern is taken to need as many examples there as here."
+FAR = 4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
+CALCULATED = (
+    "These predictions use the compute time measured here and the traffic of each pattern. They assume that each "
+    "worker has its own CPU cores, and that each pattern needs as many examples as it did here."
+)
 
 
 def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
@@ -26,12 +29,12 @@ def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
     arrivals = {row.entry: row.seconds_to(goal).middle for row in rows}
     first = min(arrivals.values())
     end = min(whole, FAR * first) if math.isfinite(first) else whole
-    return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "seconds of training", end)
+    return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "training time", end)
 
 
 def metric_over_bytes(found: Comparison, goal: Goal) -> Markup:
     arrivals = {row.entry: Spread.of(t.bytes_to(goal) for t in row.trials).middle for row in found if row.trials}
-    return _picture("bytes", found, goal, lambda e: e.bytes, arrivals, format_bytes, "sent by all processes together")
+    return _picture("bytes", found, goal, lambda e: e.bytes, arrivals, format_bytes, "total bytes sent")
 
 
 def _picture(
@@ -44,7 +47,10 @@ def _picture(
     x_label: str,
     end: float | None = None,
 ) -> Markup:
-    """``arrivals``: where each comes to the goal. ``end``: of a time axis."""
+    """Plot the metric of each entry.
+
+    ``arrivals`` holds the x at which each reaches the goal. ``end`` limits a time axis.
+    """
     rows = [row for row in found if row.trials]
     lines = [_median_line(row, goal.metric, x_of) for row in rows]
     repeats = [[_line(trial, goal.metric, x_of) for trial in row.trials] if len(row.trials) > 1 else [] for row in rows]
@@ -58,7 +64,7 @@ def _picture(
     flags.sort(key=lambda flag: arrivals[rows[flag.line].entry])
     return line_chart(
         key,
-        Chart(f"{goal.metric} on held-out data", x_label, lines),
+        Chart(f"Validation {goal.metric}", x_label, lines),
         format_metric,
         seconds=end,
         x_text=None if end else x_text,
@@ -75,18 +81,18 @@ def _line(trial: Trial, metric: str, x_of: Callable[[Evaluation], float]) -> Lin
 
 
 def _median_line(row: Row, metric: str, x_of: Callable[[Evaluation], float]) -> Line:
-    """The median curve over the row's runs, taken evaluation by evaluation."""
+    """Return the median curve of the row's runs, computed per evaluation."""
     lines = [_line(trial, metric, x_of) for trial in row.trials]
     xs = [median(x for x in at if x is not None) for at in zip_longest(*(line.xs for line in lines))]
     ys = [Spread.of(y for y in at if y is not None).middle for at in zip_longest(*(line.ys for line in lines))]
     return Line(row.entry, xs, ys)
 
 
-# -- the map of winners ----------------------------------------------------------------------------------------------
+# -- predicted winners ----------------------------------------------------------------------------------------------
 
 
 def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) -> Markup:
-    """``entries``: in the order of their colours."""
+    """Return a grid of the predicted winner by worker count and link speed. ``entries`` sets the order of colors."""
     cells: dict[tuple[int, float], list[Prediction]] = {}
     for each in predictions:
         cells.setdefault((each.workers, each.mbit), []).append(each)
@@ -105,14 +111,15 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         for workers in counts
     )
     return Markup(
-        '<figure><figcaption>First at the goal, as predicted</figcaption><div class="scroll" tabindex="0" role="region" aria-label="map of winners">'
-        '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div><p class="note">{}</p></figure>'
-        "<details><summary>Predicted seconds of all</summary>{}</details>"
+        "<figure><figcaption>Predicted fastest pattern and its time to the goal</figcaption>"
+        '<div class="scroll" tabindex="0" role="region" aria-label="predicted winners">'
+        '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div>'
+        '<p class="note">{}</p></figure><details><summary>Predicted times of all patterns</summary>{}</details>'
     ).format(head, body, how_far_off(predictions), _all_predictions(cells, list(colours)))
 
 
 def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Markup:
-    """The first, and to be read aloud also the others."""
+    """Return a cell that shows the fastest pattern and lists the others for screen readers."""
     order = sorted((p for p in predictions if math.isfinite(p.known)), key=lambda p: p.known)
     if not order:
         return Markup("<td>-</td>")
@@ -123,7 +130,7 @@ def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Mark
         first.entry,
         format_seconds(first.known),
         then,
-        Markup(' <small title="a run there was measured">measured</small>') if any(p.measured for p in order) else "",
+        Markup(' <small title="checked with a real run">measured</small>') if any(p.measured for p in order) else "",
     )
 
 
@@ -132,7 +139,7 @@ def _all_predictions(cells: Mapping[tuple[int, float], Sequence[Prediction]], en
     for (workers, mbit), predictions in sorted(cells.items()):
         seconds = {p.entry: _with_measured(p) for p in predictions}
         rows.append((workers, format_link(mbit), *(seconds.get(entry, "-") for entry in entries)))
-    return html_table(["workers", "link", *entries], rows, "Predicted seconds to the goal")
+    return html_table(["workers", "link speed", *entries], rows, "Predicted time to the goal")
 
 
 def _with_measured(p: Prediction) -> str:
@@ -142,6 +149,7 @@ def _with_measured(p: Prediction) -> str:
 
 def how_far_off(predictions: Iterable[Prediction]) -> str:
     if not (off := errors_of(predictions)):
-        return f"{CALCULATED} No run over such a link has checked it."
+        return f"{CALCULATED} No run has checked them."
     runs = "one run" if len(off) == 1 else f"{len(off)} runs"
-    return f"{CALCULATED} Checked with {runs}: predictions were off by {format_share(median(off))}{' (median)' * (len(off) > 1)}."
+    error = format_share(median(off)) + " (median)" * (len(off) > 1)
+    return f"{CALCULATED} In a check with {runs}, they were off by {error}."

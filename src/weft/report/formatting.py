@@ -1,4 +1,4 @@
-"""Numbers as a person reads them: three significant digits, decimal units (1 MB = 1,000,000 bytes)."""
+"""Human-readable formatting, with three significant digits and decimal units (1 MB = 1,000,000 bytes)."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from weft.plan import Plan
 
 
 def format_bytes(num_bytes: float) -> str:
-    """25_400_000 -> "25.4 MB"."""
+    """Format a size: 25_400_000 -> "25.4 MB"."""
     value, unit = _scale(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
     return f"{value:g} {unit}"
 
 
 def format_count(count: float) -> str:
-    """12_345 -> "12,345", 3_260_000 -> "3.26M"."""
+    """Format a count: 12_345 -> "12,345", 3_260_000 -> "3.26M"."""
     if abs(count) < 100:
         return f"{count:.3g}"
     if abs(count) < 100_000:
@@ -26,12 +26,12 @@ def format_count(count: float) -> str:
 
 
 def format_seconds(seconds: float) -> str:
-    """0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
+    """Format a duration: 0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
     if not math.isfinite(seconds):
         return "?"
     if seconds == 0:
         return "0 s"
-    if seconds < 59.95:  # beyond, "60 s" would be shown
+    if seconds < 59.95:  # larger values would round to "60 s"
         value, unit = _scale(seconds * 1e6, ["us", "ms", "s"])
         return f"{value:g} {unit}"
     minutes, rest_s = divmod(round(seconds), 60)
@@ -45,28 +45,29 @@ def format_seconds(seconds: float) -> str:
 
 
 def format_metric(value: float) -> str:
-    """Four significant digits, trailing zeros kept so that a changing number does not jump: 2.5 -> "2.500"."""
+    """Format with four significant digits. Trailing zeros are kept, so the width is stable: 2.5 -> "2.500"."""
     return f"{value:#.4g}".rstrip(".")
 
 
 def format_share(share: float) -> str:
-    """0.724 -> "72 %"."""
+    """Format a fraction as a percentage: 0.724 -> "72 %"."""
     return f"{100 * share:.0f} %"
 
 
 def format_view(values: Mapping[str, Any]) -> str:
     """Describe a change of membership among peers, or among servers that replicate each other's shards."""
     if "members" in values:
-        come = f", {format_members('peer', values['new'])} new among them" if values["new"] else ""
-        return f"{format_members('peer', values['members'])} go on together{come}, from the mean of their models"
+        new = f" (new: {format_members('peer', values['new'])})" if values["new"] else ""
+        return f"training continues with {format_members('peer', values['members'])}{new} from their averaged model"
     gone = ", ".join(map(str, values["gone"]))
-    why = f"without server {gone}" if gone else "with all of them"
+    servers = f"without server {gone}" if gone else "with all servers"
     fewest = min(len(chain) for chain in values["chains"])
-    return f"servers go on {why}: server {values['lead']} leads epoch {values['epoch']}; copies of each range: {fewest}"
+    leader = f"server {values['lead']} leads epoch {values['epoch']}"
+    return f"training continues {servers}: {leader}; replicas per shard: {fewest}"
 
 
 def format_members(role: str, members: Iterable[int]) -> str:
-    """("worker", [1, 2, 3, 5]) -> "workers 1-3, 5"; the driver has number -1."""
+    """Format process numbers: ("worker", [1, 2, 3, 5]) -> "workers 1-3, 5". Number -1 is the driver."""
     ids = sorted(members)
     if ids == [-1]:
         return role
@@ -81,7 +82,7 @@ def format_members(role: str, members: Iterable[int]) -> str:
 
 
 def _scale(value: float, units: list[str]) -> tuple[float, str]:
-    """Rounded to three digits before the unit is chosen: 999,700 bytes are 1 MB, not 1000 kB."""
+    """Round to three digits and then choose the unit, so that 999,700 bytes become 1 MB rather than 1000 kB."""
     value = float(f"{value:.3g}")
     last = len(units) - 1
     for unit in units[:last]:
@@ -93,17 +94,17 @@ def _scale(value: float, units: list[str]) -> tuple[float, str]:
 
 def plan_size(plan: Plan) -> str:
     text = f"{format_count(plan.num_parameters)} parameters"
-    trained = f" ({format_count(plan.num_trainable)} trained)" if plan.num_trainable != plan.num_parameters else ""
+    trained = f" ({format_count(plan.num_trainable)} trainable)" if plan.num_trainable != plan.num_parameters else ""
     return text + trained
 
 
 def plan_length(plan: Plan) -> str:
     if not plan.steps:
-        return "as many steps as the script takes" + (f", of {plan.batch:,} examples each" if plan.batch else "")
+        return "set by the script" + (f", {plan.batch:,} examples per step" if plan.batch else "")
     text = f"{format_count(plan.steps)} steps of {plan.batch:,} examples"
     return text if plan.epochs is None else f"{text} = {format_count(plan.epochs)} epoch{'s' * (plan.epochs != 1)}"
 
 
 def plan_examples(plan: Plan) -> str:
-    train = "a stream" if plan.train_examples is None else f"{format_count(plan.train_examples)} examples"
-    return f"{train} to train on, {format_count(plan.test_examples)} held out"
+    train = "a stream of" if plan.train_examples is None else format_count(plan.train_examples)
+    return f"{train} training examples, {format_count(plan.test_examples)} for validation"

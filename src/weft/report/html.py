@@ -1,4 +1,4 @@
-"""A run as one page that explains it: self-contained, without script, readable offline, on a phone, in print."""
+"""The HTML report of a run: one self-contained page without JavaScript, for desktop, mobile and print."""
 
 from __future__ import annotations
 
@@ -38,13 +38,16 @@ OUTCOMES: dict[Outcome, str] = {
     "finished": "finished",
     "failed": "failed",
     "stopped": "interrupted",
-    "going": "still going",
-    "lost": "ended without a word",
+    "going": "running",
+    "lost": "ended unexpectedly",
 }
 
 
 def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
-    """The page of a run, in whatever state it is. Raises RunFolderError if there is no run, or nowhere to write."""
+    """Write the report of a run in any state, and return its path.
+
+    Raise RunFolderError if ``run_dir`` holds no run or the report cannot be written.
+    """
     folder = RunFolder.open(run_dir)
     target = out or folder.path / REPORT
     page = render(folder)
@@ -52,13 +55,13 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
         write_whole(target, page.encode())
     except OSError as error:
         raise RunFolderError(
-            f"cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
+            f"Cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
         ) from error
     return target
 
 
 def render_for_upload(folder: RunFolder) -> str:
-    """The page of a run that has ended, without the secrets among its settings even where an error quotes one."""
+    """Render the report of an ended run. Secret task options are hidden even where an error message quotes them."""
     page = render(folder, ended=True)
     for secret in sorted(Redaction(folder.config().task.options).secrets, key=len, reverse=True):
         page = page.replace(escape(secret), HIDDEN)
@@ -66,7 +69,7 @@ def render_for_upload(folder: RunFolder) -> str:
 
 
 def render(folder: RunFolder, ended: bool = False) -> str:
-    """``ended``: training is over, though a process may still hold the folder."""
+    """Render the report. With ``ended``, treat training as over even if a process still holds the run folder."""
     config, plan, writer = folder.config(), read_plan(folder), None if ended else folder.writer()
     page = Page(folder, config, plan, History(events_of(folder)), writer)
     return render_template("weft.report", "report.html.j2", page=page)
@@ -79,11 +82,11 @@ def read_plan(folder: RunFolder) -> Plan | None:
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
-        raise RunFolderError(f"{str(path)!r} is damaged or of another version of Weft: {error}") from error
+        raise RunFolderError(f"{str(path)!r} is damaged or was written by another version of Weft: {error}") from error
 
 
 def events_of(folder: RunFolder) -> Iterable[Event]:
-    """The events so far; a run that has just begun may have no file of them yet."""
+    """Return the events so far. A run that has just started may not have an event log yet."""
     return read_events(folder.events) if folder.events.exists() else ()
 
 
@@ -96,7 +99,7 @@ class Part(NamedTuple):
 
 
 class Page:
-    """What the template asks for."""
+    """The values that the template renders."""
 
     def __init__(
         self, folder: RunFolder, config: Config, plan: Plan | None, history: History, writer: int | None
@@ -108,7 +111,7 @@ class Page:
 
     @property
     def title(self) -> str:
-        return f"{self.config.task.name} by {self.config.pattern}"
+        return f"{self.config.task.name} with {self.config.pattern}"
 
     @property
     def status(self) -> str:
@@ -116,7 +119,7 @@ class Page:
 
     @property
     def limit(self) -> str:
-        """What limited the run, and what would help."""
+        """The run's bottleneck and the suggested remedy."""
         return str(self.result.get("bottleneck") or "")
 
     @property
@@ -125,26 +128,29 @@ class Page:
 
     @property
     def told(self) -> str:
-        """The outcome in a sentence."""
+        """A short description of the outcome."""
         h, of = self.history, self._of_steps
-        own_loop = self.plan is not None and not self.plan.steps  # a script saves and resumes by itself
-        go_on = "" if own_loop else f" Go on with: {weft_command('resume', self.folder.path)}"
+        own_loop = self.plan is not None and not self.plan.steps  # a script handles its own checkpoints
+        go_on = "" if own_loop else f" Resume with: {weft_command('resume', self.folder.path)}"
         match self.outcome:
             case "finished":
                 if why := self.result.get("ended_early"):
-                    return f"It ended early at step {h.step:,}{of}: {why}."
-                return f"It did all {h.step:,} steps in {format_seconds(h.seconds)}."
+                    return f"Training ended early at step {h.step:,}{of}: {why}."
+                return f"Completed all {h.step:,} steps in {format_seconds(h.seconds)}."
             case "going":
-                return f"Process {self.writer} is at step {h.step:,}{of}; this page shows the run as it was at {self.made}."
+                return f"As of {self.made}, the run is at step {h.step:,}{of} (pid {self.writer})."
             case "stopped":
-                return f"It was stopped at step {h.step:,}{of}{'' if own_loop else ', and saved'}.{go_on}"
+                return f"The run was stopped{'' if own_loop else ' and saved'} at step {h.step:,}{of}.{go_on}"
             case "failed":
                 event = self.history.failure
                 assert event is not None
                 who = format_members(event.role, [event.member])
                 return f"{who} failed after step {h.step:,}{of}: {event.values['cause']}"
             case "lost":
-                return f"The last that is known is step {h.step:,}{of}: its launcher was killed, or the machine went down.{go_on}"
+                return (
+                    f"The last recorded step is {h.step:,}{of}. The launcher was killed, or the machine went "
+                    f"down.{go_on}"
+                )
 
     @property
     def made(self) -> str:
@@ -156,7 +162,7 @@ class Page:
 
     @property
     def facts(self) -> list[tuple[str, str]]:
-        """The figures at the top."""
+        """The key figures at the top of the page."""
         h = self.history
         rows = [
             ("workers", str(self.config.workers)),
@@ -168,23 +174,23 @@ class Page:
             rows.append(("training time", format_seconds(training_s)))
         for name, stretch in h.evals.items():
             if stretch.values:
-                rows.append((f"held-out {name}", format_metric(stretch.values[-1])))
+                rows.append((f"validation {name}", format_metric(stretch.values[-1])))
         latest = [(name, format_metric(each.values[-1])) for name, each in h.logged.items() if each.values]
         rows += latest[:MAX_LOGGED_FACTS]
         late = h.loss.values[-50:]
         if late:
             rows.append(("training loss", format_metric(sum(late) / len(late))))
         if self.result.get("examples_per_s"):
-            rows.append(("overall speed", f"{format_count(self.result['examples_per_s'])} examples/s"))
-        rows.append(("sent in all", format_bytes(sum(m.num_bytes for m in self.members.values()))))
+            rows.append(("overall throughput", f"{format_count(self.result['examples_per_s'])} examples/s"))
+        rows.append(("total sent", format_bytes(sum(m.num_bytes for m in self.members.values()))))
         if peak := max((m.peak("peak_rss_bytes") for m in self.members.values()), default=0.0):
-            rows.append(("peak memory", f"{format_bytes(peak)} a process"))
+            rows.append(("peak memory", f"{format_bytes(peak)} per process"))
         if step_bytes := max((m.memory.get("peak_bytes", 0) for m in self.members.values()), default=0):
             rows.append(("step memory", format_bytes(step_bytes)))
         if h.started_at is not None:
             rows.append(("started", f"{datetime.datetime.fromtimestamp(h.started_at).astimezone():%Y-%m-%d %H:%M:%S}"))
         if equivalence := self.result.get("equivalence"):
-            rows.append(("checked", equivalence))
+            rows.append(("equivalence check", equivalence))
         if h.launches > 1:
             rows.append(("launches", str(h.launches)))
         return rows
@@ -194,16 +200,16 @@ class Page:
         h, timeline = self.history, Timeline(self.history)
         links = self.plan.links if self.plan else []
         found = [
-            Part("curves", "Learning", learning_curves(h)),
-            Part("time", "Where time went", time_shares(self.members, timeline)),
-            Part("traffic", "What travelled", traffic(self.members, links, timeline)),
-            Part("usage", "Processor and memory", resource_usage(self.members, timeline)),
-            Part("events", "What happened", event_table(h)),
-            Part("plan", "The plan", plan_tables(self.plan, self.members)),
+            Part("curves", "Learning curves", learning_curves(h)),
+            Part("time", "Time breakdown", time_shares(self.members, timeline)),
+            Part("traffic", "Communication", traffic(self.members, links, timeline)),
+            Part("usage", "CPU and memory", resource_usage(self.members, timeline)),
+            Part("events", "Events", event_table(h)),
+            Part("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
         for number, section in enumerate(pattern_sections(self.config, events_of(self.folder))):
             found.append(Part(f"own{number}", section.title, render_section(section, f"own{number}")))
-        return [*found, Part("config", "Settings in full", format_settings(self.config))]
+        return [*found, Part("config", "Configuration", format_settings(self.config))]
 
 
 def format_settings(config: Config) -> Markup:

@@ -1,4 +1,4 @@
-"""A run's figures for Prometheus, over HTTP on the loopback address, as long as it goes."""
+"""A Prometheus endpoint that serves a run's metrics on the loopback address while it trains."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ try:
     from prometheus_client import CollectorRegistry, Counter, Gauge, Info, start_http_server
 except ImportError as error:
     raise ConfigError(
-        f"--metrics-port needs prometheus_client, which cannot be imported here ({error}): pip install 'weft[prometheus]'."
+        f"--metrics-port requires prometheus_client, which cannot be imported ({error}). "
+        "Install it with: pip install 'weft[prometheus]'."
     ) from error
 
 HOST = "127.0.0.1"
@@ -19,7 +20,10 @@ MEMBER = ("role", "member")
 
 
 class MetricsServer:
-    """``port`` 0: any that is free; the plan tells which. Raises AddressInUse (also a ConfigError)."""
+    """The exporter for ``--metrics-port``.
+
+    Port 0 selects a free port, which the plan reports. A port that cannot be bound raises AddressInUse, a ConfigError.
+    """
 
     name = "--metrics-port"
 
@@ -29,23 +33,24 @@ class MetricsServer:
             self._server, self._thread = start_http_server(port, HOST, registry)
         except OSError as error:
             raise AddressInUse(
-                f"metrics_port={port}: cannot listen on {HOST}:{port} ({error.strerror}). "
-                "Choose another --metrics-port, or 0 for any that is free."
+                f"metrics_port={port}: cannot listen on {HOST}:{port} ({error.strerror}). Choose another "
+                "--metrics-port, or 0 for any free port."
             ) from error
-        self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run goes)"}
-        self._info = Info("weft_run", "what is trained and how", registry=registry)
-        self._step = Gauge("weft_step", "updates applied so far", registry=registry)
-        self._steps = Gauge("weft_steps", "updates of the whole run", registry=registry)
-        self._loss = Gauge("weft_train_loss", "mean over the global batch of the latest step", registry=registry)
-        self._eval = Gauge("weft_eval", "latest held-out metrics", ["metric"], registry=registry)
-        self._examples = Counter("weft_examples", "joined examples trained on", registry=registry)
-        self._sent = Counter("weft_sent_bytes", "bytes sent to other members", MEMBER, registry=registry)
-        self._seconds = Counter("weft_time_seconds", "what time went into", [*MEMBER, "into"], registry=registry)
-        self._cpu = Gauge("weft_cpu_percent", "of the member's process; 100 is one core", MEMBER, registry=registry)
-        self._rss = Gauge("weft_rss_bytes", "resident memory of the member's process", MEMBER, registry=registry)
-        self._gpu = Gauge("weft_gpu_bytes", "GPU memory held by the member", MEMBER, registry=registry)
-        self._events = Counter("weft_events", "events by kind", ["kind"], registry=registry)
-        self._first: tuple[str, int] | None = None  # whose ticks tell of examples: all members tell the joined count
+        self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run is active)"}
+        self._info = Info("weft_run", "Task, pattern and cluster of the run", registry=registry)
+        self._step = Gauge("weft_step", "Updates applied so far", registry=registry)
+        self._steps = Gauge("weft_steps", "Total updates planned", registry=registry)
+        self._loss = Gauge("weft_train_loss", "Mean loss over the latest global batch", registry=registry)
+        self._eval = Gauge("weft_eval", "Latest validation metrics", ["metric"], registry=registry)
+        self._examples = Counter("weft_examples", "Training examples processed by all workers", registry=registry)
+        self._sent = Counter("weft_sent_bytes", "Bytes sent to other processes", MEMBER, registry=registry)
+        self._seconds = Counter("weft_time_seconds", "Time spent per activity", [*MEMBER, "into"], registry=registry)
+        self._cpu = Gauge("weft_cpu_percent", "CPU utilization (100 is one core)", MEMBER, registry=registry)
+        self._rss = Gauge("weft_rss_bytes", "Resident memory of the process", MEMBER, registry=registry)
+        self._gpu = Gauge("weft_gpu_bytes", "GPU memory reserved by the process", MEMBER, registry=registry)
+        self._events = Counter("weft_events", "Events by kind", ["kind"], registry=registry)
+        # Every process reports the global number of examples, so only this one is counted.
+        self._first: tuple[str, int] | None = None
 
     def on_plan(self, plan: Plan) -> None:
         self._info.info({"task": plan.task, "pattern": plan.pattern, "cluster": plan.cluster})
@@ -79,7 +84,7 @@ class MetricsServer:
         self._sent.labels(*who).inc(values.get("bytes_sent", 0))
         for name, key in SHARES.items():
             self._seconds.labels(*who, name).inc(max(0.0, values.get(key, 0.0)))
-        if values.get("examples"):  # servers' workers leave that to the one that leads
+        if values.get("examples"):  # with parameter servers, only the lead server reports examples
             self._first = self._first or (event.role, event.member)
         if self._first == (event.role, event.member):
             self._examples.inc(values.get("examples", 0))

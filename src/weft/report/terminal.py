@@ -1,6 +1,6 @@
-"""The terminal's side of a run: plan, live view, closing summary, errors, lists. Plain data in, rich renderables out.
+"""Terminal output: the plan, live view, closing summary, errors and listings, as Rich renderables.
 
-Refreshes take time from the workers, who own the cores: at most 4 a second, none without an event, no thread.
+Redrawing takes CPU time from the workers, so the live view has no refresh thread and is limited to about 4 Hz.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ K = TypeVar("K")
 
 REFRESH_S = 0.25
 LINE_EVERY_S = 5.0
-MAX_ROWS = 8  # members shown one by one in the live view
+MAX_ROWS = 8  # processes listed individually in the live view
 TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
 
 
@@ -55,7 +55,10 @@ TIER_STYLE = {"stable": "green", "beta": "yellow", "contrib": "magenta"}
 
 
 def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
-    """What runs where, what travels, what it takes. ``brief``: without the reasons and the parts of each sum, which ``weft explain`` has."""
+    """Render the plan: processes, traffic, memory and step time.
+
+    ``brief`` omits the explanations and breakdowns that ``weft explain`` shows.
+    """
     head = [_title(plan, _tier(plan.tier)), Text(f"{plan_size(plan)} · {plan.dtype} · {plan_examples(plan)}"), Text()]
     if plan.advice:
         head = [Text(plan.advice, style="yellow"), Text(), *head]
@@ -70,7 +73,7 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
     if brief:
         if plan.choices:
             chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
-            training.append(("auto", f"{chosen} (weft explain tells why)"))
+            training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
         return Group(*head, Facts([*takes, *training, *notes]))
     reasons: list[tuple[str, RenderableType]] = [
         ("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()
@@ -79,12 +82,12 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
 
 
 def _member_facts(plan: Plan) -> list[tuple[str, str]]:
-    """One row for members that do the same."""
+    """Return one row for each group of processes with the same role and work."""
     alike = _group_by(plan.members, lambda m: (m.role, m.device, m.does, m.examples_per_step))
     return [
         (
             format_members(role, [m.member for m in members]),
-            " · ".join([device, *([f"{examples:,} examples a step"] if examples else []), does]),
+            " · ".join([device, *([f"{examples:,} examples per step"] if examples else []), does]),
         )
         for (role, device, does, examples), members in alike.items()
     ]
@@ -98,7 +101,7 @@ def _link_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
         if len(links) > 1:
             who += f" … {links[-1].members} ({len(links)} links)"
         way = f" over {transport}" if brief else f": {what} · {who}, over {transport}"
-        text = Text.assemble((format_bytes(num_bytes), "bold"), f" a step from each{way}")
+        text = Text.assemble((format_bytes(num_bytes), "bold"), f" per process per step{way}")
         if num_bytes and transport not in SAME_MEMORY:
             slow, fast = (format_seconds(8 * num_bytes / bits_per_s) for bits_per_s in (100e6, 1e9))
             text.append(f" ({slow} at 100 Mbit/s, {fast} at 1 Gbit/s)", "dim")
@@ -110,7 +113,7 @@ def _memory_facts(plan: Plan, brief: bool) -> list[tuple[str, Text]]:
     alike = _group_by(plan.members, lambda m: (m.role, tuple(m.memory.items())))
     rows = []
     for (role, memory), members in alike.items():
-        who = "each" if len(alike) == 1 else format_members(role, [m.member for m in members])
+        who = "per process" if len(alike) == 1 else format_members(role, [m.member for m in members])
         parts = "" if brief else ": " + " + ".join(f"{purpose} {format_bytes(n)}" for purpose, n in memory if n)
         rows.append(("memory", Text.assemble((format_bytes(sum(n for _, n in memory)), "bold"), f" {who}{parts}")))
     return rows
@@ -122,7 +125,8 @@ def _step_facts(plan: Plan) -> list[tuple[str, Text]]:
     parts = " + ".join(f"{what} {format_seconds(seconds)}" for what, seconds in plan.step.seconds.items() if seconds)
     predicted = f"{format_seconds(plan.step.whole_s)} predicted: {parts} ({plan.step.link})"
     if plan.step.tried_s:
-        return [("step", Text.assemble((format_seconds(plan.step.tried_s), "bold"), f" in a trial; {predicted}"))]
+        measured = format_seconds(plan.step.tried_s)
+        return [("step", Text.assemble((measured, "bold"), f" measured in a trial; {predicted}"))]
     return [("step", Text(predicted))]
 
 
@@ -130,11 +134,13 @@ def _step_facts(plan: Plan) -> list[tuple[str, Text]]:
 
 
 class LiveView:
-    """Shows a run while it goes. ``with LiveView(plan, console, interactive) as view: view.on_event(event) ...``
+    """The progress display of a run. Use it as a context manager, and call it from one thread only.
 
-    ``interactive``: a picture redrawn in place, gone at the end (left standing when the run fails); otherwise a plain
-    line every few seconds and at evaluations, saves and restarts, without any control code. Call from one thread.
-    ``clock`` is in seconds.
+    Args:
+        interactive: Whether to redraw the view in place. It is cleared at the end, unless the run fails. Otherwise,
+            plain lines without control codes are printed every few seconds and at evaluations, checkpoints and
+            restarts.
+        clock: Returns the time in seconds.
     """
 
     def __init__(
@@ -177,11 +183,11 @@ class LiveView:
         elif event.kind == "eval":
             self._draw()
         else:
-            print_whole(news, self._console)  # stays, above the picture
+            print_whole(news, self._console)  # printed permanently, above the live view
             self._draw()
 
     def on_output(self, member: int, text: str) -> None:
-        """What a member printed: shown when a line is whole; until then it stands in the picture."""
+        """Print a process's completed lines. An unterminated line is shown inside the live view."""
         for line in self._lines.add(member, text):
             self._print_output(member, line)
 
@@ -190,7 +196,7 @@ class LiveView:
         print_whole(shown if self._live else Text(shown.plain), self._console)
 
     def on_idle(self) -> None:
-        """Show the present state if the last one has stood long enough; to be called while no event comes, too."""
+        """Refresh the display if enough time has passed. Call this also while no events arrive."""
         waited = self._clock() - self._shown
         if self._live and waited >= REFRESH_S:
             self._draw()
@@ -202,11 +208,11 @@ class LiveView:
             self._shown = self._clock()
 
     def _news(self, event: Event) -> Text | None:
-        """What an event tells a person, in a line; None if it only moves the figures or repeats what was said."""
+        """Return a one-line message for the event, or None if it only updates the statistics or is a repeat."""
         values, step = event.values, event.step
         match event.kind:
             case "eval":
-                return Text(f"step {step}: held-out {_metrics(values)}")
+                return Text(f"step {step}: validation {_metrics(values)}")
             case "saved":
                 seconds = format_seconds(values["seconds"])
                 return Text(f"step {step}: saved {format_bytes(values['bytes'])} in {seconds}")
@@ -217,27 +223,27 @@ class LiveView:
             case "resumed":
                 return Text(f"resumed at step {values['step']} from {values['path']}", "bold")
             case "restarted":
-                lost = f"; {n} steps since then are lost" if (n := values.get("lost_steps", 0)) else ""
+                lost = f"; {n} steps are lost" if (n := values.get("lost_steps", 0)) else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
-                return Text(f"others may join, up to {values['most']} workers: {command}")
+                return Text(f"up to {values['most']} workers can join with: {command}")
             case "joined":
-                return Text(f"step {step}: worker {values['member']} joined, on {values['host']}", "bold")
+                return Text(f"step {step}: worker {values['member']} joined from {values['host']}", "bold")
             case "left":
                 who = format_members(values.get("role", "worker"), [values["member"]])
-                return Text(f"step {step}: {who} is gone: {values['cause']}", "yellow")
+                return Text(f"step {step}: {who} left: {values['cause']}", "yellow")
             case "back":
-                return Text(f"step {step}: {format_members(event.role, [event.member])} was started anew", "bold")
+                return Text(f"step {step}: {format_members(event.role, [event.member])} restarted", "bold")
             case "view":
                 return Text(f"step {step}: {format_view(values)}", "yellow")
             case "warning" if values["text"] not in self.summary.warnings:
                 return Text(f"warning: {values['text']}", "yellow")
-            case "failed" if not self.summary.failures:  # the later ones are echoes
+            case "failed" if not self.summary.failures:  # later failures are consequences of the first
                 cause = values["cause"].partition("\n")[0]
                 return Text(f"{format_members(event.role, [event.member])} failed: {cause}", "bold red")
             case "best" if values["step"] == step:
-                return Text(f"step {step}: the best {values['metric']} so far")
+                return Text(f"step {step}: best {values['metric']} so far")
             case "ended_early":
                 return Text(f"step {step}: ending early, {values['reason']}", "bold")
             case "stopped":
@@ -260,7 +266,7 @@ class LiveView:
             _shares_text(s.shares).plain,
         ]
         if s.agreed is not None:
-            parts.append(f"distance {format_metric(number(s.agreed.values['distance']))}")
+            parts.append(f"consensus distance {format_metric(number(s.agreed.values['distance']))}")
         return "  ".join([*parts, f"{left} left"] if (left := self._left()) else parts)
 
     def _waiting(self) -> str:
@@ -278,7 +284,7 @@ class LiveView:
 
     def _picture(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
-        title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} so far", "dim"))
+        title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim"))
         if s.missing_workers:
             waiting = Text(f"step {s.step}/{steps}: {self._waiting()}", "yellow")
             return Group(title, waiting, self._saved, *self._unfinished())
@@ -293,22 +299,22 @@ class LiveView:
         ]
         if s.evals:
             at, metrics = s.evals[-1]
-            rows.append(("held-out", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
+            rows.append(("validation", Text.assemble((_metrics(metrics), "bold"), (f"  at step {at}", "dim"))))
         speed = f"{format_count(s.examples_per_s)} examples/s"
-        rows.append(("speed", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
+        rows.append(("throughput", f"{speed} · {format_count(s.steps_per_s)} steps/s" if s.steps_per_s else speed))
         if s.agreed is not None:
             rows.append(("peers", _agreement(s.agreed)))
         if s.balances:
-            rows.append(("shares", _shares_of_batch(s)))
+            rows.append(("local batch", _shares_of_batch(s)))
         return Group(title, Facts(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
 
     def _unfinished(self) -> list[Text]:
-        """Lines that members have not ended: progress bars."""
+        """Return the unterminated lines of the processes, such as progress bars."""
         return [unfinished_line(member, line) for member, line in self._lines.unfinished.items()][:MAX_ROWS]
 
 
 def output_line(member: int, line: str) -> Text:
-    """What a member printed, with its colours but without other control codes. Member -1 is alone."""
+    """Format a line of process output, keeping colors but no other control codes. Process -1 gets no prefix."""
     return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(line))
 
 
@@ -319,13 +325,13 @@ def unfinished_line(member: int, line: str) -> Text:
 
 
 def print_whole(line: Text, console: Console) -> None:
-    """The terminal wraps it, so that it can be copied and searched whole. Also above a live picture, which keeps to its width."""
+    """Print a line without wrapping it, so that it can be copied and searched. This also works above a live view."""
     line.no_wrap, line.overflow = True, "ignore"
-    console.print(Group(line), crop=False)  # of bare texts rich makes one that wraps
+    console.print(Group(line), crop=False)  # Rich would wrap a bare Text
 
 
 class Printout:
-    """What a task prints before there is a plan. A progress bar is redrawn in its line, where there is a terminal."""
+    """Output of a task before the plan exists. In a terminal, progress bars are redrawn in place."""
 
     def __init__(self, console: Console) -> None:
         self._console, self._lines = console, Lines()
@@ -344,9 +350,9 @@ class Printout:
 
 
 class _MemberShares:
-    """Where each member's time goes: a stacked bar and percentages, a row a member.
+    """The time breakdown of each process, as a stacked bar with percentages.
 
-    Of many members: their mean, then those who wait least, as it is they for whom the others wait.
+    With many processes, it shows their mean and then those that wait least, because they hold up the others.
     """
 
     def __init__(self, summary: Summary) -> None:
@@ -372,11 +378,11 @@ class _MemberShares:
 
 
 def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> RenderableType:
-    """What came out, in about ten lines. ``result`` is the run's result.json; metrics have keys of their own in it."""
+    """Render the summary of an ended run. ``result`` is its result.json, where each metric is a top-level key."""
     loss = number(result["loss"])
     notes: Mapping[str, float] = result.get("notes") or {}
     metrics = {"loss": loss} | {k: v for k, v in result.items() if k not in RESULT_KEYS and isinstance(v, int | float)}
-    rows: list[tuple[str, RenderableType]] = [("held-out", Text(_metrics(metrics), "bold"))]
+    rows: list[tuple[str, RenderableType]] = [("validation", Text(_metrics(metrics), "bold"))]
     if notes:
         rows.append(("", "; ".join(_note(name, value, loss) for name, value in notes.items())))
     if result.get("best_step"):
@@ -394,9 +400,9 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
     if summary.agreed is not None:
         rows.append(("peers", _agreement(summary.agreed)))
     if summary.balances:
-        rows.append(("shares", _shares_of_batch(summary)))
+        rows.append(("local batch", _shares_of_batch(summary)))
     if result.get("equivalence"):
-        rows.append(("checked", result["equivalence"]))
+        rows.append(("equivalence", result["equivalence"]))
     if result.get("bottleneck"):
         rows.append(("bottleneck", Text(result["bottleneck"], "bold")))
     rows += [
@@ -413,10 +419,13 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
 
 
 def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """The rows on speed. A resumed run has one for what was done since it resumed, which all rows below are about, and one for the whole."""
+    """Return the rows for duration and throughput.
+
+    A resumed run gets a row for the whole run. The rows after that cover only the part since it resumed.
+    """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
-    rows = [("speed", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
+    rows = [("throughput", f"{speed} · {format_count(result['examples_per_s'])} examples/s")]
     if begun:
         whole = f"{format_count(steps)} steps in {format_seconds(number(result['whole_seconds']))}"
         rows = [("whole run", whole), ("resumed", f"at step {begun:,}; since then:"), *rows]
@@ -424,7 +433,7 @@ def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _note(name: str, value: float, loss: float) -> str:
-    """A note of an entropy or a loss is a yardstick of the loss: say how far below it the result is."""
+    """Format a task's note. An entropy or loss is a baseline, so show how far the final loss is from it."""
     text = f"{name} {value:.4g}"
     if "entropy" not in name and "loss" not in name:
         return text
@@ -435,29 +444,32 @@ def _note(name: str, value: float, loss: float) -> str:
 def _agreement(agreed: Event) -> str:
     values = agreed.values
     distance = format_metric(number(values["distance"]))
-    return f"distance {distance} at step {values['at']} · all {values['peers']} confirm their mean, digest {values['digest']}"
+    return (
+        f"consensus distance {distance} at step {values['at']} · all {values['peers']} agree on the averaged model, "
+        f"digest {values['digest']}"
+    )
 
 
 def _sent(summary: Summary) -> str:
     each = [m.bytes_per_step for m in summary.members.values()]
     least, most = format_bytes(min(each)), format_bytes(max(each))
     between = least if least == most else f"{least} to {most}"
-    return f"{format_bytes(summary.bytes_sent)} in all · {between} a step from each"
+    return f"{format_bytes(summary.bytes_sent)} total · {between} per process per step"
 
 
 def _memory(summary: Summary, plan: Plan) -> str:
-    """The peak of the process that took most, beside the plan's prediction."""
+    """Describe the highest peak of any process, and the plan's prediction for that process."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
-    return f"{format_bytes(most)} at most in a step of one worker · {format_bytes(predicted)} predicted"
+    return f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
 
 
 def _shares_of_batch(summary: Summary) -> str:
-    """Each worker's examples in a batch; with many workers, the least and the most."""
+    """Describe the local batch sizes. With many workers, show only their range."""
     shares = summary.balances[-1][1]
     shown = " + ".join(map(str, shares)) if len(shares) <= MAX_ROWS else f"{min(shares)} to {max(shares)}"
     times = f"{n} times" if (n := len(summary.balances)) > 1 else "once"
-    return f"{shown} of {sum(shares)} examples · changed {times}"
+    return f"{shown} of {sum(shares)} examples · rebalanced {times}"
 
 
 def _checkpoints(summary: Summary) -> str:
@@ -471,7 +483,7 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """An unfinished run is resumed; a finished one is exported, or looked at."""
+    """Suggest the next command: resume an unfinished run, and export or report a finished one."""
     run = Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)
@@ -482,9 +494,9 @@ def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
 
 
 def render_error(error: WeftError) -> RenderableType:
-    """The cause in red; where a member raised, its traceback with library frames dimmed, then the echoes in a line.
+    """Render an error: its cause in red, the failed process's traceback, and any follow-up failures.
 
-    Print it with ``soft_wrap=True``: the terminal wraps, and copied or searched lines are whole.
+    Library frames are dimmed. Print the result with ``soft_wrap=True``, so that long lines can be copied and searched.
     """
     if isinstance(error, Interrupted):
         return Text(error.message, "yellow")
@@ -495,7 +507,7 @@ def render_error(error: WeftError) -> RenderableType:
     first, *more = cause.splitlines() or [type(error).__name__]
     parts = [Text.assemble(("error: ", "bold red"), (first, "red")), *(Text(line) for line in more)]
     if isinstance(error, MemberFailed) and error.traceback and not error.page:
-        parts.append(_traceback(f"traceback of member {error.member}:", error.traceback))
+        parts.append(_traceback(f"traceback of process {error.member}:", error.traceback))
     if isinstance(error, MemberFailed) and error.page:
         parts += [Text(f"  {line}".rstrip(), "dim") for line in error.page.splitlines()]
     rest = after.split("\n")[1:]
@@ -521,12 +533,12 @@ def _traceback(title: str, text: str) -> Text:
 
 
 def render_patterns(rows: Iterable[Mapping[str, Any]]) -> RenderableType:
-    """``rows``: name, tier, summary, options as (name, type, default, doc)."""
+    """Render the list of patterns. Each row has a name, tier, summary, and options as (name, type, default, doc)."""
     return _list(rows, "-o")
 
 
 def render_tasks(rows: Iterable[Mapping[str, Any]]) -> RenderableType:
-    """``rows``: name, summary, options as (name, type, default, doc)."""
+    """Render the list of tasks. Each row has a name, summary, and options as (name, type, default, doc)."""
     return _list(rows, "-t")
 
 
@@ -546,7 +558,7 @@ def _list(rows: Iterable[Mapping[str, Any]], flag: str) -> RenderableType:
     return Group(*parts[:-1])
 
 
-# -------------------------------------------------------------------------------------------------------- shared pieces
+# -------------------------------------------------------------------------------------------------------------- helpers
 
 
 def _title(plan: Plan, right: Text) -> Text:

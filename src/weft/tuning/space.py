@@ -1,4 +1,4 @@
-"""The search space: which settings vary, over which values, and whose options they are."""
+"""The search space: the settings to search, their values, and whether each belongs to the task, pattern or run."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from weft.patterns.registry import PATTERNS
 from weft.settings.options import describe, parse_literal, split_items
 from weft.utils.safe_text import hide_option
 
-Value = Any  # text, a number, a bool or None
+Value = Any  # a string, a number, a bool or None
 Params = dict[str, Value]
 Owner = Literal["task", "pattern", "run"]
 
 #: The settings of a run that can be searched, with their types.
 OF_RUN = {"pattern": "str", "batch": "int", "workers": "int", "partition": "str"}
-FORMS = "write LOW..HIGH, LOW..HIGH:log or A,B,C"
+FORMS = "Write LOW..HIGH, LOW..HIGH:log or A,B,C"
 
 
 class Dimension(msgspec.Struct, frozen=True, kw_only=True):
-    """One setting that is searched: ``choices``, or else a range. ``patterns``: of a pattern's option, those under which it is drawn."""
+    """One searched setting, with either ``choices`` or a range.
+
+    For a pattern option, ``patterns`` lists the patterns that have it. It is sampled only under those.
+    """
 
     name: str
     owner: Owner = "run"
@@ -43,12 +46,12 @@ class Dimension(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def option(self) -> str:
-        """Its name as its owner knows it."""
+        """The name without its owner prefix, such as "task."."""
         return self.name.removeprefix(f"{self.owner}.")
 
     @property
     def extremes(self) -> Sequence[Value]:
-        """Each choice, or both ends."""
+        """All choices, or both ends of the range."""
         return self.choices or [int(end) if self.integer else end for end in (self.low, self.high)]
 
     def applies_to(self, params: Mapping[str, Value]) -> bool:
@@ -56,7 +59,7 @@ class Dimension(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def as_text(value: Any) -> str:
-    """A value as the command line has it."""
+    """Format a value in command-line syntax."""
     if isinstance(value, list | tuple):
         return f"[{','.join(map(as_text, value))}]"
     return str(value).lower() if value is None or isinstance(value, bool) else str(value)
@@ -68,21 +71,22 @@ def shown_value(name: str, value: Any) -> str:
 
 
 def split_assignments(texts: Iterable[str]) -> dict[str, str]:
-    """["lr=0.1..1"] -> {"lr": "0.1..1"}."""
+    """Split `--space` arguments into a dict: ["lr=0.1..1"] -> {"lr": "0.1..1"}."""
     space: dict[str, str] = {}
     for name, _, values in (text.partition("=") for text in texts):
         if name in space:
-            raise ConfigError(f"--space {name} is given twice, {space[name]!r} and {values!r}: leave one out.")
+            raise ConfigError(f"--space {name} is given twice, as {space[name]!r} and {values!r}. Remove one.")
         space[name] = values
     return space
 
 
 def parse_dimension(name: str, values: Any) -> Dimension:
-    """``values``: text as on the command line, a list of choices, or a tuple (low, high) or (low, high, "log")."""
+    """Parse a command-line string, a list of choices, or a tuple (low, high) or (low, high, "log")."""
     if isinstance(values, tuple):
         if len(values) < 2 or values[2:] not in ((), ("log",)):
             raise ConfigError(
-                f"space {name}={values!r}: a range is (low, high) or (low, high, 'log'); give choices as a list."
+                f"space {name}={values!r} is invalid. Use (low, high) or (low, high, 'log') for a range, and a list "
+                "for choices."
             )
         return _parse_range(name, f"{values[0]}..{values[1]}{':log' * len(values[2:])}")
     if isinstance(values, list | range):
@@ -99,11 +103,11 @@ def parse_dimension(name: str, values: Any) -> Dimension:
         choices = [choice.strip() for choice in split_items(text)]
     said = f"--space {name}={','.join(choices)}"
     if not choices or not all(choices):
-        raise ConfigError(f"{said} lacks a value: {FORMS}.")
+        raise ConfigError(f"{said} is missing a value. {FORMS}.")
     if any(re.fullmatch(r"[-\d.e]+\.\.[-\d.e]+(:log)?", choice) for choice in choices):
-        raise ConfigError(f"{said} mixes a range with choices: {FORMS}, with a point as the decimal sign.")
+        raise ConfigError(f"{said} mixes a range with choices. {FORMS}, with a period as the decimal separator.")
     if len(choices) == 1:
-        raise ConfigError(f"{said} leaves nothing to choose: {FORMS}, or set it as for `weft run`.")
+        raise ConfigError(f"{said} has only one value. {FORMS}, or set a fixed value as for `weft run`.")
     return Dimension(name=name, choices=tuple(choices))
 
 
@@ -115,18 +119,21 @@ def _parse_range(name: str, text: str) -> Dimension:
     except ValueError:
         low = high = math.nan
     if not math.isfinite(low + high) or "..." in text:
-        raise ConfigError(f"{said} is no range of numbers: {FORMS}.")
+        raise ConfigError(f"{said} is not a range of finite numbers. {FORMS}.")
     if low >= high:
         raise ConfigError(
-            f"{said} is {'empty' if low == high else 'reversed'}: the first number must be the smaller one."
+            f"{said} is {'empty' if low == high else 'reversed'}. The first number must be less than the second."
         )
     if log and low <= 0:
-        raise ConfigError(f"{said}: {low:g} has no logarithm. Begin above 0, or leave :log out.")
+        raise ConfigError(
+            f"{said} is invalid, because a log range must be positive and this one starts at {low:g}. Start above 0, "
+            "or remove :log."
+        )
     return Dimension(name=name, low=low, high=high, log=log, integer=all(e.strip(" -").isdecimal() for e in ends))
 
 
 def option_types(cls: type) -> dict[str, str]:
-    """The options of a task or pattern, also nested ones such as ``outer.lr``, with the names of their types."""
+    """Return the type name of each option of a task or pattern, including nested options such as ``outer.lr``."""
     types = {option.name: option.type for option in describe(cls)}
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         if dataclasses.is_dataclass(field.default):
@@ -135,29 +142,35 @@ def option_types(cls: type) -> dict[str, str]:
 
 
 def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Collection[str]) -> Dimension:
-    """Find whose option it is. ``of_task``: see ``option_types``; ``patterns``: those that trials may have."""
+    """Resolve whether the setting belongs to the task, the pattern or the run, and convert its values to its type.
+
+    ``of_task`` comes from ``option_types``. ``patterns`` lists the patterns that trials may use.
+    """
     name, by_pattern = dimension.name, {each: option_types(cls) for each, cls in PATTERNS.items()}
     of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
     known: dict[Owner, Mapping[str, str]] = {"task": of_task, "pattern": of_patterns, "run": OF_RUN}
     owners = [owner for owner, options in known.items() if name.removeprefix(f"{owner}.") in options]
     if not owners:
         others = [each for each, options in by_pattern.items() if name in options]
-        hint = f"It is an option of {', '.join(others)}: give --pattern {others[0]}." if others else ""
+        hint = f"It is an option of {', '.join(others)}. Use --pattern {others[0]}." if others else ""
         raise UnknownName.of("setting to search:", name, [*of_task, *of_patterns, *OF_RUN], hint)
     if len(owners) > 1:
         ways = " or ".join(f"{owner}.{name}" for owner in owners)
-        raise ConfigError(f"--space {name}: the {' and the '.join(owners)} have a setting of this name. Write {ways}.")
+        raise ConfigError(
+            f"--space {name} is ambiguous, because the {' and the '.join(owners)} have a setting with this name. "
+            f"Write {ways}."
+        )
     dimension = msgspec.structs.replace(dimension, owner=owners[0])
     kind = known[dimension.owner][dimension.option]
     having = tuple(each for each in patterns if dimension.option in by_pattern[each])
     choices = tuple(_typed(choice, kind.split("|")) for choice in dimension.choices)
     if len(set(choices)) < len(choices):
-        raise ConfigError(f"--space {name}={dimension} has a value twice: leave one out.")
+        raise ConfigError(f"--space {name}={dimension} lists a value twice. Remove one.")
     return msgspec.structs.replace(dimension, patterns=having, choices=choices, integer=_is_integer(dimension, kind))
 
 
 def _typed(text: str, kinds: Collection[str]) -> Value:
-    """A choice as a number, a bool or None, where its option takes such. Whether it is possible is for its owner to say."""
+    """Convert a choice to a number, a bool or None if the option's type allows it. The owner validates the value."""
     if text.lower() == "none" and "none" in kinds:
         return None
     if "Any" in kinds or "object" in kinds:
@@ -185,21 +198,27 @@ def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) ->
 
 
 def _is_integer(dimension: Dimension, kind: str) -> bool:
-    """The option's type decides, not how the ends were written: momentum=0..1 is no choice of two."""
+    """Return True for an integer range. The option's type decides, so momentum=0..1 is a float range."""
     if dimension.choices or "Any" in kind:
         return dimension.integer
     if "float" in kind.split("|"):
         return False
     said = f"--space {dimension.name}={dimension}"
     if "int" not in kind.split("|"):
-        raise ConfigError(f"{said}: it takes {kind}, which has no range. Give choices: A,B,C.")
+        raise ConfigError(f"{said} is a range, but the option has type {kind}. List choices instead: A,B,C.")
     if dimension.low % 1 or dimension.high % 1:
-        raise ConfigError(f"{said}: it takes whole numbers, so give such as the ends, or annotate the option as float.")
+        raise ConfigError(
+            f"{said} has a fractional end, but the option takes integers. Use integer ends, or annotate the option as "
+            "float."
+        )
     return True
 
 
 def grid(space: Iterable[Dimension], most: int) -> list[Params] | None:
-    """Every point of the space; None if there are more than ``most``. The pattern is its first dimension, if it is one."""
+    """Return every point of the space, or None if there are more than ``most``.
+
+    If the pattern is searched, it must be the first dimension.
+    """
 
     def extended(points: list[Params], dimension: Dimension) -> Iterator[Params]:
         values: Sequence[Value] = dimension.choices or range(int(dimension.low), int(dimension.high) + 1)

@@ -1,6 +1,7 @@
-"""The study that launchers share: Optuna's journal file or database has the trials, and file locks say who runs which.
+"""The storage that launchers share. An Optuna journal or database holds the trials, and file locks mark who runs them.
 
-A lock goes with its process. So a trial that is marked as running and is not locked has lost its launcher, and no heartbeat is needed to tell.
+A lock is released when its process dies. A running trial without a lock has therefore lost its launcher, and no
+heartbeat is needed to detect that.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from weft.tuning.sampling import directions, frozen
 T = TypeVar("T")
 
 JOURNAL, LOCKS = "study.journal", ".locks"
-KEY = "weft"  # of our attributes in Optuna's study and trials, and the study's name unless a URL gives one
+KEY = "weft"  # the key of Weft's user attributes in Optuna, and the default study name
 LOCK_S = 120.0
 STATES = {"finished": TrialState.COMPLETE, "pruned": TrialState.PRUNED, "failed": TrialState.FAIL}
 
@@ -45,7 +46,10 @@ def _convert(saved: Any, kind: type[T]) -> T:
 
 
 class _JournalGuard(JournalFileOpenLock):
-    """Whoever writes has the study's lock already; Optuna's own would outlive a killed launcher by 30 s. What is left to do is to remove that one's half line."""
+    """A replacement for Optuna's journal lock that only removes a partial line left by a killed launcher.
+
+    Writers already hold the study's lock, and Optuna's lock would outlive a killed launcher by 30 s.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -60,7 +64,10 @@ class _JournalGuard(JournalFileOpenLock):
 
 
 class Storage:
-    """``url``: of a database, with #NAME after it where that holds several studies; empty: the journal in ``folder``. Write only within ``locked``."""
+    """A study in a database or, if ``url`` is empty, in a journal file in ``folder``.
+
+    ``url`` may end in #NAME to select one of several studies. Write only inside ``locked``.
+    """
 
     def __init__(self, folder: Path, url: str = "") -> None:
         self.folder, self.url = folder, url
@@ -72,7 +79,7 @@ class Storage:
     # -- reading
 
     def definition(self) -> Definition | None:
-        """None: there is no such study yet."""
+        """Return the study's definition, or None if the study does not exist yet."""
         if not self.url and not (self.folder / JOURNAL).exists():
             return None
         with self._explained():
@@ -85,7 +92,8 @@ class Storage:
             if saved is None or saved["format"] != FORMAT:
                 by = f"another version of Weft (format {saved['format']}, not {FORMAT})" if saved else "another program"
                 raise RunFolderError(
-                    f"the study {self.shown} was written by {by}: open it with that, or choose another --study."
+                    f"The study {self.shown} was written by {by}. "
+                    "Open it with that software, or choose another --study."
                 )
             return _convert(saved, Definition)
 
@@ -94,7 +102,7 @@ class Storage:
             return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
     def untold(self) -> set[int]:
-        """The trials that can still change: Optuna has not been told of their end."""
+        """Return the numbers of the trials that can still change, because Optuna has no final state for them."""
         with self._explained():
             return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
 
@@ -102,7 +110,7 @@ class Storage:
 
     def define(self, definition: Definition) -> None:
         with self._explained():
-            with suppress(DuplicatedStudyError):  # it gets more trials or seeds
+            with suppress(DuplicatedStudyError):  # an existing study is getting more trials or seeds
                 optuna.create_study(
                     storage=self._connect(), study_name=self._name, directions=directions(definition.goals)
                 )
@@ -111,7 +119,8 @@ class Storage:
     def add(self, trial: Trial, definition: Definition) -> None:
         if (folder := trial_folder(self.folder, trial.number)).exists():
             raise RunFolderError(
-                f"{str(folder)!r} is no trial of the study {self.shown}: move it away, or choose another folder."
+                f"{str(folder)!r} exists but is not a trial of the study {self.shown}. Move it, or choose another "
+                "folder."
             )
         new = frozen(trial, definition)
         new.set_user_attr(KEY, msgspec.to_builtins(trial))
@@ -139,14 +148,15 @@ class Storage:
         while (lock := self.claim("study")) is None:
             if time.monotonic() > until:
                 raise DeadlineExceeded(
-                    f"another launcher has kept the study {self.shown} locked for {LOCK_S:g} s: is it suspended? Let it go on, or end it."
+                    f"Another launcher has held the lock of the study {self.shown} for {LOCK_S:g} s. It may be "
+                    "suspended. Resume or kill it."
                 )
             time.sleep(0.01)
         with lock:
             yield
 
     def claim(self, what: int | str) -> IO[Any] | None:
-        """The lock of a trial, held until the file is closed; None if somebody has it."""
+        """Lock a trial or the study until the returned file is closed. Return None if it is already locked."""
         with self._explained():
             (self.folder / LOCKS).mkdir(parents=True, exist_ok=True)
             file = (self.folder / LOCKS / str(what)).open("a")
@@ -170,9 +180,9 @@ class Storage:
         elif self._backend is None:
             path = self.folder / JOURNAL
             journal = JournalFileBackend(str(path), _JournalGuard(path))
-            with path.open("rb") as file:  # Optuna passes over a last line that it cannot read, also the only one
+            with path.open("rb") as file:  # Optuna skips an unreadable last line, even if it is the only one
                 if file.peek(1)[:1] not in (b"", b"{"):
-                    raise ValueError("it is no journal")
+                    raise ValueError("not a journal file")
                 if any(map(is_too_deep, file)):
                     raise ValueError(TOO_DEEP)
             self._backend = JournalStorage(journal)
@@ -185,18 +195,20 @@ class Storage:
         except WeftError:
             raise
         except OSError as error:
-            cure = cure_of(error) or "It needs a file system with locks (flock)"
-            raise RunFolderError(f"cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
-        except Exception as error:  # each database driver has errors of its own, and a damaged journal may cause any
+            cure = cure_of(error) or "The study needs a file system that supports locks (flock)"
+            raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
+        # each database driver has its own exceptions, and a damaged journal can raise anything
+        except Exception as error:
             cause = error.__cause__ or error if isinstance(error, ImportError | OptunaError) else error
             why = self._database.redact(f"{type(cause).__name__}: {cause}").splitlines()[0]
-            if isinstance(error, RecursionError):  # Optuna decodes what a database holds before Weft can check it
+            if isinstance(error, RecursionError):  # Optuna decodes a database's JSON before Weft can check its depth
                 why = TOO_DEEP
             if self.url:
                 raise ConfigError(
-                    f"cannot use the database {self.shown} ({why}): check the URL, and that its driver is installed."
+                    f"Cannot use the database {self.shown} ({why}). Check the URL, and that its driver is installed."
                     + (" In a password, write @ as %40 and # as %23." if self.shown != self.url else "")
                 ) from None  # the driver's error may quote the password
             raise RunFolderError(
-                f"{str(self.folder / JOURNAL)!r} is damaged, or no study of Weft's ({why}): restore it, or choose another --study. The runs in its folder stay as they are."
+                f"{str(self.folder / JOURNAL)!r} is damaged or is not a Weft study ({why}). Restore it, or choose "
+                "another --study. The runs in its folder are not affected."
             ) from error

@@ -1,4 +1,4 @@
-"""A study in the terminal: a line for each trial as it ends, and at last the table and the command to take."""
+"""Terminal output of a study: a line per ended trial, then the results table and the best trial's command."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ from weft.tuning.importance import importance_caveat
 from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.watcher import Watcher
 
-MOST_ROWS = 12  # after a search; --show has all
+MOST_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
 class Live(Watcher):
     def __init__(self, console: Console) -> None:
         self.console = console
-        self.status = Status("checking the task and the space", console=console)
+        self.status = Status("Checking the task and the search space", console=console)
         self.metrics: list[str] = []
 
     def on_begin(self, definition: Definition, join_command: str) -> None:
         self.metrics = [goal.metric for goal in definition.goals]
         goals = ", ".join(f"{goal.metric} ({goal.direction})" for goal in definition.goals)
-        self._say(f"searching {', '.join(each.name for each in definition.space)} for {goals}")
-        self._say(f"others join, and it goes on after Ctrl-C, with: {join_command}")
+        self._say(f"Searching {', '.join(each.name for each in definition.space)} to optimize {goals}.")
+        self._say(f"To add a launcher, or to resume after Ctrl-C, run: {join_command}")
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
         super().on_turn(trials, total, running, warned)
@@ -54,10 +54,10 @@ class Live(Watcher):
         self._say(f"trial {trial.number} ({what}): {how}")
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        self._say(f"trial {trial.number}: {why}; it goes on from its newest checkpoint")
+        self._say(f"trial {trial.number}: {why}; resuming from its latest checkpoint")
 
     def show(self, study: Study, whole: bool) -> None:
-        """The last line is a command."""
+        """Print the results. The last line is the command that reproduces a winning trial."""
         heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), "train loss")]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
         rows, front = list(zip(study.ranking, table.rows(study))), study.front
@@ -65,9 +65,9 @@ class Live(Watcher):
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
             shown.add_row(*map(Text, [*row, curve]), style="bold green" if trial in front else "")
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
-        self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # no number is cut in two
+        self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:
-            self._say(f"{len(rows) - shown.row_count} more are on the page, and --show prints them.")
+            self._say(f"{len(rows) - shown.row_count} more trials are not shown. See the HTML page, or use --show.")
         if study.importance:
             self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
             if caveat := importance_caveat(study.ranking):

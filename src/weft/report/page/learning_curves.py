@@ -1,4 +1,4 @@
-"""The section "Learning": training loss, held-out metrics and what a script has logged, by step."""
+"""The "Learning curves" section: training loss, validation metrics and a script's logged values, by step."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ MAX_DOTS = 50
 
 def learning_curves(history: History) -> Markup:
     if not history.loss.steps and not history.evals and not history.logged:
-        return note("Nothing was logged: run.log(...) draws curves here." if history.step else "No step has ended yet.")
+        if history.step:
+            return note("Nothing was logged. Call run.log(...) to plot values here.")
+        return note("No step has finished yet.")
     return _loss_chart(history) + _metric_charts(history) + _metrics_measured_once(history) + _logged(history)
 
 
 def _logged(history: History) -> Markup:
-    """A chart for each name, and a table of those that were logged once."""
+    """Return a chart for each logged name, and a table of the names that were logged only once."""
     charts, once = Markup(""), []
     for number, (name, logged) in enumerate(history.logged.items()):
         if len(logged.steps) > 1:
@@ -29,15 +31,15 @@ def _logged(history: History) -> Markup:
             charts += line_chart(f"logged{number}", chart, format_metric, noisy=not few)
         elif logged.steps:
             once.append((name, format_metric(logged.values[0]), f"{logged.steps[0]:,}"))
-    return charts + html_table(("logged", "value", "step"), once) if once else charts
+    return charts + html_table(("logged metric", "value", "step"), once) if once else charts
 
 
 def _loss_chart(history: History) -> Markup:
-    """Training and held-out loss; what a restart or resume took back is faint."""
+    """Plot the training and validation loss. Steps that a restart or resume rolled back are drawn faintly."""
     loss, held_out = history.loss, history.evals.get("loss")
     lines = [Line("training", loss.steps, loss.values)] if loss.steps else []
     if held_out and held_out.steps:
-        lines.append(Line("held-out", held_out.steps, held_out.values, dots=True))
+        lines.append(Line("validation", held_out.steps, held_out.values, dots=True))
     if not lines:
         return Markup("")
     undone = [Line("", part.steps, part.values) for part in history.undone]
@@ -48,13 +50,13 @@ def _metric_charts(history: History) -> Markup:
     charts = []
     for number, (name, metric) in enumerate(history.evals.items()):
         if name != "loss" and len(metric.steps) > 1:
-            line = Line("held-out", metric.steps, metric.values, dots=True)
-            charts.append(line_chart(f"metric{number}", Chart(f"Held-out {name}", "step", [line]), format_metric))
+            line = Line("validation", metric.steps, metric.values, dots=True)
+            charts.append(line_chart(f"metric{number}", Chart(f"Validation {name}", "step", [line]), format_metric))
     return Markup("").join(charts)
 
 
 def _metrics_measured_once(history: History) -> Markup:
-    """A table, as a curve of one point shows nothing."""
+    """Return a table of the metrics that have only one value, which is too few for a curve."""
     rows = [
         (name, format_metric(metric.values[0]))
         for name, metric in history.evals.items()
@@ -62,4 +64,4 @@ def _metrics_measured_once(history: History) -> Markup:
     ]
     if not rows:
         return Markup("")
-    return html_table(("held-out", f"step {next(iter(history.evals.values())).steps[-1]:,}"), rows)
+    return html_table(("validation metric", f"step {next(iter(history.evals.values())).steps[-1]:,}"), rows)
