@@ -1,6 +1,8 @@
-"""What liars send, to try rules that are to bear them. Pure: from the updates of the others, a row each, the one that a liar gives out as its own.
+"""Byzantine attacks for testing robust aggregation rules.
 
-Liars know what all others send, and agree among themselves: what a rule survives here it survives with less cunning ones.
+Each attack is a pure function. It takes the honest updates, one per row, and returns the update that every Byzantine
+worker sends. The attackers see all honest updates and collude, so a rule that withstands them also withstands weaker
+attackers.
 """
 
 from __future__ import annotations
@@ -12,24 +14,30 @@ from statistics import NormalDist
 import torch
 from torch import Tensor
 
-INNER_PRODUCT = 0.5  # of the mean, against it
+INNER_PRODUCT = 0.5  # scale of the negated honest mean
 
 
 def opposite(honest: Tensor, liars: int) -> Tensor:
-    """So far the other way that the mean of all leads backwards, as far as that of the others leads on."""
+    """Return an update that makes the overall mean equal to the negated honest mean."""
     return -(2 * len(honest) + liars) / liars * honest.mean(0)
 
 
 def inner_product(honest: Tensor, liars: int) -> Tensor:
-    """A short way against the mean of the others, so that the sum no longer leads downhill where there are enough liars (Xie et al. 2020, arXiv 1903.03936)."""
+    """Return a scaled-down negation of the honest mean (inner product manipulation).
+
+    With enough attackers, the aggregate is no longer a descent direction (Xie et al. 2020, arXiv 1903.03936).
+    """
     return -INNER_PRODUCT * honest.mean(0)
 
 
 def a_little(honest: Tensor, liars: int) -> Tensor:
-    """Off the mean by so much that some of the others still lie further out ("A little is enough", Baruch et al. 2019, arXiv 1902.06156). Where the liars are few, by their
-    formula they would tell the truth; here one of the others is enough."""
+    """Return the honest mean, shifted so little that some honest updates remain further from it.
+
+    This is "A little is enough" (Baruch et al. 2019, arXiv 1902.06156). With few attackers, the paper's formula gives
+    no shift, so this version requires only one honest update to be further out.
+    """
     total = len(honest) + liars
-    needed = min(total // 2 + 1 - liars, 1)  # of the others, that are to lie further out
+    needed = min(total // 2 + 1 - liars, 1)  # honest updates that must be further from the mean
     share = min(max((len(honest) - needed) / len(honest), 0.5), 0.999)
     spread = honest.std(0) if len(honest) > 1 else torch.zeros_like(honest[0])
     return honest.mean(0) - NormalDist().inv_cdf(share) * spread
@@ -39,7 +47,7 @@ def no_numbers(honest: Tensor, liars: int) -> Tensor:
     return torch.full_like(honest[0], math.nan)
 
 
-#: By the name that `--attack` has for it.
+#: The attacks, keyed by their `--attack` name.
 ATTACKS: dict[str, Callable[[Tensor, int], Tensor]] = {
     "sign_flip": opposite,
     "ipm": inner_product,

@@ -1,4 +1,4 @@
-"""The option `combine`: what takes the place of the mean where some members may lie. Without torch until there is something to combine."""
+"""The `combine` option, which replaces the mean with a Byzantine-robust rule. Torch is imported lazily."""
 
 from __future__ import annotations
 
@@ -14,13 +14,31 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-#: How members may be made to lie (`--attack`), to try a rule: attacks.py has what they send.
+#: The values of `--attack`. See attacks.py for the updates that attackers send.
 ATTACK_NAMES = ("none", "sign_flip", "ipm", "alie", "label_flip", "nan")
 
 
 @dataclass(frozen=True)
 class Combine:
-    """What is made of the updates of several members. A name, or a name and what differs: ``-o combine=krum -o combine.f=2``."""
+    """The rule that aggregates the updates of several workers, clients or peers.
+
+    On the command line, pick a rule by name and override its fields: ``-o combine=krum -o combine.f=2``.
+
+    Args:
+        rule: "mean", or a Byzantine-robust rule: "median", "trimmed" (trimmed mean), "krum", "geometric" (geometric
+            median) or "clip" (centered clipping).
+        f: Number of Byzantine updates to tolerate. Required by "trimmed", "krum" and ``nearest``.
+        nearest: Whether to first replace each update with the mean of its nearest neighbors. This helps on
+            heterogeneous data.
+        chosen: Number of updates that "krum" averages. A value above 1 gives Multi-Krum.
+        radius: Clipping radius of "clip", as a multiple of the median distance.
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> weft.AllReduce(combine=weft.Combine("krum", f=2))
+    """
 
     presets: ClassVar[Mapping[str, Combine]]
 
@@ -56,21 +74,31 @@ class Combine:
 
     @property
     def least(self) -> int:
-        """Members without whom it says nothing."""
+        """The minimum number of updates that the rule needs."""
         return self.least_without(0)
 
     def bears(self, members: int) -> int:
-        """How many of so many may lie: as many as it was told, or else less than half."""
+        """Return how many of ``members`` participants may be Byzantine.
+
+        This is ``f`` if it is set, otherwise the largest minority. It is 0 for the mean.
+        """
         return (self.f or (members - 1) // 2) if self.robust else 0
 
     def least_without(self, known: int) -> int:
-        """The same where so many liars were found out before."""
+        """Return the minimum number of updates needed after ``known`` Byzantine participants were excluded."""
         liars = max(0, self.f - known)
         return max(2 * liars + {"krum": 3}.get(self.rule, 1), self.chosen)
 
     def __call__(self, rows: Tensor, known: int = 0) -> Tensor:
-        """(K, N), a finite row for each of at least ``least`` members -> (N,). ``known``: liars that were found out and left out before, so that there are as many fewer
-        among these and fewer members will do."""
+        """Aggregate the updates.
+
+        Args:
+            rows: Finite updates of shape (K, N), where K is at least ``least_without(known)``.
+            known: Number of Byzantine participants that were already excluded. It is subtracted from ``f``.
+
+        Returns:
+            The aggregate, of shape (N,).
+        """
         liars = max(0, self.f - known)
         from weft.aggregate import robust
 

@@ -1,6 +1,7 @@
-"""Means that some liars cannot move far. Pure: (K, N) in, a row for each who sent one, (N,) out.
+"""Byzantine-robust aggregation rules, as pure functions from updates (K, N) to an aggregate (N,).
 
-Rows must be finite: who aggregates leaves others out before. All rules count rows alike, and none depends on their order or scale.
+The caller must remove non-finite rows first. Every rule weights rows equally and works regardless of their order and
+scale.
 """
 
 from __future__ import annotations
@@ -8,22 +9,22 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-ROUNDS = 100  # of a rule that goes step by step, at most
-CLOSE = 1e-9  # of the spread: such a step is the last
+ROUNDS = 100  # maximum number of iterations
+CLOSE = 1e-9  # convergence threshold, relative to the spread of the rows
 
 
 def median(rows: Tensor) -> Tensor:
-    """The coordinate-wise median (Yin et al. 2018, arXiv 1803.01498).
+    """Return the coordinate-wise median (Yin et al. 2018, arXiv 1803.01498).
 
-    With an even number of rows it is the mean of the middle two values.
+    With an even number of rows, this is the mean of the two middle values.
     """
     return trimmed_mean(rows, (len(rows) - 1) // 2)
 
 
 def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
-    """The coordinate-wise mean without the ``liars`` largest and ``liars`` smallest values (Yin et al. 2018).
+    """Return the coordinate-wise mean without the ``liars`` largest and smallest values (Yin et al. 2018).
 
-    Needs more than ``2 * liars`` rows.
+    Requires more than ``2 * liars`` rows.
     """
     if len(rows) <= 2 * liars:
         raise ValueError(f"{len(rows)} rows are too few to leave out the {liars} greatest and {liars} least")
@@ -31,21 +32,27 @@ def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
 
 
 def krum(rows: Tensor, liars: int, chosen: int = 1) -> Tensor:
-    """The mean of the ``chosen`` rows that lie nearest to their neighbours: least sum of squared distances to the K - liars - 2 nearest others (Blanchard et al.
-    2017, arXiv 1703.02757). Needs 2 liars + 3 rows."""
+    """Return the mean of the ``chosen`` rows with the lowest Krum score (Blanchard et al. 2017, arXiv 1703.02757).
+
+    A row's score is the sum of squared distances to its ``K - liars - 2`` nearest neighbors. Requires at least ``2 *
+    liars + 3`` rows.
+    """
     near = len(rows) - liars - 2
     if len(rows) < 2 * liars + 3:
         raise ValueError(f"{len(rows)} rows are too few for {liars} liars: krum needs {2 * liars + 3}")
-    between = distances(rows, rows).square().sort(1).values  # the first is the way to itself
+    between = distances(rows, rows).square().sort(1).values  # column 0 is each row's distance to itself
     best = between[:, 1 : near + 1].sum(1).argsort(stable=True)[:chosen]
     return rows[best.sort().values].mean(0)
 
 
 def geometric_median(rows: Tensor) -> Tensor:
-    """The point with the least sum of distances to all rows, by Weiszfeld's steps (Pillutla et al. 2022, arXiv 1912.13445)."""
+    """Return the point that minimizes the sum of distances to all rows.
+
+    Uses Weiszfeld's algorithm (Pillutla et al. 2022, arXiv 1912.13445).
+    """
     point, spread = median(rows), scale(rows)
     for _ in range(ROUNDS if spread else 0):
-        weights = 1 / distances(point[None], rows)[0].clamp(min=1e-6 * spread)  # smoothed, where the point meets a row
+        weights = 1 / distances(point[None], rows)[0].clamp(min=1e-6 * spread)  # the point may equal a row
         before, point = point, (weights @ rows) / weights.sum()
         if float(torch.linalg.vector_norm(point - before)) <= CLOSE * spread:
             break
@@ -53,8 +60,11 @@ def geometric_median(rows: Tensor) -> Tensor:
 
 
 def centered_clip(rows: Tensor, radius: float = 1.0) -> Tensor:
-    """From the median three steps along the mean of the ways to all rows, none counted for longer than ``radius`` times the median one (Karimireddy et al. 2021,
-    arXiv 2012.10333). We depart: they begin with the last round's result, and give the length in numbers of the task."""
+    """Return the result of three centered clipping steps (Karimireddy et al. 2021, arXiv 2012.10333).
+
+    This version starts from the median and clips at ``radius`` times the median distance. The paper starts from the
+    previous round's result and uses an absolute radius.
+    """
     point = median(rows)
     for _ in range(3):
         lengths = distances(point[None], rows)[0]
@@ -65,17 +75,23 @@ def centered_clip(rows: Tensor, radius: float = 1.0) -> Tensor:
 
 
 def means_of_nearest(rows: Tensor, liars: int) -> Tensor:
-    """Each row becomes the mean of the K - liars nearest to it, itself among them (Allouah et al. 2023, arXiv 2302.01772): those of honest members, who differ because
-    their data do, come close together."""
+    """Replace each row with the mean of its ``K - liars`` nearest rows, including itself.
+
+    This is nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772). It brings together honest updates that
+    differ because their data differs.
+    """
     near = distances(rows, rows).argsort(dim=1, stable=True)[:, : len(rows) - liars]
     return torch.stack([rows[each.sort().values].mean(0) for each in near])
 
 
 def distances(points: Tensor, rows: Tensor) -> Tensor:
-    """(P, K), each by itself: products would lose the distance between rows that are long and near to each other."""
+    """Return the pairwise distances, of shape (P, K).
+
+    The matrix multiplication shortcut is disabled because it is inaccurate for nearby rows with large norms.
+    """
     return torch.cdist(points, rows, compute_mode="donot_use_mm_for_euclid_dist")
 
 
 def scale(rows: Tensor) -> float:
-    """How far rows usually are from the median."""
+    """Return the median distance of the rows from their coordinate-wise median."""
     return float(distances(median(rows)[None], rows).median())

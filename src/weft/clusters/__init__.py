@@ -1,4 +1,7 @@
-"""Where runs run. Quick to import: the fork server is to be under way before anything else."""
+"""Clusters that start and supervise a run's processes.
+
+This package must import fast, so that the fork server can start before anything else is loaded.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,13 @@ from weft.clusters.base import Cluster
 from weft.clusters.launchers import torchrun_variables
 from weft.errors import ConfigError, UnknownName
 
-PRELOAD = ("weft.runtime.main", "cloudpickle", "encodings.idna")  # what members import, as every session is told
-SCRIPT = "script"  # in the place of a cluster, of a run that a script makes itself (weft.attach)
+PRELOAD = ("weft.runtime.main", "cloudpickle", "encodings.idna")  # modules that every process imports
+SCRIPT = "script"  # the cluster name recorded for runs that a script creates with weft.attach
 CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 
 
 def pick_cluster(cluster: Cluster | str) -> Cluster:
-    """``auto``: torchrun where torchrun started this process, else local."""
+    """Return the named cluster. ``auto`` is torchrun under torchrun, srun or mpirun, and local otherwise."""
     if isinstance(cluster, Cluster):
         return cluster
     if cluster == "auto":
@@ -39,7 +42,10 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
 
 
 def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool = False) -> tuple[str, str]:
-    """What joins the workers, and why. Raises Incompatible where ``link`` cannot work. ``apart``: see ``Session``."""
+    """Return the transport that connects the workers and the reason for choosing it.
+
+    Raises Incompatible if ``link`` cannot work on this cluster. See ``Session`` for ``apart``.
+    """
     place = pick_cluster(cluster)
     if apart and link == "auto" and world > 1:
         return "gloo", "a network between the workers"
@@ -49,7 +55,10 @@ def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool
 
 
 def under_torchrun() -> bool:
-    """Or srun, or mpirun. ConfigError where somebody else started several processes: each would train alone, and none would know."""
+    """Return True if torchrun, srun or mpirun started this process.
+
+    Raises ConfigError if an unknown launcher started several processes, because each would silently train alone.
+    """
     if torchrun_variables(os.environ):
         return True
     if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
@@ -62,7 +71,7 @@ def under_torchrun() -> bool:
 
 
 def rank_here() -> int:
-    """The rank of this process among those launched together; 0 if it was started alone or the rank is unknown."""
+    """Return this process's rank in its launch, or 0 if it was started alone or the rank is unknown."""
     try:
         rank = torchrun_variables(os.environ).get("RANK", "0")
     except ConfigError:
@@ -71,5 +80,5 @@ def rank_here() -> int:
 
 
 def follows(cluster: str) -> bool:
-    """Whether another process than this one tells the user what happens."""
+    """Return True if another process, rank 0, reports progress to the user."""
     return cluster == "torchrun" and rank_here() != 0

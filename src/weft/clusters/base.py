@@ -1,6 +1,7 @@
-"""A cluster gives places to members: it starts, signals and ends them, and brings back what they say.
+"""The interface of clusters, which start, signal and stop a run's processes and relay their messages.
 
-A member runs ``entry(seat)`` where ``entry`` is "module:function"; everything it needs comes through its ProcessHandle.
+Each process calls an entry point, given as "module:function", with a ``ProcessHandle`` that provides everything it
+needs. ``member`` is a process's ID within the run.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
 
-PATIENCE_S = 1e7  # of a call that another deadline than its own ends
+PATIENCE_S = 1e7  # effectively unlimited, for calls that are bounded by another timeout
 
 
 @dataclass(frozen=True)
 class StoreSpec:
-    """A torch TCPStore that all members reach. ``prefix`` keeps this group's keys apart from all others' in it."""
+    """The address of a torch TCPStore that all processes can reach. ``prefix`` namespaces this group's keys."""
 
     host: str
     port: int
@@ -35,40 +36,44 @@ class StoreSpec:
 
 @dataclass(frozen=True)
 class LinkSpec:
-    """How the members of one group are joined. ``nbytes``: what one member allocates in the transport (shared memory).
+    """The description of how the processes of one group are connected.
 
-    A member may stand in several groups (all workers; its island), in one of each name.
-    ``speed`` and ``collective`` are the same for all: the choices that follow from them must be.
-    ``host``: the address where this member listens. ``store``: where gloo and nccl meet (None: a file of this host).
+    A process may belong to several groups with different names, such as all workers and its island. ``speed`` and
+    ``collective`` must be the same on all ranks, because they determine the all-reduce algorithm.
+
+    Attributes:
+        nbytes: Bytes of shared memory that each process allocates in the transport.
+        host: Address on which this process listens.
+        store: Rendezvous store. If None, Gloo and NCCL use a file on this host.
     """
 
     transport: str
     world: int
     deadline_s: float
     nbytes: int = 0
-    port: int = 0  # tcp: rank r listens on port + r; 0: any free port
+    port: int = 0  # for tcp, rank r listens on port + r; 0 picks free ports
     device: str = "cpu"
     host: str = "127.0.0.1"
     store: StoreSpec | None = None
     group: str = WORLD
-    aside: bool = False  # its messages travel while members compute, each when it is there: its calls wait for as long as it takes
-    members: tuple[int, ...] = ()  # who is rank 0, 1, ...; empty: member r is rank r
-    speed: LinkSpeed | None = None  # of the slowest way between two of them, where it was measured
-    collective: str = AUTO  # how messages all-reduce
-    hosts: tuple[tuple[int, ...], ...] = ()  # hierarchical: its ranks by host
-    frames: bool = False  # an Endpoint each: its members may go while others stay
-    insecure: bool = False  # ``host`` need not be a loopback address
-    key: str = ""  # the file that all members hold, by which they encrypt; empty: they do not
-    open_from: int | None = None  # members of this number and above may come later
-    addresses: dict[int, tuple[str, int]] = field(default_factory=dict)  # of who comes later: to whom it goes
+    aside: bool = False  # messages are sent in the background during compute, so calls have no timeout
+    members: tuple[int, ...] = ()  # process IDs in rank order; if empty, IDs equal ranks
+    speed: LinkSpeed | None = None  # speed of the slowest connection, if measured
+    collective: str = AUTO  # all-reduce algorithm
+    hosts: tuple[tuple[int, ...], ...] = ()  # ranks grouped by host, for the hierarchical transport
+    frames: bool = False  # use an Endpoint instead of a Link, so that processes may leave individually
+    insecure: bool = False  # allow a ``host`` that is not a loopback address
+    key: str = ""  # path of the shared TLS key file; empty disables encryption
+    open_from: int | None = None  # processes with this ID or higher may join later
+    addresses: dict[int, tuple[str, int]] = field(default_factory=dict)  # the peers that a late joiner dials
 
     @property
     def call_s(self) -> float:
-        """The deadline of its calls."""
+        """The timeout of each call on this link, in seconds."""
         return PATIENCE_S if self.aside else self.deadline_s
 
     def rank_of(self, member: int) -> int | None:
-        """None if the member is not of this group."""
+        """Return the rank of process ``member``, or None if it is not in this group."""
         if self.members:
             return self.members.index(member) if member in self.members else None
         return member if 0 <= member < self.world else None
@@ -80,8 +85,8 @@ class MemberSpec:
     role: str
     entry: str
     payload: dict[str, Any]
-    incarnation: int = 0  # how many were in its place before
-    imports: tuple[str, ...] = ()  # modules that it will need: best imported once, before members are forked
+    incarnation: int = 0  # number of times this process has been respawned
+    imports: tuple[str, ...] = ()  # modules to import once in the fork server, before forking
 
     @property
     def device(self) -> str:
@@ -91,36 +96,36 @@ class MemberSpec:
 
 
 class ProcessHandle(ABC):
-    """What a member sees of its cluster."""
+    """A process's interface to its cluster."""
 
     spec: MemberSpec
 
     @abstractmethod
     def send(self, message: dict[str, Any]) -> None:
-        """To the driver. Blocks while the driver is behind; the member dies with the driver."""
+        """Send a message to the driver, blocking while the driver is behind. The process dies with the driver."""
 
     @abstractmethod
     def stop_requested(self) -> bool: ...
 
     @abstractmethod
     def note(self, call: LastCall) -> None:
-        """Write down what is called now, where it can be read whatever becomes of this member."""
+        """Record the current call where it remains readable if this process hangs or dies."""
 
     def keep(self, data: bytes) -> None:
-        """For the one that takes this member's place, if it is killed."""
+        """Save ``data`` for the process that replaces this one if it is killed."""
 
     @property
     def before(self) -> bytes | None:
-        """What the one before has kept; None: there was none."""
+        """The data saved by the process that this one replaces, or None if this is not a replacement."""
         return None
 
     @abstractmethod
     def link(self, group: str = WORLD) -> Link:
-        """Join the group of this name (blocks until all its members came, or the deadline)."""
+        """Join ``group`` and return its link. Blocks until all of its processes have joined or the timeout expires."""
 
     @abstractmethod
     def endpoint(self, group: str = WORLD) -> Endpoint:
-        """The same for a group of frames."""
+        """Join ``group``, whose ``LinkSpec`` sets ``frames``, and return this process's endpoint."""
 
 
 @dataclass(frozen=True)
@@ -131,7 +136,7 @@ class Message:
 
 @dataclass(frozen=True)
 class Output:
-    """Text that a member printed."""
+    """Text that a process printed."""
 
     member: int
     text: str
@@ -139,7 +144,11 @@ class Output:
 
 @dataclass(frozen=True)
 class Exited:
-    """``error``: what the member raised (errors.to_wire), None if it ended well or was killed. ``signal``: 0 if none."""
+    """The exit of a process.
+
+    ``error`` is the exception it raised (see ``errors.to_wire``), or None if it succeeded or was killed. ``signal`` is
+    the signal that killed it, or 0.
+    """
 
     member: int
     code: int
@@ -153,11 +162,15 @@ class Exited:
 
 @dataclass(frozen=True)
 class Asked:
-    """What a member was at when ``Session.ask`` came to it.
+    """A snapshot of a process, taken by ``Session.ask``.
 
-    ``state``: the kernel's letter (R at work, S asleep, D waits for a disk, T stopped), X of one that has ended, "" of a
-    thread. ``stack``: as faulthandler writes it, innermost first; empty if it did not answer. ``call``: the newest, and
-    how many seconds ago it began and ended (None: it has not); None if it has called nothing.
+    Attributes:
+        state: Kernel state: R (running), S (sleeping), D (waiting for disk), T (stopped) or X (exited). It is empty for
+            a running thread.
+        stack: Stack in faulthandler's format, innermost frame first. It is empty if the process did not respond.
+        call: The most recent communication call, if any.
+        began_s: Seconds since that call began.
+        ended_s: Seconds since that call ended, or None if it is still running.
     """
 
     member: int
@@ -170,20 +183,20 @@ class Asked:
 
     @property
     def is_stopped(self) -> bool:
-        """By a signal or a debugger."""
+        """Whether a signal or a debugger has stopped the process."""
         return self.state in ("T", "t")
 
 
 @dataclass(frozen=True)
 class StopAsked:
-    """Somebody signalled another process of the run to end."""
+    """A notice that another process of the run received a stop signal."""
 
     rank: int
 
 
 @dataclass(frozen=True)
 class Listens:
-    """Where the members of a group to which others may come listen."""
+    """The listening addresses of a group that other processes may join later."""
 
     addresses: dict[int, tuple[str, int]]
 
@@ -192,62 +205,72 @@ SessionEvent = Message | Output | Exited | Asked | StopAsked | Listens
 
 
 class Session(ABC):
-    """An open cluster. Used by one thread.
+    """An open cluster, for use by one thread.
 
-    Where an outer launcher started a process for each member, one of these processes drives the run and the others
-    follow it: ``join`` tells which. Everywhere else there is nobody to join, and the defaults hold.
+    Under an external launcher such as torchrun, one process drives the run and the others follow it. ``join``
+    determines which. The default methods suit clusters without an external launcher.
     """
 
-    launch: str = ""  # names what an outer launcher started, the same after it has restarted us; "": there is none
-    agents: tuple[str, ...] = ()  # its own processes, where it would start ours again
-    notes: tuple[str, ...] = ()  # for the plan
-    hosts: tuple[tuple[int, ...], ...] = ()  # the members on each, where the processes stand on several
-    apart: bool = False  # one machine has all, and each worker talks to the others over a network
-    hash_seed: int | None = None  # of the members; None: a random one
+    launch: str = ""  # ID of the external launch, stable across restarts; empty if there is none
+    agents: tuple[str, ...] = ()  # the external launcher's agent processes, if they can restart ours
+    notes: tuple[str, ...] = ()  # shown in the plan
+    hosts: tuple[tuple[int, ...], ...] = ()  # process IDs grouped by host, in a multi-host run
+    apart: bool = False  # all workers are on one machine but communicate over a virtual network
+    hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def surround(self, wanted: Surroundings) -> list[str]:
-        """Members that are started from now on find what the run's first ones found. Returns what cannot be had, in words for the plan.
-        Nothing may run meanwhile."""
+        """Give processes started from now on the working directory and hash seed of the original run.
+
+        Returns plan notes about anything that could not be restored. Call this only while no process is running.
+        """
         return []
 
     def join(self, request: Mapping[str, str], deadline_s: float, insecure: bool) -> bool:
-        """Meet the other processes; all must have the same ``request``. True: drive the run. False: ``follow``."""
+        """Rendezvous with the other processes, which must all pass the same ``request``.
+
+        Returns True if this process should drive the run, and False if it should call ``follow``.
+        """
         return True
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
-        """Serve the process that drives, until it tells how the run ended. ``task``: as this process finds it."""
+        """Execute the driving process's commands until the run ends, and return the result.
+
+        ``task`` is the task reference as resolved by this process.
+        """
         raise NotImplementedError
 
     def finish(self, outcome: dict[str, Any]) -> None:
-        """Tell those who follow how the run ended: {"result": ...} or {"error": ...}."""
+        """Send the followers the run's outcome, which is {"result": ...} or {"error": ...}."""
 
     @abstractmethod
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None: ...
 
     def start_again(self, member: MemberSpec) -> bool:
-        """In the place of one that was started last and has ended, while the others go on. False: here that cannot be."""
+        """Respawn an exited process of the latest ``start`` while the others run. Return False if unsupported."""
         return False
 
     @abstractmethod
     def request_stop(self) -> None:
-        """Ask every member to stop at its next safe point."""
+        """Ask every process to stop at its next safe point."""
 
     @abstractmethod
     def ask(self) -> None:
-        """Ask every member started last, also those that have ended, where it is. An Asked comes of each, within a second;
-        none of those whose host is gone. It disturbs nobody."""
+        """Request a snapshot of every process of the latest ``start``, including those that have exited.
+
+        An ``Asked`` event arrives for each within a second, unless its host is gone. The processes are not disturbed.
+        """
 
     @abstractmethod
     def kill(self) -> None:
-        """End every member now. Their Exited events still come."""
+        """Kill every process. Their ``Exited`` events are still delivered."""
 
     @abstractmethod
     def poll(self, timeout_s: float) -> list[SessionEvent]:
-        """What happened, oldest first; empty after ``timeout_s`` of silence."""
+        """Return pending events, oldest first, or an empty list if none arrives within ``timeout_s``."""
 
     @abstractmethod
     def close(self) -> None:
-        """End everything. Safe to call twice."""
+        """Stop all processes and release resources. Safe to call twice."""
 
     def __enter__(self) -> Session:
         return self
@@ -258,35 +281,37 @@ class Session(ABC):
 
 class Cluster(ABC):
     name: str
-    agents: tuple[str, ...] = ()  # as a session's; of this host alone
+    agents: tuple[str, ...] = ()  # like Session.agents, but for this host only
 
     def world(self, workers: int | None) -> int:
-        """How many workers, where the user asked for ``workers``. ConfigError if there cannot be that many."""
+        """Return the number of workers, given the requested number. Raise ConfigError if it cannot be provided."""
         return 1 if workers is None else workers
 
     @abstractmethod
     def open(self, preload: Sequence[str]) -> Session:
-        """``preload``: modules that every member will import."""
+        """Open a session. ``preload`` lists the modules that every process will import."""
 
     def check(self, transport: str) -> None:
-        """Refuse a transport that cannot work here."""
+        """Raise Incompatible if ``transport`` cannot work on this cluster."""
 
     @abstractmethod
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
-        """The best transport for this group, and why."""
+        """Return the best transport for this group and the reason for choosing it."""
 
 
 @dataclass
 class Call:
-    """Run one entry in a temporary worker and wait for what it sends."""
+    """A callable that runs one entry point in a temporary worker and collects its messages."""
 
     session: Session
     on_output: Callable[[Output], None]
     reply: dict[str, Any] = field(default_factory=dict)
 
     def __call__(self, entry: str, payload: dict[str, Any]) -> Exited:
-        """``reply`` holds what the member sent; the Exited tells how it ended. There is no deadline: a model may be slow,
-        and the user sees it and can interrupt."""
+        """Run ``entry``, merge its messages into ``reply``, and return its exit event.
+
+        There is no timeout, because a model may be slow and the user can interrupt the wait.
+        """
         self.reply = {}
         self.session.start([MemberSpec(-1, "preflight", entry, payload)], [])
         while True:
@@ -304,7 +329,7 @@ class Call:
 
 
 def bytes_by(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
-    """(bytes, world) -> what a member sends to all-reduce them in its group of that size."""
+    """Return a function from (nbytes, world) to the bytes that one rank sends in an all-reduce of that size."""
     by_world = {spec.world: spec for spec in reversed(specs)}
 
     def bytes_for(nbytes: int, world: int) -> int:
@@ -317,7 +342,7 @@ def bytes_by(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
 
 
 def hosts_of(members: Sequence[int], hosts: Sequence[Sequence[int]]) -> tuple[tuple[int, ...], ...]:
-    """The ranks of a group by host: rank r is ``members[r]``."""
+    """Return a group's ranks, grouped by host. Rank r is the process ``members[r]``."""
     rank_of = {member: rank for rank, member in enumerate(members)}
     by_host = [tuple(rank_of[m] for m in host if m in rank_of) for host in hosts]
     return tuple(ranks for ranks in by_host if ranks)

@@ -1,11 +1,11 @@
-"""A single-threaded process that has imported torch and forks members from its main thread: a worker starts in milliseconds.
+"""A single-threaded process that imports torch once and forks workers, so that they start in milliseconds.
 
-Why one, and why it never computes: a parent that has used torch's threads hangs its forked children; a death signal
-follows the forking *thread*, so the thread must live as long as the members. Whoever dies, nobody stays: the fork server dies
-with the launcher (its death signal; on other systems, when the socket ends), members with the fork server.
+The fork server never computes, because forked children hang if their parent has used torch's thread pools. It forks
+from its main thread, because the parent-death signal fires when the forking *thread* exits. No orphans remain: the fork
+server dies with the launcher (by that signal, or when its socket closes), and workers die with the fork server.
 
-Run as ``python -m weft.clusters.fork_server FD``. From the launcher: path, spread, start, start again, signal, ask, rest. To it: message, output, asked,
-exited.
+Run it as ``python -m weft.clusters.fork_server FD PARENT_PID``. It accepts the commands path, spread, start, start
+again, signal, ask and rest. It sends the events message, output, asked, exited, listens, refused and rests.
 """
 
 from __future__ import annotations
@@ -45,14 +45,17 @@ if TYPE_CHECKING:
     from weft.comm.link import Link
 
 STOP = signal.SIGUSR1
-ASK = signal.SIGUSR2  # a member answers with its stack, also from within a call that never returns
-ASK_S = 0.5  # until those that have not answered count as silent
-QUIET_S = 0.05  # of silence: what was written is whole
+ASK = signal.SIGUSR2  # makes a process dump its stack, even inside a call that never returns
+ASK_S = 0.5  # timeout for stack dumps
+QUIET_S = 0.05  # a stack dump counts as complete after this long without new output
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 class GroupTransport:
-    """What must exist before the members of a group are forked: shared memory, listening sockets, a store. ``standings``: see ``where_stands``."""
+    """The resources that must exist before a group is forked: shared memory, listening sockets or a store.
+
+    See ``where_stands`` for ``standings``.
+    """
 
     def __init__(self, spec: LinkSpec, standings: Sequence[Standing] = ()) -> None:
         self.spec, self.standings = spec, standings
@@ -63,7 +66,7 @@ class GroupTransport:
         if spec.transport == "shm":
             from weft.comm.shm import Region
 
-            most = memory_left() // (2 * spec.world)  # what has no room in a heap of frames travels through sockets
+            most = memory_left() // (2 * spec.world)  # payloads that do not fit in the heap use sockets
             self.region = Region.create(spec.world, min(spec.nbytes, most) if spec.frames else spec.nbytes)
         if (spec.transport == "tcp" and spec.store is None) or (self.region is not None and spec.frames):
             try:
@@ -74,7 +77,7 @@ class GroupTransport:
                 raise
             self.where = [listener.getsockname()[:2] for listener in self.listeners]
         elif spec.transport in ("gloo", "nccl") and spec.store is None:
-            self.store = os.memfd_create("weft-store")  # a file without a name: gone with the last who has it
+            self.store = os.memfd_create("weft-store")  # anonymous, so it disappears with its last user
 
     def _listen(self, rank: int, host: str, port: int) -> socket.socket:
         from weft.comm.tcp import listen
@@ -131,7 +134,7 @@ class GroupTransport:
         return TorchDistLink(rank, spec.world, backend=backend, store=meet, host=host, **limits)
 
     def endpoint(self, rank: int, incarnation: int = 0) -> Endpoint:
-        """``members`` names everybody."""
+        """Return the endpoint of ``rank``, and close the inherited listeners of all other ranks."""
         from weft.comm.shm import ShmEndpoint
         from weft.comm.tcp import TcpEndpoint
 
@@ -153,7 +156,7 @@ class GroupTransport:
         return TcpEndpoint(member, listener, addresses, spec.deadline_s, **known)
 
     def addresses(self) -> dict[int, tuple[str, int]]:
-        """Where the members listen."""
+        """Return the listening address of each process, keyed by its ID."""
         members = self.spec.members or tuple(range(self.spec.world))
         return dict(zip(members, self.where, strict=True))
 
@@ -163,10 +166,10 @@ class GroupTransport:
         if self.region is not None:
             self.region.mark_dead(rank)
         if self.spec.frames:
-            self.listeners[rank].close()  # else the kernel would answer for it
+            self.listeners[rank].close()  # otherwise the kernel would keep accepting connections
 
     def listen_again(self, member: int) -> None:
-        """Where the one before did. AddressInUse if somebody else does meanwhile."""
+        """Listen again on the address of an exited process. Raise AddressInUse if the port has been taken."""
         if self.spec.frames and (rank := self.spec.rank_of(member)) is not None:
             self.listeners[rank] = self._listen(rank, *self.where[rank])
 
@@ -181,7 +184,10 @@ class GroupTransport:
 
 
 def where_stands(member: int, standings: Sequence[Standing]) -> Standing | None:
-    """Workers and servers stand on hosts in turn; None: in this process's own network, as does whoever only looks at the task."""
+    """Return the network namespace of process ``member``, assigned round-robin.
+
+    Returns None for the fork server's own network, which the preflight process always uses.
+    """
     return standings[member % len(standings)] if standings and member >= 0 else None
 
 
@@ -236,7 +242,7 @@ class Child:
     pid: int
     pipe: Pipe
     output: int  # read end of its stdout and stderr
-    answers: int  # read end of what it says when it is asked where it is
+    answers: int  # read end of the pipe for stack dumps
     printed: Printed = field(default_factory=Printed)
     error: dict[str, Any] | None = None
 
@@ -248,13 +254,13 @@ class ForkServer:
         self.transports: list[GroupTransport] = []
         self.standings: list[Standing] = []
         self.board, self.kept = Board([]), Kept([])
-        self.pids: dict[int, int] = {}  # of those on the board, also when they have ended
+        self.pids: dict[int, int] = {}  # processes of the latest start, including those that have exited
         self.preload: list[str] = []
         self.selector = selectors.DefaultSelector()
         self.wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.signal(ASK, signal.SIG_IGN)  # inherited: a member may be asked before it can answer
-        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # the same: it waits until the member can take it
+        signal.signal(ASK, signal.SIG_IGN)  # inherited, because ASK may arrive before a child's handler is set
+        signal.pthread_sigmask(signal.SIG_BLOCK, {STOP})  # also inherited: STOP stays pending until then
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
         self.selector.register(launcher, selectors.EVENT_READ, self._on_launcher)
         self.selector.register(self.wake_read, selectors.EVENT_READ, self._on_child_ended)
@@ -264,24 +270,27 @@ class ForkServer:
             self.serve_once(None)
 
     def serve_once(self, timeout_s: float | None) -> None:
-        """What children said first, then who ended: to bury one closes what the same look may have found it to say."""
+        """Handle one batch of events.
+
+        Exits come last, because reaping a child closes pipes that may be in the batch.
+        """
         ready = [key for key, _ in self.selector.select(timeout_s)]
         for key in sorted(ready, key=lambda key: key.fileobj == self.wake_read):
             key.data()
 
     def warm_up(self) -> None:
-        """Import what every member needs, a preflight too: the first optimizer imports torch._dynamo (a second)."""
+        """Import what every process needs, including torch._dynamo, which costs the first optimizer a second."""
         with importing():
             importlib.import_module("torch._dynamo")
             load_validator()
-        self.serve_once(0)  # a preflight may have been asked for meanwhile
+        self.serve_once(0)  # a preflight may have been requested in the meantime
         self._import(*self.preload)
 
     def _import(self, *modules: str) -> None:
         if new := [module for module in modules if module not in sys.modules]:
             with importing():
                 for module in new:
-                    with contextlib.suppress(ImportError):  # a member that needs it tells the user
+                    with contextlib.suppress(ImportError):  # the process that needs the module reports the error
                         importlib.import_module(module)
 
     def _on_launcher(self) -> None:
@@ -294,7 +303,7 @@ class ForkServer:
                 sys.path[:] = command["path"]
                 importlib.invalidate_caches()
                 self.preload = command["preload"]
-                with contextlib.suppress(OSError):  # it may have been removed: then where we are
+                with contextlib.suppress(OSError):  # if the folder was removed, stay in the current one
                     os.chdir(command["folder"])
             elif command["do"] == "spread":
                 self.standings = msgspec.convert(command["standings"], list[Standing])
@@ -309,7 +318,7 @@ class ForkServer:
                 self.launcher.send({"event": "rests", "members": len(self.children)})
 
     def _start(self, command: dict[str, Any]) -> None:
-        if command["links"] or not self.children:  # who keeps a store for the processes stays, and is of no group
+        if command["links"] or not self.children:  # a store keeper is in no group and keeps running
             self._close_transports()
         try:
             for link in command["links"]:
@@ -332,7 +341,7 @@ class ForkServer:
             for transport in self.transports:
                 transport.listen_again(spec.member)
             self._fork(spec)
-        except WeftError as error:  # somebody has the port, or there is no room for a process: the others go on
+        except WeftError as error:  # the port is taken or the fork failed; the others keep running
             told = {"code": 1, "signal": 0, "error": to_wire(error, traceback.format_exc())}
             for transport in self.transports:
                 transport.mark_dead(spec.member)
@@ -376,7 +385,7 @@ class ForkServer:
         self.selector.register(out_read, selectors.EVENT_READ, lambda: self._on_output(child))
 
     def _ask(self) -> None:
-        """Nobody is waited for longer than ASK_S: one that is stopped, or waits in the kernel, cannot answer."""
+        """Collect and report the children's stacks. Wait at most ASK_S, because a stopped child cannot respond."""
         asked = {child.answers: child for child in self.children.values() if child.member in self.pids}
         for child in asked.values():
             with contextlib.suppress(ProcessLookupError):
@@ -391,7 +400,7 @@ class ForkServer:
             for answers in ready:
                 if part := os.read(answers, 1 << 16):
                     stacks[asked[answers].member] += part
-                else:  # it has ended
+                else:  # the child has exited
                     del asked[answers]
         for member, pid in self.pids.items():
             alive = pid in self.children
@@ -425,7 +434,7 @@ class ForkServer:
                 self.launcher.send({"event": "message", "member": child.member, "data": message})
 
     def _on_output(self, child: Child) -> bool:
-        """Forward what was printed; True while there may be more."""
+        """Forward the child's output. Return True if more may be available."""
         if text := child.printed.read(child.output):
             self._tell_output(child, text)
         if child.printed.ended:
@@ -473,8 +482,9 @@ class ForkServer:
 
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
-    """Modules live for ever, so no garbage is looked for among them: not while they are made, which would take a fifth longer, and not by members
-    later, so that they stay shared memory.
+    """Disable garbage collection during imports, then freeze the imported objects.
+
+    Modules are never freed. Collecting would slow imports by a fifth, and would make forked children copy shared pages.
 
     A module may look for GPUs when it is imported, which must not initialize CUDA before a fork. The NVML check avoids
     that, but it also counts GPUs whose driver torch cannot use, so workers must not inherit it.
@@ -492,7 +502,7 @@ def importing() -> Iterator[None]:
 
 
 def process_state(pid: int) -> str:
-    """The kernel's letter; "?" where it does not tell."""
+    """Return the process's state letter from /proc, or "?" if it is unavailable."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             return file.read().rpartition(")")[2].split()[0]
@@ -509,7 +519,7 @@ def run_child(
     answers: int,
     standing: Standing | None,
 ) -> NoReturn:
-    """The life of a member, from fork to _exit: exit handlers of the fork server are not ours to run."""
+    """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
     code = 1
     try:
         signal.set_wakeup_fd(-1)
@@ -522,7 +532,7 @@ def run_child(
         resolve(spec.entry)(ForkedSeat(spec, pipe, transports, board, kept, answers))
         code = 0
     except Closed:
-        pass  # nobody is left to tell
+        pass  # the fork server is gone, so there is nowhere to report to
     except BaseException as error:
         with contextlib.suppress(Closed):
             pipe.send({"raised": to_wire(error, traceback.format_exc())})
@@ -552,7 +562,7 @@ def main() -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child.pid, signal.SIGKILL)
         fork_server._close_transports()
-        os._exit(0)  # the launcher waits for this, and Python is slow to take torch apart
+        os._exit(0)  # the launcher is waiting, and interpreter shutdown is slow with torch loaded
 
 
 def encode_start(members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The launcher's side of one fork server: start, signal and end the processes that it forks, and hear what they say."""
+"""The launcher's client for a fork server, which starts, signals and stops processes and relays their events."""
 
 from __future__ import annotations
 
@@ -23,27 +23,27 @@ from weft.errors import MemberFailed, from_wire
 from weft.utils.run_origin import HASH_SEED, Surroundings, hash_seed_for
 
 CLOSE_S = 1.0
-REST_S = 10.0  # it answers once it has imported what it was asked to; a new one would import all of it again
+REST_S = 10.0  # the server replies only after its imports, which a new server would have to repeat
 
 
 class ProcessSession(Session):
-    """``env``: what the processes find in their environment beside ours."""
+    """A session backed by one fork server. ``env`` holds extra environment variables for its processes."""
 
     def __init__(self, preload: Sequence[str], env: Mapping[str, str] | None = None) -> None:
         self._preload, self._env = preload, env or {}
         self._spawn(hash_seed_for(os.environ))
-        # a task given as an object is imported from where it was here
+        # Share our sys.path, so that a task passed as an object can be imported there.
         self._send(path_now(preload))
 
     def _spawn(self, hash_seed: int) -> None:
-        """The hash seed of a Python process is fixed when it starts, and those that it forks have the same."""
+        """Start the fork server. Its hash seed is fixed at startup, and its children inherit it."""
         self.hash_seed = hash_seed
         ours, theirs = socket.socketpair()
-        # BLAS and OpenMP make their threads when first loaded; the fork server must have none
+        # BLAS and OpenMP create threads when they are loaded, and the fork server must stay single-threaded.
         own = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
         own[HASH_SEED] = str(hash_seed)
         if "OMP_WAIT_POLICY" not in os.environ:
-            # else a thread looks for more work for 3 ms, on a core that another member needs
+            # By default, an idle OpenMP thread spins for 3 ms on a core that another worker needs.
             own["GOMP_SPINCOUNT"] = os.environ.get("GOMP_SPINCOUNT", "1000")
         command = [sys.executable, "-m", "weft.clusters.fork_server", str(theirs.fileno()), str(os.getpid())]
         self._process = subprocess.Popen(
@@ -52,7 +52,7 @@ class ProcessSession(Session):
             env={**os.environ, **self._env, **own},
             start_new_session=True,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,  # what members print comes as messages
+            stdout=subprocess.DEVNULL,  # worker output arrives as events
             stderr=None if sys.stderr else subprocess.DEVNULL,
         )
         theirs.close()
@@ -70,7 +70,7 @@ class ProcessSession(Session):
         return [f"the run began in {wanted.folder}, which is not here: the task's relative paths begin in {here()}"]
 
     def spread(self, standings: Sequence[Standing]) -> None:
-        """Over hosts of their own: workers that are started from now on stand there in turn, and so do servers. Empty: all on this machine's network."""
+        """Place processes started from now on in these network namespaces, round-robin. Empty means no namespaces."""
         self._send({"do": "spread", "standings": msgspec.to_builtins(standings)})
         self.apart = bool(standings)
 
@@ -103,14 +103,14 @@ class ProcessSession(Session):
             raise self._gone() from None
 
     def close(self) -> None:
-        """Kill the fork server's whole session: members, and what they may have started themselves."""
-        self._pipe.close()  # the fork server sees it, kills its members, tidies up and ends
+        """Kill the fork server's process group, including any processes that workers started."""
+        self._pipe.close()  # makes the fork server kill its children, clean up and exit
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(CLOSE_S)
         self._kill()
 
     def abort(self) -> None:
-        """Kill all of its processes. From any thread: whoever polls the session then raises."""
+        """Kill all of the session's processes. Safe to call from any thread, and makes ``poll`` raise."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
@@ -119,13 +119,13 @@ class ProcessSession(Session):
         self._process.wait()
 
     def rest(self) -> bool:
-        """Be as if nothing had been started yet, for another run. False: it cannot, and is to be closed."""
+        """Reset the fork server for another run. Return False if it cannot be reused and must be closed."""
         try:
             self.spread(())
             self._send({"do": "rest"})
             until = time.monotonic() + REST_S
             while (left := until - time.monotonic()) > 0 and self._pipe.ready(left):
-                for message in self._pipe.read():  # what else comes is still of the run before
+                for message in self._pipe.read():  # other events belong to the previous run
                     if message["event"] == "rests":
                         return not message["members"] and not self._started_by_members()
         except (Closed, MemberFailed):
@@ -133,7 +133,10 @@ class ProcessSession(Session):
         return False
 
     def wake(self, preload: Sequence[str]) -> bool:
-        """After ``rest``. False: it has ended meanwhile, or another hash seed is wanted."""
+        """Prepare for a new run after ``rest``.
+
+        Return False if the fork server has exited or has the wrong hash seed.
+        """
         if self.hash_seed != hash_seed_for(os.environ):
             return False
         try:
@@ -143,7 +146,7 @@ class ProcessSession(Session):
         return self._process.poll() is None
 
     def _started_by_members(self) -> list[int]:
-        """Processes of this session; the members are gone."""
+        """Return the PIDs that exited workers left behind in the fork server's process session."""
         return [pid for pid in psutil.pids() if pid != self.pid and session_of(pid) == self.pid]
 
     def _send(self, command: dict[str, Any]) -> None:
@@ -162,18 +165,18 @@ class ProcessSession(Session):
 
 
 def path_now(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
-    """Where members import from, and where relative paths begin (``folder``; "": as here)."""
+    """Return the command that sets the workers' ``sys.path`` and working directory (``folder``, or else ours)."""
     place = here()
     path = [entry or place for entry in sys.path]
     if folder and folder != place and place in path:
-        path.insert(path.index(place), folder)  # the task's modules were found beside it
+        path.insert(path.index(place), folder)  # the task's modules were originally found there
     return {"do": "path", "path": path, "preload": list(preload), "folder": folder or place}
 
 
 def here() -> str:
     try:
         return os.getcwd()
-    except OSError:  # it has been removed
+    except OSError:  # the working directory was removed
         return ""
 
 
@@ -185,7 +188,7 @@ def session_of(pid: int) -> int:
 
 
 def translate(message: dict[str, Any]) -> SessionEvent:
-    """What a fork server says, as an event. Raises what it refused to do."""
+    """Convert a fork server message to an event, or raise the error that it reports for a rejected command."""
     kind = message["event"]
     if kind == "message":
         return Message(message["member"], message["data"])

@@ -1,7 +1,7 @@
-"""All members as threads of this process: for notebooks, debuggers and tests.
+"""A cluster that runs every worker as a thread of this process, for notebooks, debuggers and tests.
 
-torch's generators belong to the process, so one rank computes at a time, with its own generator state: it holds a baton,
-lets go of it while it waits in an exchange, and takes it again before it goes on.
+Random generators are global to the process, so only one rank computes at a time, with its own generator state. A rank
+holds a baton while it computes and releases it while it waits for communication.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ from weft.comm.link import WORLD, Link, SoloLink
 from weft.errors import CommError, Incompatible, to_wire
 from weft.utils.run_origin import HASH_SEED, Surroundings
 
-GIVE_UP_S = 5.0  # a thread that was told to end gets this long
+GIVE_UP_S = 5.0  # how long to wait for a thread that was told to stop
 TRANSPORTS = ("inproc", "none")
 
 
 class FairLock:
-    """Threads get it in the order in which they asked: one that lets go and asks again cannot keep it from the others."""
+    """A first-in, first-out lock, so that a thread that releases and reacquires it cannot starve the others."""
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
-        self._turns: deque[threading.Event] = deque()  # the first is the holder's
+        self._turns: deque[threading.Event] = deque()  # the first entry belongs to the holder
 
     def acquire(self, timeout: float) -> bool:
         turn = threading.Event()
@@ -68,20 +68,23 @@ class FairLock:
 
 
 class Baton:
-    """A lock that swaps the generator state of its holder in and out. Who gave up waiting for it has nothing to release."""
+    """A lock that swaps its holder's random generator state in and out.
+
+    ``release`` does nothing after an ``acquire`` that timed out.
+    """
 
     def __init__(self) -> None:
-        self.holder: int | None = None  # a member
+        self.holder: int | None = None  # the holder's process ID
         self._lock = FairLock()
         self._kept = threading.local()
 
     def begin(self, member: int) -> None:
-        """For the thread of this member, before all else."""
+        """Register the current thread as ``member`` and acquire the baton. Each thread calls this first."""
         self._kept.member = member
         self.acquire()
 
     def acquire(self, *, timeout: float = -1) -> bool:
-        """False if it could not be had within ``timeout`` seconds (negative: wait for ever)."""
+        """Acquire the baton. Return False after ``timeout`` seconds, or wait indefinitely if it is negative."""
         self._kept.holds = self._lock.acquire(timeout=timeout)
         if self._kept.holds:
             self.holder = self._kept.member
@@ -152,18 +155,18 @@ class InProcessSession(Session):
     def __init__(self) -> None:
         self.events: queue.Queue[SessionEvent] = queue.Queue()
         self.stop = threading.Event()
-        self.calls: dict[int, LastCall] = {}  # the newest of each member
+        self.calls: dict[int, LastCall] = {}  # the most recent call of each worker
         self._threads: list[threading.Thread] = []
-        self._members: dict[int, threading.Thread] = {}  # those started last
-        self._running: dict[threading.Thread, int] = {}  # whoever takes one out tells that it has ended
+        self._members: dict[int, threading.Thread] = {}  # threads of the latest start
+        self._running: dict[threading.Thread, int] = {}  # the code that removes an entry must emit its Exited event
         self._give_up_at = math.inf
         self._links: list[dict[str, Link | Endpoint]] = []
         given = os.environ.get(HASH_SEED, "")
         self.hash_seed = int(given) if given.isdecimal() and not sys.flags.ignore_environment else None
-        self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # the caller's own
+        self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # restored on close
 
     def surround(self, wanted: Surroundings) -> list[str]:
-        """Both are the whole program's."""
+        """Report a different working directory. It belongs to the calling program, so it is left unchanged."""
         if not wanted.folder or os.path.realpath(wanted.folder) == os.path.realpath("."):
             return []
         return [
@@ -212,7 +215,7 @@ class InProcessSession(Session):
             for link in links.values():
                 link.close()
             baton.release()
-            if self._running.pop(threading.current_thread(), None) is not None:  # else it was given up
+            if self._running.pop(threading.current_thread(), None) is not None:  # None if the thread was abandoned
                 self.events.put(Exited(spec.member, 1 if error else 0, 0, error))
 
     def request_stop(self) -> None:
@@ -231,7 +234,10 @@ class InProcessSession(Session):
             self.events.put(Asked(member, os.getpid(), state, "".join(lines), call, began_s, ended_s))
 
     def kill(self) -> None:
-        """A thread cannot be killed: its exchanges fail at once, and it ends there. One that comes to none is given up."""
+        """Make every thread's communication fail, because threads cannot be killed.
+
+        A thread that has not exited after GIVE_UP_S is abandoned.
+        """
         for own in self._links:
             for link in own.values():
                 if isinstance(link, Endpoint):
@@ -273,6 +279,14 @@ class InProcessSession(Session):
 
 
 class InProcess(Cluster):
+    """A cluster that runs workers as threads of the calling process, one at a time.
+
+    Use it in notebooks, debuggers and tests. It supports only the "inproc" and "none" links.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, cluster=weft.InProcess())
+    """
+
     name = "inprocess"
 
     def open(self, preload: Sequence[str]) -> InProcessSession:

@@ -1,4 +1,4 @@
-"""What those who start several processes at once (torchrun, srun, mpirun) and batch systems tell each of them."""
+"""Parsing of the environment variables set by torchrun, srun, mpirun and batch schedulers."""
 
 from __future__ import annotations
 
@@ -15,29 +15,30 @@ import psutil
 from weft.errors import ConfigError
 from weft.utils.run_origin import Launch
 
-MARK = "TORCHELASTIC_RUN_ID"  # who has it was started by torchrun
-WHO = "who started it"  # beside torchrun's variables: srun or mpirun
-#: Rank, number of processes, and both on this host, as MPI's launchers tell them.
+MARK = "TORCHELASTIC_RUN_ID"  # set in every process that torchrun starts
+WHO = "who started it"  # extra key in torchrun_variables(), whose value is srun or mpirun
+#: The names of the rank, world size, local rank and local world size variables of each MPI launcher.
 MPI = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
     ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
     ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
 )
-BY_HAND = 2**32 - 16  # from here on Slurm numbers the steps that nobody asked for: of a batch script, of salloc's shell
-PORTS = range(20000, 32000)  # below those that the kernel gives away
+BY_HAND = 2**32 - 16  # Slurm step IDs from here up are implicit steps, such as a batch script or salloc's shell
+PORTS = range(20000, 32000)  # below the kernel's ephemeral port range
 ALONE = "To train in each process apart, add --cluster local."
 
 
 def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Torchrun's variables, also where srun or mpirun started this process with others; empty: it was started alone.
+    """Return torchrun's variables, derived from those of srun or mpirun if necessary.
 
-    Raises ConfigError where they tell too little to find the others.
+    The result is empty if this process was started alone. Raises ConfigError if the environment does not say enough to
+    find the other processes.
     """
     if MARK in environ:
         return environ
-    for rank, size, local_rank, local_size in MPI:  # before Slurm's: within a job mpirun is the nearer one
+    for rank, size, local_rank, local_size in MPI:  # check MPI first, because mpirun may run inside a Slurm job
         if local_size not in environ and environ.get(rank) == environ.get("SLURM_PROCID"):
-            continue  # srun --mpi=pmi2 sets them, too, and Slurm's own tell more
+            continue  # srun --mpi=pmi2 sets these too, but Slurm's own variables are more complete
         if rank in environ and size in environ:
             numbers = (_number(environ, name) for name in (rank, size, local_rank, local_size))
             return _of_mpi(environ, environ.get("PMIX_NAMESPACE") or starter(rank), *numbers)
@@ -69,14 +70,18 @@ def _of_mpi(
 
 
 def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """A batch script and the shell of salloc have SLURM_NTASKS, too: there it says what the job may start, not what was started."""
+    """Derive torchrun's variables from those of srun.
+
+    A batch script and salloc's shell also have SLURM_NTASKS, but there it is the allocation, not the number of running
+    tasks.
+    """
     rank, node = _number(environ, "SLURM_PROCID"), _number(environ, "SLURM_NODEID")
     is_task = _number(environ, "SLURM_STEP_ID", BY_HAND) < BY_HAND or rank > 0
     size = _number(environ, "SLURM_STEP_NUM_TASKS", _number(environ, "SLURM_NTASKS", 1) if is_task else 1)
     if size <= 1 and not rank:
         return {}
     hosts = _tasks_per_host(environ.get("SLURM_STEP_TASKS_PER_NODE", ""))
-    if sum(hosts) != size:  # it does not tell
+    if sum(hosts) != size:  # the layout is unknown
         hosts = [size]
     local_rank = _number(environ, "SLURM_LOCALID", rank)
     if node >= len(hosts) or sum(hosts[:node]) + local_rank != rank:
@@ -93,7 +98,10 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
 def _variables(
     environ: Mapping[str, str], who: str, job: str, rank: int, hosts: Sequence[int], host: int, address: str
 ) -> Mapping[str, str]:
-    """``hosts``: processes on each. Nobody keeps a store for us, so that rank 0 does, where all can reckon its port."""
+    """Build torchrun's variables. ``hosts`` is the number of processes on each host.
+
+    These launchers provide no store, so rank 0 hosts one on a port that every process can derive from the job ID.
+    """
     told = {
         "RANK": rank,
         "WORLD_SIZE": sum(hosts),
@@ -111,9 +119,9 @@ def _variables(
 
 
 def starter(variable: str) -> str:
-    """Who started this process with ``variable`` in its environment, named as no other process ever will be."""
-    for process in psutil.Process().parents():  # a script may stand between
-        with contextlib.suppress(psutil.Error):  # it is another user's: no script of ours
+    """Return a unique ID of the ancestor process that put ``variable`` in this process's environment."""
+    for process in psutil.Process().parents():  # skip wrapper scripts, which inherit the variable
+        with contextlib.suppress(psutil.Error):  # another user's process cannot be our wrapper script
             if variable in process.environ():
                 continue
         with contextlib.suppress(OSError):
@@ -123,25 +131,25 @@ def starter(variable: str) -> str:
 
 
 def first_host(names: str) -> str:
-    """The first host of a Slurm node list: "node[07-09,12],big1" -> "node07"."""
+    """Return the first host of a Slurm node list, such as "node07" for "node[07-09,12],big1"."""
     return re.sub(r"\[([^\],-]+)[^\]]*\]", r"\1", names).partition(",")[0]
 
 
 def _tasks_per_host(text: str) -> list[int]:
-    """ "2(x3),1" -> [2, 2, 2, 1]."""
+    """Expand Slurm's tasks-per-node notation, such as "2(x3),1" to [2, 2, 2, 1]."""
     found = re.findall(r"(\d+)(?:\(x(\d+)\))?", text)
     return [int(tasks) for tasks, times in found for _ in range(int(times or 1))]
 
 
 def batch_job(environ: Mapping[str, str]) -> str:
-    """A task of a job array is named by the array and its place there; empty: no batch system started this."""
+    """Return the Slurm job ID, or "" outside Slurm. An array task's ID includes its index in the array."""
     if array := environ.get("SLURM_ARRAY_JOB_ID"):
         return f"{array}_{environ.get('SLURM_ARRAY_TASK_ID', '')}"
     return environ.get("SLURM_JOB_ID", "")
 
 
 def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) -> Launch:
-    """``agents``: torchrun's processes; ``number``: which run of its program it is."""
+    """Describe this launch. ``agents`` are torchrun's agent processes, and ``number`` counts this program's runs."""
     run_id = environ.get(MARK, "none")
     return Launch(
         agents=tuple(sorted(agents)),
@@ -153,7 +161,7 @@ def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) 
 
 
 def _is_random(run_id: str) -> bool:
-    """As torchrun makes them where the user gives none."""
+    """Return True if ``run_id`` looks like the random ID that torchrun generates by default."""
     try:
         return UUID(run_id).version == 4
     except ValueError:

@@ -17,10 +17,16 @@ from weft.errors import ConfigError, Incompatible
 
 
 class Local(Cluster):
+    """The default cluster, which runs workers as supervised processes on this machine.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, cluster=weft.Local())
+    """
+
     name = "local"
 
     def open(self, preload: Sequence[str]) -> ProcessSession:
-        pools = [pool for pool in POOLS if pool.owner == os.getpid()]  # a child of a fork has no processes of ours
+        pools = [pool for pool in POOLS if pool.owner == os.getpid()]  # a forked child must not use its parent's pools
         return pools[-1].take(preload) if pools else ProcessSession(preload)
 
     def check(self, transport: str) -> None:
@@ -46,24 +52,30 @@ class Local(Cluster):
         return "shm", "all workers on one host: gradients live in shared memory"
 
 
-# -- many runs
+# Reusing fork servers across runs
 
-MOST_IDLE = 3  # fork servers at rest; each holds some 300 MB
+MOST_IDLE = 3  # maximum number of idle fork servers; each uses about 300 MB
 
 
 @contextmanager
 def warm(preload: Sequence[str] = ()) -> Iterator[None]:
-    """Runs that this program begins inside it, on this machine, keep the process that their workers are forked from.
+    """Speed up the local runs in a ``with`` block by reusing the process that workers are forked from.
 
-    Starting Python and importing torch is most of what a short run takes, and is done once. Each run still has processes of its own, and runs at the
-    same time (in threads, or the trials of a search) have a kept one each. That is let go when the environment changes, after a run that left something
-    running, and at the end.
+    Starting Python and importing torch takes most of a short run's time. Inside this block, it happens only once. Each
+    run still gets new worker processes, and concurrent runs (threads or tuning trials) each get their own fork server.
+    A fork server is discarded when the environment changes, when a run leaves a process behind, and when the block
+    ends.
 
-    ``preload``: modules that your tasks import and that take long to (``["transformers"]``): imported once, too. Not those that you edit meanwhile, nor
-    any that computes or starts threads when it is imported: workers are forked from there. ``ConfigError``: one of them cannot be found.
+    Args:
+        preload: Slow modules that your tasks import, such as ``["transformers"]``, to import only once as well. Do not
+            list modules that you edit in the meantime, or that compute or start threads on import.
 
-        with weft.warm():
-            results = [weft.run("digits-mlp", seed=seed) for seed in range(10)]
+    Raises:
+        ConfigError: If ``preload`` is a string or names a module that cannot be found.
+
+    Example:
+        >>> with weft.warm():
+        ...     results = [weft.run("digits-mlp", seed=seed) for seed in range(10)]
     """
     if isinstance(preload, str):
         raise ConfigError(f"preload={preload!r}: a list of modules is wanted: preload=[{preload!r}].")
@@ -79,15 +91,15 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
 
 
 def is_there(module: str) -> bool:
-    """It is not imported, but the package that it is in is."""
+    """Return True if ``module`` can be found. This imports its parent package, but not the module itself."""
     try:
         return importlib.util.find_spec(module) is not None
-    except (ImportError, ValueError):  # of its package; a name that none can have
+    except (ImportError, ValueError):  # the parent package failed to import, or the name is invalid
         return False
 
 
 class ForkServerPool:
-    """Fork servers at rest, for runs of any thread."""
+    """A thread-safe pool of idle fork servers."""
 
     def __init__(self, preload: Sequence[str]) -> None:
         self.preload, self.owner = preload, os.getpid()
@@ -116,14 +128,14 @@ class ForkServerPool:
         session.end()
 
     def close(self) -> None:
-        """Runs that are under way go on."""
+        """Stop the idle fork servers. Runs in progress are not affected."""
         self._room = 0
         while session := self._pop():
             session.end()
 
 
 class WarmSession(ProcessSession):
-    """Closing it gives it back."""
+    """A session that returns its fork server to the pool when it is closed."""
 
     def __init__(self, preload: Sequence[str], pool: ForkServerPool) -> None:
         self.pool, self.started_in, self.lent = pool, surroundings(), True
@@ -141,15 +153,15 @@ class WarmSession(ProcessSession):
         super().close()
 
 
-POOLS: list[ForkServerPool] = []  # of each ``warm`` that has not ended, the innermost last
+POOLS: list[ForkServerPool] = []  # one per active ``warm`` block, innermost last
 
 
 @cache
 def starter(pid: int) -> ThreadPoolExecutor:
-    """Processes die with the thread that started them. This one lives as long as process ``pid``."""
+    """Return a thread that lives as long as process ``pid``. Fork servers die with the thread that started them."""
     return ThreadPoolExecutor(1, "fork-servers")
 
 
 def surroundings() -> dict[str, str]:
-    """What a process takes over as it starts, and cannot be told later, as it is its folder."""
+    """Return the environment, which a fork server inherits at startup and cannot update later."""
     return dict(os.environ)

@@ -1,5 +1,7 @@
-"""Whole messages over a stream socket between our own processes: 4 length bytes, then msgpack. A peer that sends anything
-else, or more than ``limit`` bytes at once, counts as gone."""
+"""Length-prefixed msgpack messages over a stream socket between Weft's own processes.
+
+A peer that sends invalid data, or a message larger than ``limit`` bytes, is treated as disconnected.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,11 @@ from weft.comm.tls import SecureSocket, Stream
 from weft.machine.descriptors import wait_ready
 
 _LENGTH = struct.Struct("<I")
-LIMIT = 256 << 20  # a pickled task may be large; nothing else comes near
+LIMIT = 256 << 20  # only a pickled task can come close to this
 
 
 class Closed(Exception):
-    """The other side is gone."""
+    """The peer has disconnected."""
 
 
 class Pipe:
@@ -37,7 +39,7 @@ class Pipe:
             raise Closed from error
 
     def read(self) -> list[Any]:
-        """Messages that are complete; takes what has arrived, waits for at least some bytes."""
+        """Receive once from the socket, waiting for data if necessary, and return the messages completed so far."""
         try:
             data = self.sock.recv(1 << 20)
         except BlockingIOError:
@@ -67,7 +69,7 @@ class Pipe:
         return bool(wait_ready([self.sock], timeout_s))
 
     def drain(self) -> list[Any]:
-        """All messages already here, without waiting; also those before an end of the stream."""
+        """Return all messages that have arrived, without waiting and without raising at the end of the stream."""
         messages: list[Any] = []
         try:
             while self.ready(0):

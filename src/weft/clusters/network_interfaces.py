@@ -1,4 +1,4 @@
-"""Under which address other hosts reach this one."""
+"""Selection of the address at which other hosts can reach this one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROUTES = Path("/proc/net/route")
 
 
 def address_of(wanted: str) -> str:
-    """The IPv4 address of the first interface that ``wanted`` (GLOO_SOCKET_IFNAME) names.
+    """Return the IPv4 address of the first interface that ``wanted`` (GLOO_SOCKET_IFNAME) names.
 
     Gloo takes a list of names. NCCL's forms are accepted too, because users give both variables the same value: a
     prefix ("eth" matches eth0), an exact name ("=eth0"), or exclusions ("^docker,lo").
@@ -28,7 +28,7 @@ def address_of(wanted: str) -> str:
 
 
 def matching(wanted: str, names: Sequence[str]) -> list[str]:
-    """Those of ``names`` that are meant, the preferred first."""
+    """Return the ``names`` that match ``wanted``, in order of preference."""
     but, wanted = wanted.startswith("^"), wanted.removeprefix("^")
     exactly, wanted = wanted.startswith("="), wanted.removeprefix("=")
     listed = [part.strip() for part in wanted.split(",") if part.strip()]
@@ -43,7 +43,7 @@ def matching(wanted: str, names: Sequence[str]) -> list[str]:
 
 
 def outward_address() -> str:
-    """The address of the interface that the default route uses, or else of the only non-loopback interface."""
+    """Return the address of the default route's interface, or else of the only non-loopback interface."""
     have = {name: address for name, address in addresses().items() if not address.startswith("127.")}
     name = next((name for name in default_routes() if name in have), None)
     if name is None and len(have) == 1:
@@ -57,7 +57,7 @@ def outward_address() -> str:
 
 
 def default_routes() -> list[str]:
-    """Interfaces of the default routes, the preferred first."""
+    """Return the interfaces of the default routes, in order of preference."""
     try:
         rows = [line.split() for line in ROUTES.read_text().splitlines()[1:]]
     except OSError:
@@ -66,7 +66,7 @@ def default_routes() -> list[str]:
 
 
 def addresses() -> Mapping[str, str]:
-    """The first IPv4 address of each interface that is up."""
+    """Return the first IPv4 address of each interface that is up."""
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     found = {
         name: next((a.address for a in of if a.family == socket.AF_INET), "")

@@ -1,4 +1,4 @@
-"""Where a process stands in the network: a Linux network namespace, which has interfaces and addresses of its own."""
+"""Entering a Linux network namespace, and listening in one from outside."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ import msgspec
 from weft.comm.tcp import listen
 from weft.errors import CommError, from_wire, to_wire
 
-_libc = ctypes.CDLL(None, use_errno=True)  # loaded before a fork, not within one
+_libc = ctypes.CDLL(None, use_errno=True)  # loaded at import, because loading is unsafe after a fork
 
 
 @dataclass(frozen=True)
 class Standing:
-    """``address``: others reach it there. ``files``: of the namespaces to enter, in this order."""
+    """A network namespace with the IP ``address``. ``files`` are the namespace files to enter, in order."""
 
     address: str
     files: tuple[str, ...]
 
     def enter(self) -> None:
-        """For this thread and what it starts; there may be no other one."""
+        """Move this process into the namespace. The process must be single-threaded."""
         for path in self.files:
             namespace = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
@@ -36,7 +36,10 @@ class Standing:
                 os.close(namespace)
 
     def listen(self, port: int) -> socket.socket:
-        """A listening socket there, though this process stands elsewhere: a socket stays where it was made."""
+        """Return a socket that listens inside the namespace, without entering it.
+
+        A forked child creates the socket and passes it back. A socket stays in the namespace where it was created.
+        """
         ours, theirs = socket.socketpair()
         with ours, theirs:
             sys.stdout.flush()
@@ -58,9 +61,7 @@ class Standing:
     def _listen_and_end(self, port: int, answers: socket.socket) -> NoReturn:
         try:
             self.enter()
-            listener = listen(
-                self.address, port, insecure=True
-            )  # nobody but the other hosts of this network reaches it
+            listener = listen(self.address, port, insecure=True)  # reachable only within the virtual network
             socket.send_fds(answers, [b"listens"], [listener.fileno()])
         except BaseException as error:
             answers.sendall(msgspec.json.encode(to_wire(error)))

@@ -1,23 +1,23 @@
-"""What a member keeps for the one that takes its place, if it is killed: a few bytes in memory that outlives its process."""
+"""A small shared-memory store in which a process saves state for its replacement, in case it is killed."""
 
 from __future__ import annotations
 
 import mmap
 from collections.abc import Sequence
 
-HALF = 32 << 10  # bytes; the kernel gives pages when they are written to
+HALF = 32 << 10  # bytes per buffer; pages are allocated on first write
 _LENGTH = 4
 
 
 class Kept:
-    """Two halves and a byte that says which counts, for each member; made before the members are forked."""
+    """A double buffer per process, with one byte that selects the valid half. Create it before forking."""
 
     def __init__(self, members: Sequence[int]) -> None:
         self.members = tuple(members)
         self._memory = mmap.mmap(-1, (1 + 2 * HALF) * max(1, len(members)))
 
     def write(self, member: int, data: bytes) -> None:
-        """Into the half that does not count, and then it does: who is killed meanwhile has kept what it had before."""
+        """Write the inactive half and then switch to it, so that a kill during the write preserves the old data."""
         assert len(data) <= HALF - _LENGTH
         which = self._which(member)
         half = 2 if self._memory[which] == 1 else 1
@@ -26,7 +26,7 @@ class Kept:
         self._memory[which] = half
 
     def read(self, member: int) -> bytes:
-        """Empty if it has kept nothing."""
+        """Return the data that ``member`` saved, or empty bytes if it saved none."""
         which = self._which(member)
         if not (half := self._memory[which]):
             return b""

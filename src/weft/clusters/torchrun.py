@@ -1,9 +1,10 @@
-"""One member in each process that torchrun (or srun, or mpirun) started: rank 0's process drives the run, the others follow it.
+"""A cluster made of the processes that torchrun, srun or mpirun started. Rank 0 drives the run.
 
-Every process keeps its member as `local` does, by a fork server of its own. A follower passes commands from rank 0 to its fork server
-and brings back what the fork server says, over one TCP connection (a star round rank 0). Where rank 0 listens stands in
-torchrun's rendezvous store, which may also hold what an earlier attempt left there: so an address is tried until one
-answers to its secret, and fresh random names keep the attempts' other keys apart.
+Each process runs one worker through its own fork server, as the local cluster does. Each follower has one TCP
+connection to rank 0, over which it receives commands for its fork server and sends back events.
+
+Rank 0 publishes its address in torchrun's rendezvous store. The store may still hold values from an earlier attempt, so
+followers retry until the listener replies with the right secret. Other keys get a new random prefix per attempt.
 """
 
 from __future__ import annotations
@@ -54,22 +55,25 @@ from weft.utils.safe_text import escape_controls
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 NEEDED = (*NUMBERS, "MASTER_ADDR", MARK)
 
-STORE_KEEPER = -2  # the member id of the process that publishes our address
+STORE_KEEPER = -2  # ID of the process that publishes rank 0's address
 WHERE = "weft/where"
-HELLO_S = 5.0  # for one attempt to reach an address that was found
-LINGER_S = 2.0  # for followers to take the outcome
-WAKE_S = 0.5  # how often a follower looks whether it was signalled
+HELLO_S = 5.0  # timeout of one attempt to connect to rank 0
+LINGER_S = 2.0  # how long rank 0 waits for followers to receive the outcome
+WAKE_S = 0.5  # interval at which a follower checks for a stop signal
 MAX_HELLO = 1 << 20
 MAX_STRANGERS = 64
 OTHER_FILES = 1024  # descriptors that rank 0 may need besides its connection to each rank
 
-_opened = itertools.count(1)  # a program may run several jobs; after a restart they come in the same order
+_opened = itertools.count(1)  # numbers this program's runs, which repeat in the same order after a restart
 
 
 @dataclass(frozen=True)
 class Place:
-    """What torchrun tells each of its processes. ``job``: the same after a restart, another in another job. ``group``: of those
-    on one host (``local_rank`` is always 0 under --virtual-local-rank)."""
+    """This process's position in the launch, as described by torchrun's variables.
+
+    ``job`` identifies the job and is stable across restarts. ``group`` identifies the host, which ``local_rank`` cannot
+    do because it is always 0 under --virtual-local-rank.
+    """
 
     rank: int
     world: int
@@ -78,14 +82,14 @@ class Place:
     master_addr: str
     master_port: int
     restart: int
-    agent_store: bool  # torchrun's own process keeps the store at the master's address; else rank 0 has to
+    agent_store: bool  # whether torchrun's agent hosts the store; otherwise rank 0 does
     job: str
     group: int = 0
     launcher: str = "torchrun"  # or srun, mpirun
 
     @classmethod
     def read(cls, environ: Mapping[str, str]) -> Place:
-        """Raises ConfigError if torchrun did not start this process, or its variables are not whole."""
+        """Parse torchrun's variables. Raise ConfigError if they are missing or inconsistent."""
         if MARK not in environ:
             raise ConfigError(
                 f"the cluster 'torchrun' needs torchrun ({MARK} is not set): start with "
@@ -110,7 +114,7 @@ class Place:
                 "start by torchrun itself."
             )
         run_id = environ[MARK]
-        if run_id == "none":  # the user gave no --rdzv-id: what lasts over restarts is torchrun's own process
+        if run_id == "none":  # without --rdzv-id, use the torchrun process, which outlives restarts
             parent = psutil.Process(os.getppid())
             run_id = f"{datetime.fromtimestamp(parent.create_time()):%Y%m%d-%H%M%S}-{parent.pid}"
         job = "".join(c if c.isalnum() or c in "-_." else "_" for c in run_id)
@@ -122,7 +126,7 @@ class Place:
 
     @property
     def how_many(self) -> str:
-        """What to change for another number of processes."""
+        """A hint for error messages that names the launcher options that set the process count."""
         return " (--nnodes times --nproc-per-node)" if self.launcher == "torchrun" else f" ({self.launcher} -n)"
 
     @property
@@ -130,7 +134,7 @@ class Place:
         return self.local_world == self.world
 
     def store(self, deadline_s: float) -> dict[str, Any]:
-        """Where ``publish`` and ``look_up`` find it."""
+        """Return the store's connection settings, as the payload for ``publish`` and ``look_up``."""
         return {
             "host": self.master_addr,
             "port": self.master_port,
@@ -139,10 +143,10 @@ class Place:
         }
 
     def address(self, environ: Mapping[str, str]) -> str:
-        """The address at which the other hosts reach this one.
+        """Return the address at which the other hosts can reach this one.
 
-        It is that of the interface in GLOO_SOCKET_IFNAME, or else of the interface through which this host reaches the
-        master. On the master, its own name often resolves to loopback; the outward-facing interface is used then.
+        It belongs to the interface in GLOO_SOCKET_IFNAME, or else to the interface that routes to the master. The
+        master's own name often resolves to loopback there, in which case the outward-facing interface is used.
         """
         if self.on_one_host:
             return "127.0.0.1"
@@ -163,12 +167,12 @@ class Place:
 
 
 def agents() -> tuple[str, ...]:
-    """Torchrun's process on this host; none under srun or mpirun, which start nobody again."""
+    """Return the ID of this host's torchrun agent. There is none under srun or mpirun, which never restart us."""
     return (starter(MARK),) if MARK in os.environ else ()
 
 
 def publish(seat: ProcessHandle) -> None:
-    """Entry: tell the store where rank 0 listens. Where nobody keeps a store, keep it, for as long as the run lasts."""
+    """Write rank 0's address to the store (an entry point). If asked to host the store, do so until killed."""
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -182,7 +186,7 @@ def publish(seat: ProcessHandle) -> None:
 
 
 def look_up(seat: ProcessHandle) -> None:
-    """Entry: wait until the store tells where rank 0 listens."""
+    """Wait for rank 0's address in the store and send it to the driver (an entry point)."""
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -191,7 +195,7 @@ def look_up(seat: ProcessHandle) -> None:
 
 
 class TorchrunSession(ProcessSession):
-    """What leader and followers share: a fork server of their own, an address, torchrun's facts."""
+    """The base class of the leader's and the followers' sessions."""
 
     def __init__(self, place: Place, preload: Sequence[str]) -> None:
         # The parent may be a wrapper script that dies of the job's SIGTERM at once, so save before exiting.
@@ -218,13 +222,13 @@ class TorchrunSession(ProcessSession):
 
 
 class Leader(TorchrunSession):
-    """Rank 0's process: to the driver a session like any other, whose members happen to stand elsewhere."""
+    """Rank 0's session. The driver uses it like a local session, and it forwards commands to the followers."""
 
     def __init__(self, place: Place, preload: Sequence[str]) -> None:
         super().__init__(place, preload)
         self._others: dict[int, Pipe] = {}
-        self._alive: set[int] = set()  # ranks whose member runs
-        self._groups: dict[int, int] = {0: place.group}  # by rank: those of one host have the same
+        self._alive: set[int] = set()  # ranks whose worker is running
+        self._groups: dict[int, int] = {0: place.group}  # host ID of each rank
         self._token = secrets.token_hex(16)
         self._starts = itertools.count()
 
@@ -262,7 +266,7 @@ class Leader(TorchrunSession):
     def _gather(
         self, listener: socket.socket, answer: str, until: float, deadline_s: float
     ) -> dict[int, dict[str, str]]:
-        """Wait for all others, and let them in who know the token. Returns what each was asked to run."""
+        """Accept connections until every follower has presented the token. Return each follower's request."""
         requests: dict[int, dict[str, str]] = {}
         strangers: list[Pipe] = []
         try:
@@ -287,7 +291,7 @@ class Leader(TorchrunSession):
                         strangers.remove(stranger)
                         self._others[hello.rank] = stranger
                         requests[hello.rank] = hello.request
-                        self._groups[hello.rank] = hello.group  # torchrun counts host by host
+                        self._groups[hello.rank] = hello.group  # torchrun assigns consecutive ranks to each host
                         self.agents = tuple({*self.agents, *hello.agents})
                         self._tell(stranger, {"answer": answer})
                 if listener in ready:
@@ -300,7 +304,7 @@ class Leader(TorchrunSession):
                 stranger.close()
 
     def _hello(self, stranger: Pipe) -> Hello | None:
-        """What it said; None: not all of it has come. Raises Closed if it is not one of ours."""
+        """Return the connection's hello, or None if it is still incomplete. Raise Closed if it is invalid."""
         messages = stranger.read()
         if not messages:
             return None
@@ -386,7 +390,7 @@ class Leader(TorchrunSession):
 
     def finish(self, outcome: dict[str, Any]) -> None:
         self._tell_all({"do": "end", "outcome": outcome})
-        until = time.monotonic() + LINGER_S  # a connection closed on unread bytes would take the outcome back
+        until = time.monotonic() + LINGER_S  # closing with unread data would reset the connection and lose the outcome
         while self._others and (left := until - time.monotonic()) > 0:
             for pipe in wait_ready(self._others.values(), left):
                 try:
@@ -407,12 +411,12 @@ class Leader(TorchrunSession):
 
     @staticmethod
     def _tell(pipe: Pipe, command: dict[str, Any]) -> None:
-        with contextlib.suppress(Closed):  # the next poll tells of it
+        with contextlib.suppress(Closed):  # the next poll reports the disconnect
             pipe.send(command)
 
 
 class Where(msgspec.Struct, frozen=True):
-    """What the store tells: rank 0's address, and the secrets by which the two sides know each other."""
+    """The store entry that holds rank 0's address and the secrets for mutual authentication."""
 
     host: str
     port: int
@@ -431,7 +435,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Follower(TorchrunSession):
-    """The process of another rank: between its fork server and rank 0."""
+    """The session of a rank other than 0, which relays between its fork server and rank 0."""
 
     def join(self, request: Mapping[str, str], deadline_s: float, insecure: bool) -> bool:
         self._check_network(insecure)
@@ -448,7 +452,7 @@ class Follower(TorchrunSession):
                 time.sleep(0.1)
 
     def _meet(self, request: Mapping[str, str], until: float, deadline_s: float) -> Pipe:
-        """One attempt. The address may be one that an earlier attempt left: then nobody gives the answer."""
+        """Try once to connect to rank 0. This fails if the store still holds the address of an earlier attempt."""
         left = max(0.1, until - time.monotonic())
         ask = Call(self, lambda output: print(output.text, end="", file=sys.stderr))
         ended = ask(f"{__name__}:look_up", self.place.store(left))
@@ -471,7 +475,7 @@ class Follower(TorchrunSession):
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
         told = False
-        commands = self._early  # came with the answer
+        commands = self._early  # commands that arrived together with the handshake reply
         while True:
             for command in commands:
                 if command["do"] == "end":
@@ -498,7 +502,7 @@ class Follower(TorchrunSession):
             raise self._gone() from None
 
     def _obey(self, command: dict[str, Any], task: dict[str, Any]) -> None:
-        """Start and signal; whatever differs from host to host is filled in here."""
+        """Pass a command from rank 0 to the fork server, after filling in host-specific values."""
         if command["do"] == "start":
             for link in command["links"]:
                 link["host"] = self.host
@@ -506,7 +510,7 @@ class Follower(TorchrunSession):
                 member["payload"]["config"]["task"] = task
         elif command["do"] == "surround":
             wanted = msgspec.convert(command["wanted"], Surroundings)
-            if command["here"] != here():  # its own place on this host: whoever chose it goes on doing so
+            if command["here"] != here():  # this host was started in a different directory, so keep it
                 wanted = msgspec.structs.replace(wanted, folder="")
             for note in self.surround(wanted):
                 print(f"rank {self.place.rank}: {escape_controls(note)}", file=sys.stderr)
@@ -531,7 +535,7 @@ def _outcome(outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_task(spec: MemberSpec) -> MemberSpec:
-    """The file of a task may lie elsewhere on another host, and a pickled one must not travel: each process has its own."""
+    """Remove the task from ``spec``. Each process supplies its own, since paths differ and pickles must not be sent."""
     config = {**spec.payload["config"], "task": None}
     return dataclasses.replace(spec, payload={**spec.payload, "config": config})
 
@@ -548,7 +552,7 @@ def _unreachable(ended: Exited, place: Place) -> CommError:
 
 
 def _ready(sock: socket.socket, deadline_s: float) -> socket.socket:
-    """No send or receive blocks for longer than the deadline; a host that is gone shows, though nothing is sent."""
+    """Set the socket's timeout, disable Nagle's algorithm, and enable keepalive to detect a vanished host."""
     from weft.comm.tcp import keep_alive
 
     sock.settimeout(deadline_s)
@@ -561,7 +565,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _nccl_interface(host: str) -> dict[str, str]:
-    """NCCL knows interfaces only by name."""
+    """Return the variable that points NCCL to the interface of ``host``. NCCL accepts only interface names."""
     if _is_loopback(host) or "NCCL_SOCKET_IFNAME" in os.environ:
         return {}
     names = [name for name, of in psutil.net_if_addrs().items() if any(a.address == host for a in of)]
@@ -569,7 +573,7 @@ def _nccl_interface(host: str) -> dict[str, str]:
 
 
 def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]) -> str:
-    """In words, which ranks were asked for something else than rank 0, and in what; empty if all agree."""
+    """Return an error message that lists how the ranks' requests differ from rank 0's, or "" if all agree."""
     found: dict[str, list[int]] = {}
     for rank, request in sorted(theirs.items()):
         for name in sorted(mine.keys() | request.keys()):
@@ -586,7 +590,17 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
 
 
 class Torchrun(Cluster):
-    """The processes that torchrun started, one member in each; by default wherever torchrun is the parent."""
+    """A cluster that runs one worker in each process started by torchrun, srun or mpirun.
+
+    It is the default under those launchers, and the number of workers is their number of processes.
+
+    Raises:
+        ConfigError: If no such launcher started this process, or if its environment is incomplete.
+
+    Example:
+        >>> # Launched with: torchrun --nproc-per-node 2 train.py
+        >>> weft.run("digits-mlp", cluster=weft.Torchrun())
+    """
 
     name = "torchrun"
 

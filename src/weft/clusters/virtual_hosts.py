@@ -1,10 +1,11 @@
-"""Several hosts on one machine: ``with hosts(2, rate="100mbit") as (a, b): a.run(["ip", "address"])``.
+"""Virtual hosts on one machine: ``with hosts(2, rate="100mbit") as (a, b): a.run(["ip", "address"])``.
 
-Each is a Linux network namespace with one interface, ``eth0``, an address of its own and its own loopback; a bridge in one
-more namespace joins them. Nothing of this shows in the machine's own network, and no packet can leave. A namespace has no
-name here but the process that holds it, so that the kernel removes it when its user dies, however it dies. Needs iproute2, and
-root or a kernel that lets ordinary users have user namespaces: in one of their own they may do all this. Files and processes are
-shared: these are hosts only to whom they talk over the network.
+Each host is a Linux network namespace with its own loopback, address and interface ``eth0``. A bridge in another
+namespace connects them. The machine's own network is unaffected, and no packet can leave. Only the network is isolated,
+so files and processes are shared.
+
+Each namespace is unnamed and kept alive by a process, so the kernel removes it however its creator dies. This requires
+iproute2, and either root or unprivileged user namespaces.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ import psutil
 from weft.clusters.network_namespace import Standing
 from weft.errors import ConfigError
 
-UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # as ``tc`` has them
+UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
 #: The burst of a rate-limited link (what may be sent at once after a pause): in seconds at that rate, and its minimum
 #: in bytes. It must be small, or short messages would cost nothing, but hold a few packets, or the kernel cannot keep
 #: up.
 BURST_S, LEAST_BURST = 1e-4, 3200
-NETWORK = ipaddress.ip_network("10.213.0.0/24")  # seen by nobody outside
-MARK = "WEFT_TESTING_HOSTS"  # in the environment of all that runs on such a host: who made the host
+NETWORK = ipaddress.ip_network("10.213.0.0/24")  # not visible outside the namespaces
+MARK = "WEFT_TESTING_HOSTS"  # set in every process on a virtual host, and identifies the host's creator
 END_S = 5.0
 PR_SET_PDEATHSIG = 1
-_prctl = ctypes.CDLL(None, use_errno=True).prctl  # loaded before a fork, not within one
+_prctl = ctypes.CDLL(None, use_errno=True).prctl  # loaded at import, because loading is unsafe after a fork
 
 
 def why_not() -> str:
-    """Why this machine cannot have such hosts; empty if it can."""
+    """Return the reason why this machine cannot create virtual hosts, or "" if it can."""
     if missing := [tool for tool in ("ip", "tc", "unshare", "nsenter") if shutil.which(tool) is None]:
         return f"{', '.join(missing)} not found: install Debian's packages iproute2 and util-linux"
     tried = subprocess.run([*_new_namespace(), "true"], capture_output=True, text=True, timeout=10)
@@ -60,7 +61,16 @@ def bits_per_s(rate: str) -> float:
 
 
 class Host:
-    """``address``: the others reach it there. What runs here dies with whoever made the host."""
+    """A virtual host, created by ``hosts``. Its processes die with the process that created it.
+
+    Args:
+        address: IP address at which the other hosts reach this one.
+        keeper: Idle process that keeps the host's network namespace alive.
+
+    Example:
+        >>> with hosts(2) as (a, b):
+        ...     print(a.run(["ip", "address"]).stdout)
+    """
 
     def __init__(self, address: str, keeper: subprocess.Popen[bytes]) -> None:
         self.address = address
@@ -71,14 +81,23 @@ class Host:
     def popen(
         self, command: Sequence[str], *, env: Mapping[str, str] | None = None, **options: Any
     ) -> subprocess.Popen[Any]:
-        """subprocess.Popen on this host. ``env`` is as there; signals reach the command itself."""
+        """Start a command on this host.
+
+        Args:
+            command: Program and arguments.
+            env: Environment of the process. Defaults to the current one.
+            **options: Other arguments of ``subprocess.Popen``.
+
+        Returns:
+            The process. Signals sent to it reach the command directly.
+        """
         inside = [*_enter(self._keeper.pid), *command]
         process = subprocess.Popen(inside, env=_marked(env), preexec_fn=_die_with(os.getpid()), **options)
         self._started = [p for p in self._started if p.poll() is None] + [process]
         return process
 
     def _end(self) -> None:
-        for process in self._started:  # one that has just been started may not have come here yet
+        for process in self._started:  # a new process may not have entered the namespace yet
             process.kill()
         _end(_in_namespace_of(self._keeper.pid))
         for process in self._started:
@@ -87,7 +106,21 @@ class Host:
     def run(
         self, command: Sequence[str], *, timeout: float = 60.0, check: bool = True, **options: Any
     ) -> subprocess.CompletedProcess[str]:
-        """subprocess.run on this host, with its output as text; it is killed after ``timeout`` seconds."""
+        """Run a command on this host and wait for it to finish.
+
+        Args:
+            command: Program and arguments.
+            timeout: Seconds after which the command is killed.
+            check: Whether to raise on a nonzero exit status.
+            **options: Other arguments of ``popen``.
+
+        Returns:
+            The completed process, with its output captured as text.
+
+        Raises:
+            subprocess.TimeoutExpired: If the command exceeds ``timeout``.
+            subprocess.CalledProcessError: If ``check`` is True and the command fails.
+        """
         options = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True} | options
         with self.popen(command, **options) as process:
             try:
@@ -102,10 +135,21 @@ class Host:
 
 @contextmanager
 def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
-    """``number`` hosts that reach each other. ``rate``: what each can send, and what it can receive, as ``tc`` writes it
-    ("100mbit"); None: as fast as memory. At the end all that runs on them is killed, and they are gone.
+    """Create connected virtual hosts. On exit, kill their processes and remove them.
 
-    Raises ConfigError where ``why_not()`` has a reason.
+    Args:
+        number: Number of hosts, from 1 to 250.
+        rate: Bandwidth limit of each host in each direction, in the notation of ``tc``. None means unlimited.
+
+    Yields:
+        The list of hosts.
+
+    Raises:
+        ConfigError: If an argument is invalid or this machine cannot create hosts (see ``why_not``).
+
+    Example:
+        >>> with hosts(2, rate="100mbit") as (a, b):
+        ...     a.run(["ping", "-c", "1", b.address])
     """
     if not 1 <= number <= 250:
         raise ConfigError(f"{number} hosts are not possible: 1 to 250.")
@@ -117,7 +161,7 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
     made: list[Host] = []
     try:
         for _ in range(number + 1):
-            keepers.append(_keep_namespace(keepers))  # those made before one fails are kept in mind
+            keepers.append(_keep_namespace(keepers))  # appended one by one for cleanup after a failure
         switch, *others = keepers
         _in(switch, "ip link add bridge type bridge", "ip link set bridge up")
         for k, (keeper, address) in enumerate(zip(others, NETWORK.hosts())):
@@ -144,7 +188,7 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
 
 
 def sweep() -> None:
-    """End what still runs on hosts whose maker was killed before it could."""
+    """Kill the processes left on virtual hosts whose creator died before cleaning up."""
     left = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
@@ -155,7 +199,10 @@ def sweep() -> None:
 
 
 def _new_namespace(user: int | None = None) -> list[str]:
-    """Before a command: in a network namespace of its own. An ordinary user has it within a user namespace: that of process ``user``, or a new one."""
+    """Return a command prefix that creates a network namespace.
+
+    Without root, it is created in the user namespace of process ``user``, or in a new one if ``user`` is None.
+    """
     if os.geteuid() == 0:
         return ["unshare", "--net"]
     if user is None:
@@ -164,19 +211,19 @@ def _new_namespace(user: int | None = None) -> list[str]:
 
 
 def _files(pid: int) -> tuple[str, ...]:
-    """The namespaces of a process that somebody else has to enter to be in its network."""
+    """Return the namespace files to enter in order to join the network of process ``pid``."""
     kinds = ("net",) if os.geteuid() == 0 else ("user", "net")
     return tuple(f"/proc/{pid}/ns/{kind}" for kind in kinds)
 
 
 def _enter(pid: int) -> list[str]:
-    """Before a command: in the network of process ``pid``."""
+    """Return a command prefix that enters the network of process ``pid``."""
     *user, net = _files(pid)
     return ["nsenter", *(f"--user={path}" for path in user), f"--net={net}", "--preserve-credentials", "--"]
 
 
 def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
-    """A process that does nothing but to be in a network namespace of its own, which can be joined with those of ``others``."""
+    """Start an idle process that holds a new network namespace, which can be connected to those of ``others``."""
     idle = "trap '' TERM; echo; exec sleep infinity"  # after a SIGTERM to the whole job, saving needs the network
     command = [*_new_namespace(others[0].pid if others else None), "sh", "-c", idle]
     keeper = subprocess.Popen(
@@ -184,12 +231,12 @@ def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Pop
         env=_marked(None),
         stdout=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
-        start_new_session=True,  # Ctrl-C is for its user, who may have something to end on these hosts
+        start_new_session=True,  # keep the hosts up after Ctrl-C, so that the caller can shut down cleanly
         preexec_fn=_die_with(os.getpid()),
     )
     assert keeper.stdout is not None
     with keeper.stdout as said:
-        if not said.readline():  # the namespace is there before it says so
+        if not said.readline():  # the line is printed once the namespace exists
             raise ConfigError(f"cannot make hosts: unshare ended with exit status {keeper.wait()}.")
     return keeper
 
@@ -203,7 +250,7 @@ def _in(keeper: subprocess.Popen[bytes], *commands: str) -> None:
 
 
 def _in_namespace_of(pid: int) -> list[psutil.Process]:
-    """All in it but ``pid`` itself."""
+    """Return the other processes in the network namespace of ``pid``."""
     try:
         wanted = os.readlink(f"/proc/{pid}/ns/net")
     except OSError:
@@ -226,7 +273,7 @@ def _end(processes: list[psutil.Process]) -> None:
 
 
 def _runs(process: psutil.Process) -> bool:
-    """A zombie does not, and is its parent's to bury."""
+    """Return True if ``process`` exists and is not a zombie."""
     with contextlib.suppress(psutil.Error):
         return bool(process.status() != psutil.STATUS_ZOMBIE)
     return False
@@ -242,7 +289,7 @@ def _is_alive(maker: str) -> bool:
 
 
 def _started(pid: int) -> str:
-    """When, in the kernel's ticks: with the id it names a process for good."""
+    """Return the process's start time in clock ticks. Together with the PID, it identifies the process uniquely."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
     except OSError:

@@ -1,6 +1,6 @@
-"""What a process prints, as text whose lines are whole.
+"""Capture of a process's output as text, with progress bars kept on their own lines.
 
-The kernel is asked for a pipe that keeps writes apart, so that it is known where a progress bar ends and other text begins.
+The pipe uses packet mode, which preserves write boundaries and so shows where a progress bar ends.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import codecs
 import contextlib
 import os
 
-AT_ONCE = 256  # writes that are read together
+AT_ONCE = 256  # maximum number of writes to read in one batch
 
 
 def output_pipe() -> tuple[int, int]:
-    """Read end (which never blocks) and write end."""
+    """Return the non-blocking read end and the write end of a new pipe."""
     try:
         read, write = os.pipe2(os.O_CLOEXEC | os.O_DIRECT)
-    except OSError:  # a kernel without it: then a bar and what follows it may stand in one line, as in a terminal
+    except OSError:  # without packet mode, a progress bar and later text may share a line
         read, write = os.pipe2(os.O_CLOEXEC)
     os.set_blocking(read, False)
     return read, write
@@ -24,12 +24,12 @@ def output_pipe() -> tuple[int, int]:
 
 class Printed:
     def __init__(self) -> None:
-        self.ended = False  # nobody has the write end any more
-        self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode  # a character may come in two writes
-        self._open = ""  # of the last line, from its last carriage return on
+        self.ended = False  # all write ends are closed
+        self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode  # a character may span two writes
+        self._open = ""  # the unfinished line, from its last carriage return
 
     def read(self, fd: int) -> str:
-        """What has come; "" if nothing has, or no more will (``ended``)."""
+        """Return the available text, which is empty if there is none yet or the pipe has closed (see ``ended``)."""
         text = ""
         with contextlib.suppress(BlockingIOError):
             for _ in range(AT_ONCE):
@@ -40,16 +40,16 @@ class Printed:
         return text
 
     def add(self, written: bytes) -> str:
-        """One write. A progress bar is redrawn after a carriage return: whatever else follows it gets a line of its own."""
+        """Decode one write. Start a new line if ordinary text follows a progress bar, which is redrawn with CR."""
         text = self._decode(written)
         if self._open.startswith("\r") and self._open.strip() and text[:1] not in ("", "\r", "\n"):
             text = "\n" + text
         line = (self._open + text).rpartition("\n")[2]
         begin = line.rfind("\r")
-        self._open = line[begin:] if begin >= 0 else line.strip()[:1]  # of other text only that there is some
+        self._open = line[begin:] if begin >= 0 else line.strip()[:1]  # for plain text, only note that there is some
         return text
 
     def end(self) -> str:
-        """What is left when the process has ended: the last line is ended, too."""
+        """Return the remaining text after the process has exited, with a newline if the last line is unfinished."""
         text = self._decode(b"", final=True)
         return text + "\n" * bool((self._open + text).strip())

@@ -1,5 +1,5 @@
-"""Fewer bytes for the same gradient: codecs, and the error feedback that keeps what they leave out.
+"""Gradient compression codecs, and the error feedback that compensates for their losses.
 
-Pure: tensors in, tensors out. A codec never sees a link. It says what is to be exchanged by yielding ``Sum`` or ``Gather``
-(base.py), and whoever owns the link does that: so the same code runs between processes and, in a test, in a loop.
+Codecs work only on tensors and never use a link. A codec yields ``Sum`` or ``Gather`` requests (base.py), and the
+caller performs the communication. The same code therefore runs across processes and in a single-process test.
 """

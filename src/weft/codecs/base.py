@@ -1,8 +1,8 @@
-"""What a codec is: ``encode`` makes a flat tensor small, ``add_to`` adds what the bytes say to another.
+"""The codec interface: ``encode`` compresses a flat tensor, and ``add_to`` adds a decoded payload to a tensor.
 
-Two families (Agarwal et al. 2022, "On the utility of gradient compression"). **Linear** codecs: the sum of encodings is the
-encoding of the sum, so encodings travel by all-reduce, whose cost per rank does not grow with the number of ranks. The others
-travel by all-gather: p encodings arrive at each rank, which decodes all of them.
+There are two families (Agarwal et al. 2022, "On the utility of gradient compression"). For **linear** codecs, the sum
+of the encodings is the encoding of the sum. They use all-reduce, whose cost per rank does not grow with the number of
+ranks. Other codecs use all-gather, so each rank receives and decodes the payload of every rank.
 """
 
 from __future__ import annotations
@@ -18,38 +18,38 @@ from torch import Tensor
 
 
 class Keys(NamedTuple):
-    """Randomness of exchange ``number`` of a run: of ``rank`` alone, or the same on all ranks."""
+    """The source of randomness for exchange ``number`` of a run, either private to ``rank`` or shared by all ranks."""
 
     seed: int
     number: int
     rank: int
 
     def own(self) -> int:
-        """64 bits."""
+        """Return a 64-bit seed that is specific to this rank and exchange."""
         return int(np.random.SeedSequence([self.seed, self.number, 1 + self.rank]).generate_state(1, np.uint64)[0])
 
     def shared(self, exchanges: int = 1) -> np.random.Generator:
-        """Anew every so many exchanges."""
+        """Return a generator that is the same on all ranks and is reseeded every ``exchanges`` exchanges."""
         return np.random.Generator(np.random.Philox(np.random.SeedSequence([self.seed, self.number // exchanges])))
 
 
 @dataclass
 class Sum:
-    """Please add these up over all ranks, in place."""
+    """A request to sum ``buffers`` over all ranks, in place."""
 
     buffers: list[Tensor]
 
 
 @dataclass
 class Gather:
-    """Please send me everybody's: ``payload`` of each rank, in rank order."""
+    """A request for the ``payload`` of every rank, in rank order."""
 
     payload: Tensor
 
 
-#: yields what it needs exchanged, and is sent what came of a Gather
+#: A generator that yields communication requests and is sent the result of each Gather.
 Exchanging = Generator[Sum | Gather, Sequence[Tensor] | None, None]
-Segments = Sequence[tuple[str, torch.Size]]  # what a flat tensor holds, one after the other: (parameter, its shape)
+Segments = Sequence[tuple[str, torch.Size]]  # the (name, shape) of each parameter in a flat tensor, in order
 
 
 class Codec(ABC):
@@ -60,26 +60,26 @@ class Codec(ABC):
 
     name: ClassVar[str]
     linear: ClassVar[bool] = False
-    #: what encode(x) leaves out of x, it would leave out for ever: of no use without error feedback
+    #: Whether compression errors accumulate, so that the codec needs error feedback.
     biased: ClassVar[bool] = True
 
     @abstractmethod
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        """A flat payload of ``nbytes(len(x))`` bytes: uint8, or of a dtype that can be summed if the codec is linear.
+        """Compress ``x`` into a flat payload of ``nbytes(len(x))`` bytes, which is valid until the next call.
 
-        It is valid until the next call.
+        The payload is uint8, or has a summable dtype if the codec is linear.
         """
 
     @abstractmethod
     def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        """``out += alpha * decoded``; ``keys`` are those of the encoding, but for the rank."""
+        """Compute ``out += alpha * decoded``. ``keys`` must match those used for encoding, except for the rank."""
 
     @abstractmethod
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
-        """Bytes of the payload of ``numel`` elements of ``itemsize`` bytes."""
+        """Return the payload size in bytes for ``numel`` elements of ``itemsize`` bytes."""
 
     def sums(self, numel: int, itemsize: int = 4) -> list[int]:
-        """Bytes of each sum that an exchange asks for, of a linear codec."""
+        """Return the size in bytes of each all-reduce in one exchange of a linear codec."""
         return [self.nbytes(numel, itemsize)]
 
     def decode(self, payload: Tensor, out: Tensor, keys: Keys) -> None:
@@ -87,10 +87,10 @@ class Codec(ABC):
         self.add_to(out, payload, keys)
 
     def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
-        """``encode`` of residual + x; ``residual`` becomes what that leaves out. ``x`` stays as it is.
+        """Encode ``residual + x`` and store the compression error in ``residual``. ``x`` is not modified.
 
-        This is the plain way. Where a codec works through the cache in pieces, it does all three there: from memory they take
-        three times as long as the encoding.
+        This is the reference implementation. Codecs that work in cache-sized chunks fuse the three passes, which
+        otherwise take three times as long as encoding alone.
         """
         payload = self.encode(residual.add_(x), keys)
         self.add_to(residual, payload, keys, alpha=-1.0)
@@ -99,16 +99,17 @@ class Codec(ABC):
     def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
         """Write the sum of all ranks' decoded payloads to ``out``.
 
-        They are added in rank order, so every rank gets the same bits. This is the unoptimised default.
+        They are added in rank order, so every rank gets the same bits. This is the unoptimized default.
         """
         out.zero_()
         for payload in payloads:
             self.add_to(out, payload, keys)
 
     def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
-        """``x`` becomes the sum over ``world`` ranks of what each encoded of x + residual; ``residual`` what is left of it.
+        """Replace ``x`` with the sum over ranks of the compressed ``x + residual``, and update ``residual``.
 
-        Whatever a codec does, the sum over ranks of x and residual stays what it was, to rounding.
+        With a residual, every codec preserves the total up to rounding: the new ``x`` plus all new residuals equals the
+        sum of ``x + residual`` over all ranks.
         """
         payload = self.encode(x, keys) if residual is None else self.encode_with_feedback(x, residual, keys)
         if self.linear:
@@ -120,7 +121,10 @@ class Codec(ABC):
         self.decode_sum(payloads, x, keys)
 
     def warm_up(self, done: float) -> None:
-        """How much of the warm-up is over, 0 to 1: a codec that leaves out much begins with less, and tells its bytes so."""
+        """Set the warm-up progress, from 0 to 1.
+
+        Aggressive codecs compress less at first, which ``nbytes`` reflects.
+        """
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -131,7 +135,7 @@ class Codec(ABC):
 
 
 class Scratch:
-    """Memory that is kept: a fresh 100 MB buffer costs more than what is done with it."""
+    """Reusable named buffers. Allocating a new 100 MB buffer costs more than the work done in it."""
 
     def __init__(self) -> None:
         self._held: dict[str, Tensor] = {}

@@ -1,4 +1,4 @@
-"""How long a codec takes, with the feedback round it: its exchange, without a link."""
+"""Measurement of a codec's compute time, including error feedback but not communication."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from weft.codecs.error_feedback import Momentum, Plain
 from weft.codecs.factory import build
 from weft.codecs.spec import parse
 
-MAX_ARRIVALS = 4  # more cost as much each
+MAX_ARRIVALS = 4  # payloads to decode in a measurement; each further one costs the same
 MAX_RUNS = 9
 
 
 class CodecSpeed(NamedTuple):
-    """Seconds. ``gathers``: a payload arrives from each rank, and takes ``decode_s``; else one sum comes."""
+    """A codec's encoding and decoding times.
+
+    If ``gathers`` is True, each rank's payload takes ``decode_s``. Otherwise a single summed payload is decoded.
+    """
 
     encode_s: float
     decode_s: float
@@ -29,7 +32,7 @@ class CodecSpeed(NamedTuple):
 
 
 def sample_segments(shapes: Sequence[tuple[str, Sequence[int]]], max_numel: int) -> Segments:
-    """The same matrices with fewer rows, if they hold more than ``max_numel`` values."""
+    """Return ``shapes``, with dim 0 scaled down if necessary so that they hold about ``max_numel`` elements at most."""
     share = min(1.0, max_numel / max(1, sum(math.prod(shape) for _, shape in shapes)))
     return [
         (name, torch.Size((max(1, round(share * shape[0])), *shape[1:])) if shape else torch.Size(()))
@@ -48,9 +51,10 @@ def measure(
     budget_s: float = 0.05,
     agree: Callable[[float], float] = lambda seconds: seconds,
 ) -> CodecSpeed:
-    """Medians of some runs on values whose few large ones are much larger than the rest, as gradients are.
+    """Return the median times of a few runs on heavy-tailed values that resemble gradients.
 
-    ``agree``: the longest of what all workers bring, called by each before a run: they encode at the same time, as often.
+    ``agree`` returns the maximum of its argument over all workers. It is called before each run, so that all workers
+    encode at the same time and stop after the same number of runs.
     """
     spec = parse(compress)
     given = _values(sum(shape.numel() for _, shape in segments), dtype, device)
@@ -61,7 +65,7 @@ def measure(
         if agree(time.perf_counter() - begun) > budget_s and len(runs) >= 2:
             break
         runs.append(_run(feedback, x, Keys(0, len(runs), 0), world))
-    warm = runs[1:]  # the first meets fresh memory
+    warm = runs[1:]  # the first run includes page faults
     return CodecSpeed(
         statistics.median(run.encode_s for run in warm),
         statistics.median(run.decode_s for run in warm),
@@ -76,7 +80,7 @@ def _values(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tenso
 
 
 def _run(feedback: Plain, x: torch.Tensor, keys: Keys, world: int) -> CodecSpeed:
-    """Up to the last thing that leaves it encodes, then it decodes."""
+    """Time one exchange. The work before its last communication request counts as encoding, the rest as decoding."""
     arrivals, gathers = 1, False
     exchanging = feedback.exchange(x, keys, world)
     begin = _now(x)

@@ -1,6 +1,7 @@
-"""What an encoding leaves out is added to the next one, so that it arrives late and not never.
+"""Error feedback, which adds each step's compression error to the next input so that it is delayed, not lost.
 
-Seide et al. 2014; why it is needed and suffices: Stich et al. 2018, Karimireddy et al. 2019. Each rank's residual is its own.
+It was introduced by Seide et al. 2014 and analyzed by Stich et al. 2018 and Karimireddy et al. 2019. Each rank has its
+own residual.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def fill(flat: Tensor, segments: Segments, state: Mapping[str, Any], what: str) 
 
 
 class Plain:
-    """Without feedback: for codecs that round without bias."""
+    """A wrapper that applies a codec without error feedback, for unbiased codecs."""
 
     def __init__(self, codec: Codec) -> None:
         self.codec = codec
@@ -39,14 +40,14 @@ class Plain:
         yield from self.codec.exchange(x, keys, world)
 
     def take_back(self, name: str, share: Tensor) -> None:
-        """This rank's share of what came for a parameter and could not be used."""
+        """Return this rank's ``share`` of an unused result for parameter ``name`` to the residual, if there is one."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Alike on all ranks."""
+        """Return the state that is the same on all ranks."""
         return {"codec": self.codec.state_dict()}
 
     def own_state_dict(self) -> dict[str, Any]:
-        """This rank's."""
+        """Return the state that is specific to this rank."""
         return {}
 
     def load_state_dict(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
@@ -54,9 +55,9 @@ class Plain:
 
 
 class ErrorFeedback(Plain):
-    """e + x is encoded; e keeps what that left out.
+    """A wrapper that encodes ``residual + x`` and keeps the compression error as the new residual.
 
-    In the first ``warmup`` exchanges the codec leaves out less (Codec.warm_up).
+    The codec compresses less during the first ``warmup`` exchanges (see ``Codec.warm_up``).
     """
 
     def __init__(self, codec: Codec, segments: Segments, like: Tensor, warmup: int = 0) -> None:
@@ -82,7 +83,7 @@ class ErrorFeedback(Plain):
         return {"residual": by_name(self.residual, self.segments)}
 
     def load_state_dict(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """Without an ``own`` of this rank nothing is left over."""
+        """Restore the state. The residual is zero if ``own`` is empty."""
         self.exchanges = int(state.get("exchanges", 0))
         self._warm_up()
         super().load_state_dict(state, own)
@@ -93,14 +94,17 @@ class ErrorFeedback(Plain):
 
 @dataclass(frozen=True)
 class Momentum:
-    """The first moment that an optimizer keeps: SGD's u = m u + x, or Adam's u = m u + (1 - m) x, over 1 - m^t (``is_mean``)."""
+    """An optimizer's first-moment rule, where m is ``factor``.
+
+    SGD uses u = m u + x. Adam (``is_mean``) uses u = m u + (1 - m) x, divided by 1 - m^t.
+    """
 
     factor: float
     is_mean: bool = False
 
 
 class RunningMomentum:
-    """``x`` becomes its running momentum, in place."""
+    """A momentum buffer. Calling it updates the buffer with ``x`` and overwrites ``x`` with the momentum."""
 
     def __init__(self, momentum: Momentum, like: Tensor) -> None:
         self.momentum, self.velocity, self.steps = momentum, torch.zeros_like(like), 0
@@ -113,13 +117,15 @@ class RunningMomentum:
 
 
 class MomentumCorrection(ErrorFeedback):
-    """Momentum is taken before the codec instead of after it, by each rank of its own gradients: then what waits in the residual
-    is momentum, and does not come all at once on top of what the optimizer still remembers.
+    """Error feedback in which each rank applies momentum before compression. The optimizer must not apply it again.
 
-    Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), for any codec; for sign it is 1-bit Adam's order (Tang et al. 2021),
-    without its frozen variance. Where something of a value had waited as it is sent, its momentum begins anew (momentum factor
-    masking). The rounding of values sent as fp16 waits, too, so that of these nearly all begin anew, as in the paper; where nothing is
-    rounded and nothing waits, momentum is the optimizer's own. The optimizer must keep none of its own.
+    The residual then accumulates momentum, so delayed values do not arrive at once on top of the optimizer's own
+    momentum. This is Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any codec. With sign, it
+    follows the order of 1-bit Adam (Tang et al. 2021) without its frozen variance.
+
+    With a sparsifier, sending an element that had a nonzero residual resets its momentum (momentum factor masking).
+    fp16 rounding also leaves a residual, so nearly all elements sent as fp16 are reset, as in the paper. If nothing is
+    rounded or delayed, the momentum equals the optimizer's.
     """
 
     def __init__(self, codec: Codec, momentum: Momentum, warmup: int, segments: Segments, like: Tensor) -> None:

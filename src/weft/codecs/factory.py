@@ -1,4 +1,4 @@
-"""From a Spec to the codec, and the feedback around it."""
+"""Construction of a codec and its error feedback from a ``Spec``."""
 
 from __future__ import annotations
 
@@ -41,8 +41,13 @@ def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
 def build(
     spec: Spec, segments: Segments, like: Tensor, *, seed: int = 0, momentum: Momentum | None = None, warmup: int = 0
 ) -> Plain:
-    """For the flat tensor ``like``, which holds ``segments``. ``momentum``: what is taken over from the task's optimizer, if it
-    keeps one and the codec wants it; ``warmup``: exchanges until the codec leaves out as much as it was asked to."""
+    """Build the codec for ``spec``, with error feedback if it needs it.
+
+    Args:
+        like: Flat tensor that holds ``segments``. It determines the residual's size, dtype and device.
+        momentum: Momentum taken over from the task's optimizer. It is used only if the codec benefits from it.
+        warmup: Number of exchanges until the codec reaches its target compression.
+    """
     codec = build_codec(spec, segments, seed)
     if not codec.biased:
         return Plain(codec)

@@ -1,4 +1,4 @@
-"""Half-precision on the wire: 2 bytes a value. Linear, to the rounding of the sum."""
+"""Half-precision codecs, which send 2 bytes per element and are linear up to the rounding of the sum."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from torch import Tensor
 
 from weft.codecs.base import Codec, Keys, Scratch
 
-PIECE = 1 << 17  # values that are added together: they stay in the cache
+PIECE = 1 << 17  # elements per chunk, sized to stay in the cache
 
 
 class Cast(Codec):
-    """bf16 keeps float32's range and 8 bits of its mantissa; fp16 keeps 11, overflows beyond 65504 and loses what is
-    under 6e-8: a scale would have to be the same on all ranks, for one more exchange."""
+    """A cast to bf16 or fp16.
+
+    bf16 has float32's range and 8 bits of precision. fp16 has 11 bits, overflows above 65504 and underflows below 6e-8.
+    Values are not scaled, because agreeing on a scale across ranks would take another collective.
+    """
 
     linear = True
     biased = False
@@ -26,7 +29,7 @@ class Cast(Codec):
         return self._scratch("payload", len(x), self.dtype, x.device).copy_(x)
 
     def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        for start in range(0, len(out), PIECE):  # torch adds unlike types in a new tensor of the size of both
+        for start in range(0, len(out), PIECE):  # adding mixed dtypes would allocate a full-size temporary
             part = out[start : start + PIECE]
             work = self._scratch("work", len(part), out.dtype, out.device)
             part.add_(work.copy_(payload[start : start + PIECE]), alpha=alpha)

@@ -1,8 +1,9 @@
-"""PowerSGD (Vogels et al. 2019, 1905.13727): each gradient matrix M (n, m) as a product of two thin ones.
+"""PowerSGD (Vogels et al. 2019, 1905.13727), a low-rank approximation of each gradient matrix M of shape (n, m).
 
-One step of subspace iteration from the last step's Q: P = M Q, summed over ranks; orthonormalise P; Q = M' P, summed. Linear
-in M, so 2 all-reduces of r (n + m) values. The P of all matrices travel in the first, all Q in the second: torch's own hook
-starts them from callbacks in an order that differs between ranks, and hangs.
+Each exchange is one step of subspace iteration from the previous Q: all-reduce P = M Q, orthonormalize P, then
+all-reduce Q = M' P. This is linear in M and sends r (n + m) elements in total. One all-reduce carries the P of all
+matrices and another carries all Q. Torch's own hook instead starts them from callbacks, whose order can differ between
+ranks and cause hangs.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from weft.codecs.spec import warmed
 
 class Matrix(NamedTuple):
     name: str
-    start: int  # in the flat tensor
+    start: int  # offset in the flat tensor
     rows: int
     columns: int
     rank: int
@@ -31,10 +32,10 @@ class Matrix(NamedTuple):
 
 
 class PowerSgd(Codec):
-    """``segments`` say which matrices the flat tensor holds: dim 0 against the others. What would not shrink goes whole.
+    """The PowerSGD codec. It views each tensor in ``segments`` as a matrix of dim 0 by the remaining dims.
 
-    Both factors are kept with the short side first, P (r, n) and Q (r, m): BLAS is twice as quick on them. When the warm-up begins,
-    all are whole.
+    Tensors that would not shrink are sent uncompressed, which includes all of them at the start of the warm-up. Both
+    factors are stored transposed, as P (r, n) and Q (r, m), which makes BLAS twice as fast.
     """
 
     name = "powersgd"
@@ -62,7 +63,7 @@ class PowerSgd(Codec):
             start += numel
 
     def warm_up(self, done: float) -> None:
-        """Where a rank falls, the rows of Q that stay are those of the largest norm: singular values, nearly."""
+        """Lower the rank. Keep the rows of Q with the largest norms, which approximate the singular values."""
         rank = round(warmed(max(self.numel, self.rank), self.rank, done))
         before = list(self.matrices)
         self._lay_out(dict.fromkeys((name for name, _ in self.segments), rank))
@@ -97,7 +98,7 @@ class PowerSgd(Codec):
         return sum(part.stop - part.start for part in self.whole)
 
     def _whole_places(self) -> Iterator[tuple[slice, slice]]:
-        """(in the flat tensor, among what goes whole)."""
+        """Yield each uncompressed tensor's slice in the flat tensor and in the uncompressed part of the payload."""
         at = 0
         for part in self.whole:
             numel = part.stop - part.start
@@ -105,12 +106,12 @@ class PowerSgd(Codec):
             at += numel
 
     def _first_q(self, like: Tensor) -> Tensor:
-        """The same on all ranks."""
+        """Return a random initial Q that is the same on all ranks."""
         drawn = np.random.Generator(np.random.Philox(self.seed)).standard_normal(self._q_numel)
         return torch.from_numpy(drawn).to(like.device, like.dtype)
 
     def _each(self, x: Tensor, p: Tensor, q: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-        """(M (n, m), P (r, n), Q (r, m)) of each matrix, as views."""
+        """Yield the views M (n, m), P (r, n) and Q (r, m) of each matrix."""
         at_p = at_q = 0
         for m in self.matrices:
             end_p, end_q = at_p + m.rank * m.rows, at_q + m.rank * m.columns
@@ -127,7 +128,7 @@ class PowerSgd(Codec):
         return [part.view(m.rank, m.columns) for m, part in zip(matrices, parts, strict=True)]
 
     def _buffers(self, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """(first: P and what goes whole, P, what goes whole, Q), Q as the last exchange left it."""
+        """Return the first all-reduce's buffer, its two parts (P and the uncompressed tensors), and the previous Q."""
         if len(x) != self.numel:
             raise ValueError(f"powersgd was made for {self.numel} values, not {len(x)}")
         if self._q is None:
@@ -136,8 +137,11 @@ class PowerSgd(Codec):
         return first, first[: self._p_numel], first[self._p_numel :], self._q
 
     def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
-        """Algorithms 1 and 2 of the paper. The joined approximation is no sum of the ranks' own, so each keeps the difference
-        between its own gradient and the mean approximation."""
+        """Run Algorithms 1 and 2 of the paper.
+
+        The shared approximation is not a sum of per-rank approximations, so each rank's residual is the difference
+        between its own gradient and the mean approximation.
+        """
         given = x if residual is None else residual.add_(x)
         first, p, whole, q = self._buffers(given)
         for m, left, right in self._each(given, p, q):
@@ -185,7 +189,7 @@ class PowerSgd(Codec):
             out[part].add_(whole[place], alpha=alpha)
 
     def state_dict(self) -> dict[str, Any]:
-        """Q by parameter name, the same on every rank; nothing before the first exchange."""
+        """Return Q by parameter name, which is the same on every rank. It is empty before the first exchange."""
         if self._q is None:
             return {}
         return {m.name: q for m, q in zip(self.matrices, self._each_q(self._q, self.matrices), strict=True)}
@@ -194,7 +198,7 @@ class PowerSgd(Codec):
         if not state:
             self._q = None
             return
-        self._lay_out({name: len(q) for name, q in state.items()})  # as in the exchange after which it was saved
+        self._lay_out({name: len(q) for name, q in state.items()})  # restore the warm-up's ranks as they were saved
         if {m.name for m in self.matrices} != set(state):
             names = [name for name, shape in self.segments if len(shape) > 1]
             raise ValueError(f"powersgd keeps Q of {names}, and the checkpoint holds {sorted(state)}")
@@ -207,11 +211,11 @@ class PowerSgd(Codec):
 
 
 def orthonormalise_(rows: Tensor) -> None:
-    """In place, rows (r, n) with r <= n, by Householder's QR.
+    """Orthonormalize ``rows`` of shape (r, n), where r <= n, in place with Householder QR.
 
-    Gram-Schmidt, the paper's way, loses orthogonality where rows nearly depend on each other, as those of a gradient of low
-    rank do: what comes out is then longer than the gradient. And a row that it makes 0 stays 0, here and in the Q that follows;
-    this gives it a direction of its own.
+    The paper uses Gram-Schmidt, which loses orthogonality when rows are nearly dependent, as in a low-rank gradient.
+    The approximation then has a larger norm than the gradient. Gram-Schmidt also leaves a zero row at zero in all later
+    steps, whereas QR gives it a new direction.
     """
     columns = rows.T.float() if rows.dtype in (torch.float16, torch.bfloat16) else rows.T
     rows.copy_(torch.linalg.qr(columns).Q.T)

@@ -1,7 +1,7 @@
-"""Fewer bits a value: int8 and QSGD, each block of values with a scale of its own; sign, each row and column.
+"""Quantization codecs: int8 and QSGD with one scale per block, and sign with scales per row and column.
 
-A block is small, so that a large value spoils the resolution of few others, and layers of very different scale may lie in
-one tensor. The work goes through the cache in pieces: abs, max, multiply, round, store; whole tensors take six times as long.
+Blocks are small, so an outlier affects few other elements, and layers of very different scales can share a flat tensor.
+All passes run on one cache-sized chunk at a time, which is six times faster than on whole tensors.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from torch import Tensor
 
 from weft.codecs.base import Codec, Keys, Scratch, Segments
 
-PIECE = 1 << 17  # values that are worked on together: these and what is made of them stay in the cache
-WORTH = 32  # values that share a factor of 16 bits: half a bit for each
+PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
+WORTH = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
 BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Blocks(Codec):
-    """A float32 scale for each ``block`` values, then the values in ``bits`` bits each; blocks and pieces end together.
+    """The base class of block quantizers. Subclasses implement ``_quantize`` and ``_levels`` for one chunk.
 
-    What differs is said by ``_quantize`` and ``_levels``, of one piece.
+    A payload holds one float32 scale per ``block`` elements, followed by ``bits`` bits per element. Chunks end on block
+    boundaries.
     """
 
     def __init__(self, block: int, bits: int) -> None:
@@ -42,14 +43,14 @@ class Blocks(Codec):
         return self.scratch("payload", self.nbytes(numel), torch.uint8, device)
 
     def parts(self, payload: Tensor, numel: int) -> tuple[Tensor, Tensor]:
-        """(scales (num_blocks,) float32, codes uint8) as views."""
+        """Return views of the payload's float32 scales (num_blocks,) and uint8 codes."""
         at = 4 * self.num_blocks(numel)
         if len(payload) != self.nbytes(numel):
             raise ValueError(f"{self.name}: {len(payload)} bytes for {numel} values, not {self.nbytes(numel)}")
         return payload[:at].view(torch.float32), payload[at:]
 
     def pieces(self, numel: int) -> Iterator[tuple[slice, slice, int]]:
-        """(values, their blocks, width): whole blocks, of width ``block``, and the rest as a block of its own."""
+        """Yield each chunk's element slice, block slice and block width. A final partial block is its own chunk."""
         whole, step = numel - numel % self.block, PIECE - PIECE % self.block or self.block
         for start in range(0, whole, step):
             stop = min(start + step, whole)
@@ -94,7 +95,10 @@ class Blocks(Codec):
         self._decode(out, [payload], None)
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float | None) -> None:
-        """Add all, ``alpha`` times each; None: to 0 instead of what ``out`` holds."""
+        """Add ``alpha`` times each decoded payload to ``out``.
+
+        If ``alpha`` is None, overwrite ``out`` with their sum.
+        """
         work, parts = self.work(out), [self.parts(payload, len(out)) for payload in payloads]
         for values, blocks, width in self.pieces(len(out)):
             total, now = out[values].view(-1, width), work[: values.stop - values.start].view(-1, width)
@@ -110,15 +114,18 @@ class Blocks(Codec):
 
     @abstractmethod
     def _quantize(self, given: Tensor, now: Tensor, scales: Tensor, codes: Tensor, noise: Noise | None) -> None:
-        """``given`` (blocks, width) to ``scales`` (blocks,) and ``codes``. ``now``: to work in, of the same shape."""
+        """Quantize ``given`` (blocks, width) into ``scales`` (blocks,) and ``codes``, with ``now`` as scratch."""
 
     @abstractmethod
     def _levels(self, codes: Tensor, now: Tensor) -> None:
-        """``now`` (blocks, width) becomes what ``codes`` stand for, over the scale."""
+        """Write the unscaled values of ``codes`` to ``now`` (blocks, width)."""
 
 
 class Int8(Blocks):
-    """Round to -127..127 times the block's largest magnitude / 127 (Dettmers 2016). Off by half of that at most."""
+    """Rounding to -127..127 in steps of the block's largest magnitude / 127 (Dettmers 2016).
+
+    The error is at most half a step.
+    """
 
     name = "int8"
 
@@ -136,7 +143,7 @@ class Int8(Blocks):
 
 
 def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
-    """The largest magnitude in each row, equal to ``rows.abs().amax(1)``.
+    """Return the largest magnitude in each row, equal to ``rows.abs().amax(1)``.
 
     Magnitudes are compared by their bits as integers, which is faster and gives the same order, with NaN highest.
     """
@@ -144,8 +151,11 @@ def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
 
 
 class Noise:
-    """Evenly in [-1/2, 1/2), a piece at a time. On the CPU in steps of 2^-16: five times as quick as 24 bits a value, and a sum of
-    float32 up to 127 keeps no more of it."""
+    """Uniform noise in [-1/2, 1/2) for stochastic rounding.
+
+    On the CPU, it has 16 bits of resolution. That is five times faster than 24 bits, and a float32 sum of up to 127 has
+    no more fractional precision.
+    """
 
     def __init__(self, seed: int, device: torch.device) -> None:
         self.bits = np.random.SFC64(seed)
@@ -160,9 +170,10 @@ class Noise:
 
 
 class Qsgd(Blocks):
-    """Round at random to a multiple of the block's L2 norm / levels, so that the mean is right (Alistarh et al. 2017, eq. 3).
+    """QSGD, which rounds stochastically to a multiple of the block's L2 norm / ``levels``.
 
-    Unbiased, and for few levels no contraction: error feedback would make it diverge, and is not used.
+    See Alistarh et al. 2017, eq. 3. The codec is unbiased. With few levels it is not a contraction, so error feedback
+    would diverge and is not used.
     """
 
     name = "qsgd"
@@ -198,9 +209,12 @@ class Qsgd(Blocks):
 
 
 class Table(NamedTuple):
-    """A tensor as rows and columns, and which of them have a factor of their own: where it covers enough values to be cheap."""
+    """A tensor viewed as a matrix, with its number of row and column scales.
 
-    start: int  # in the flat tensor
+    Rows and columns get their own scales only if each scale covers at least WORTH elements.
+    """
+
+    start: int  # offset in the flat tensor
     rows: int
     columns: int
     row_factors: int
@@ -218,7 +232,7 @@ class Table(NamedTuple):
 
 
 class Part(NamedTuple):
-    """A table's place in the values and in a payload, as views."""
+    """Views of one matrix's values and of its part of the payload."""
 
     values: Tensor  # (rows, columns)
     rows: Tensor  # (row_factors,) bfloat16
@@ -226,7 +240,7 @@ class Part(NamedTuple):
     codes: Tensor  # uint8
 
     def pieces(self) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """(rows, their values, their codes), so many that they stay in the cache and end with a byte."""
+        """Yield the row slice, values and codes of each cache-sized chunk. Chunks end on byte boundaries."""
         rows, columns = self.values.shape
         step = max(8, PIECE // columns // 8 * 8)
         for start in range(0, rows, step):
@@ -239,12 +253,14 @@ class Part(NamedTuple):
 
 
 class Sign(Codec):
-    """One bit a value (Seide et al. 2014), times what its row and its column say of its magnitude.
+    """One sign bit per element (Seide et al. 2014), scaled by a magnitude estimated from its row and column.
 
-    The magnitudes of a gradient are nearly of rank one (Adafactor, Shazeer & Stern 2018): r_i c_j / total, with r and c the sums
-    of magnitudes of rows and columns, times the factor that is best in least squares, so that an encoding is never further off
-    than none. One scale for 1024 neighbours makes loud what is quiet beside loud values, and an optimizer that divides by a
-    value's own variance (Adam) then steps as far along that noise as along a gradient.
+    Gradient magnitudes are nearly rank one (Adafactor, Shazeer & Stern 2018). The estimate is r_i c_j / total, where r
+    and c are the row and column sums of magnitudes. It is multiplied by the least-squares factor, so the error never
+    exceeds the input's norm.
+
+    One scale per block of 1024 would inflate small elements next to large ones. Adam, which normalizes each element,
+    would then follow that noise as strongly as a real gradient.
     """
 
     name = "sign"
@@ -297,7 +313,7 @@ class Sign(Codec):
         return payload
 
     def _best(self, part: Part, rows: Tensor, columns: Tensor) -> Tensor:
-        """The factor of least squares: <a, |x|> / <a, a> for a = rows (x) columns / len(columns)."""
+        """Return the least-squares factor <a, |x|> / <a, a>, where a = outer(rows, columns) / len(columns)."""
         found = torch.zeros_like(rows)
         for place, values, _ in part.pieces():
             torch.mv(torch.abs(values, out=self._work(values)), columns, out=found[place])
@@ -326,7 +342,7 @@ def _signs_of_bytes(dtype: torch.dtype) -> tuple[Tensor, np.ndarray[Any, Any]]:
 
 
 def pack_signs(x: Tensor, out: Tensor) -> None:
-    """To (ceil(numel / 8),) uint8, first value in the highest bit; 1 is negative."""
+    """Pack the sign bits of ``x`` into ``out`` (ceil(numel / 8),), most significant bit first. 1 means negative."""
     if x.is_cpu:
         out.copy_(torch.from_numpy(np.packbits(np.signbit(x.numpy()))))
         return
@@ -336,11 +352,11 @@ def pack_signs(x: Tensor, out: Tensor) -> None:
 
 
 def unpack_signs(codes: Tensor, out: Tensor) -> None:
-    """``out`` becomes 1 and -1; as many as it holds, of the 8 in each code."""
+    """Fill ``out`` with +1 and -1 from the first ``len(out)`` bits of ``codes``."""
     table, as_numpy = _signs_of_bytes(out.dtype)
     whole = len(out) // 8
     head, tail = out[: 8 * whole], out[8 * whole :]
-    if out.is_cpu:  # a mode, else numpy works in a copy of ``out``; 8 bits are never beyond the table
+    if out.is_cpu:  # mode="clip" stops numpy from buffering ``out``; a byte is always a valid index
         np.take(as_numpy, codes[:whole].numpy(), axis=0, out=head.view(-1, 8).numpy(), mode="clip")
     else:
         torch.index_select(table.to(out.device), 0, codes[:whole].int(), out=head.view(-1, 8))

@@ -1,7 +1,8 @@
-"""Does a codec pay on this link? What was measured in, a table and a choice with its reason out. Pure.
+"""Pure functions that decide from measurements whether compression is worthwhile on a link.
 
-An exchange whose one worker sends n bytes in r rounds takes  r alpha + n beta + what the codec computes; alpha and 1/beta are those of
-the link (Hockney). A codec pays where the bytes that it saves take longer than it does: on links slower than its break-even.
+An exchange in which a worker sends n bytes in r rounds takes r alpha + n beta plus the codec's compute time. Here alpha
+is the link's latency and 1 / beta its bandwidth (the Hockney model). A codec is worthwhile if sending the bytes that it
+saves would take longer than running it, which is true below its break-even bandwidth.
 """
 
 from __future__ import annotations
@@ -13,19 +14,19 @@ import msgspec
 
 from weft.cost import LinkSpeed
 
-#: A step must be so many times quicker for a codec to be chosen, and again for each one that takes more from the gradients.
+#: The step speedup that a codec must provide over the best less aggressive option in order to be chosen.
 MIN_GAIN = 1.2
 
 
 class Way(msgspec.Struct, frozen=True, kw_only=True):
-    """One way to make an exchange, as one worker sees it."""
+    """The cost of one exchange for one worker, with a given codec or without compression."""
 
     compress: str
     bytes_sent: float
-    rounds: int  # messages that wait for one another
-    encode_s: float = 0.0  # with what error feedback takes
-    decode_s: float = 0.0  # of all that arrives
-    arrivals: int = 1  # payloads that each worker decodes: one sum, or everybody's
+    rounds: int  # number of sequential messages
+    encode_s: float = 0.0  # includes error feedback
+    decode_s: float = 0.0  # for all received payloads
+    arrivals: int = 1  # payloads that each worker decodes: one sum, or one per worker
 
     def seconds(self, speed: LinkSpeed) -> float:
         return self.rounds * speed.latency_s + self.bytes_sent / speed.bytes_per_s + self.encode_s + self.decode_s
@@ -37,7 +38,7 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class LinkRow(msgspec.Struct, frozen=True, kw_only=True):
-    """``members``: two, or all (then: what each of them sends and receives while all do)."""
+    """The measured speed between two workers, or per worker while all of ``members`` communicate at once."""
 
     members: list[int]
     latency_s: float
@@ -49,8 +50,14 @@ class LinkRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Probe(msgspec.Struct, frozen=True, kw_only=True):
-    """``links``: pairs, and last all at once. ``ways``: whole first, then by each codec, in the order of what they take away;
-    ``nbytes``: what is exchanged, as it is; ``compressible``: of that, what a codec gets to see."""
+    """The results of measuring a link and the codecs.
+
+    Attributes:
+        links: Speeds of pairs of workers, followed by the speed of all workers at once.
+        nbytes: Uncompressed size of one exchange.
+        compressible: The part of ``nbytes`` to which a codec applies.
+        ways: Cost without compression, followed by the cost of each codec from least to most aggressive.
+    """
 
     world: int
     transport: str
@@ -58,7 +65,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     what: str
     nbytes: int
     compressible: int
-    step_s: float  # of computing between two exchanges; 0: not known
+    step_s: float  # compute time between two exchanges; 0 if unknown
     ways: list[Way]
     choice: Choice
 
@@ -68,8 +75,14 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def choose(whole: Way, ways: Sequence[Way], speed: LinkSpeed, nbytes: int, between_s: float = 0.0) -> Choice:
-    """``ways``: those that may be chosen, the gentlest first. ``nbytes``: what is exchanged; ``between_s``: computing between two
-    exchanges. Each way must make the time from one exchange to the next MIN_GAIN times shorter than the best before it."""
+    """Choose a codec. Each candidate must make a step MIN_GAIN times faster than the best option before it.
+
+    Args:
+        whole: Cost without compression.
+        ways: Costs of the candidate codecs, least aggressive first.
+        nbytes: Uncompressed size of one exchange.
+        between_s: Compute time between two exchanges.
+    """
     best = whole
     for way in ways:
         if between_s + best.seconds(speed) >= MIN_GAIN * (between_s + way.seconds(speed)):
@@ -83,7 +96,10 @@ def choose(whole: Way, ways: Sequence[Way], speed: LinkSpeed, nbytes: int, betwe
 
 
 def break_even(whole: Way, way: Way, latency_s: float) -> float:
-    """The bytes a second of a link on which both take the same time: on a slower one ``way`` pays. 0: on none; inf: on every one."""
+    """Return the bandwidth, in bytes per second, below which ``way`` is faster than ``whole``.
+
+    The result is 0 if it is never faster, and infinity if it always is.
+    """
     saved = whole.bytes_sent - way.bytes_sent
     costs = way.encode_s + way.decode_s + (way.rounds - whole.rounds) * latency_s
     if saved <= 0:
@@ -92,7 +108,7 @@ def break_even(whole: Way, way: Way, latency_s: float) -> float:
 
 
 def advice(probe: Probe) -> str:
-    """One sentence."""
+    """Return a recommendation for the user on whether to compress."""
     whole, choice = probe.ways[0], probe.choice
     if choice.compress != whole.compress:
         return f"--compress {choice.compress} pays here: {choice.why}."
@@ -105,7 +121,7 @@ def advice(probe: Probe) -> str:
 
 
 def format_rate(bytes_per_s: float) -> str:
-    """As networks are sold: 11_900_000 -> "95.2 Mbit/s"."""
+    """Format a bandwidth in bits per second, such as "95.2 Mbit/s" for 11_900_000."""
     return _scaled(8 * bytes_per_s, ["bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"])
 
 

@@ -1,6 +1,7 @@
-"""Few of the values: the largest (top-k), random ones, random blocks.
+"""Sparsifying codecs: top-k, random-k and random blocks.
 
-Random choices are made with the key that all ranks share, so all choose alike and the values alone travel, by all-reduce.
+The random codecs use a seed that all ranks share. All ranks therefore pick the same indices and can all-reduce the
+values alone.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from torch import Tensor
 from weft.codecs.base import Codec, Keys, Scratch
 from weft.codecs.spec import warmed
 
-BLOCK = 1 << 16  # offsets within it take 16 bits
-PIECE = 1 << 17  # values that are compared together: they and the answers stay in the cache
-SAMPLE = 100_000  # of the magnitudes, to guess the threshold
-SLACK = 1.15  # guess it low enough for this many times k candidates
+BLOCK = 1 << 16  # an offset within a block fits in 16 bits
+PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its masks stay in the cache
+SAMPLE = 100_000  # magnitudes sampled to estimate the threshold
+SLACK = 1.15  # aim for this many times k candidates above the threshold
 
 Array = np.ndarray[Any, Any]
 Indices = np.ndarray[Any, np.dtype[np.int64]]
@@ -29,7 +30,7 @@ def num_kept(ratio: float, numel: int) -> int:
 
 
 class Sparsifier(Codec):
-    """It leaves values out, which then wait. Its ``ratio`` is 1 when the warm-up begins, and ``final_ratio`` after it."""
+    """The base class of codecs that send a fraction of the elements. Warm-up lowers ``ratio`` to ``final_ratio``."""
 
     def __init__(self, ratio: float) -> None:
         self.ratio = self.final_ratio = ratio
@@ -40,10 +41,11 @@ class Sparsifier(Codec):
 
 
 class TopK(Sparsifier):
-    """The ceil(ratio * numel) values of largest magnitude, exactly (Aji & Heafield 2017; Lin et al. 2018).
+    """Exact top-k sparsification by magnitude, with k = ceil(ratio * numel) (Aji & Heafield 2017; Lin et al. 2018).
 
-    On the wire: values (fp16 of x / scale, or as given with ``full``), how many lie in each block of 65,536, the scale (float32), and
-    their offsets in the blocks: 4 bytes an entry. NaN counts as the largest, so that it is seen.
+    The payload holds the values, their count in each block of 65,536, a float32 scale, and their offsets within the
+    blocks. Values are sent as fp16 of x / scale, for 4 bytes per entry, or unchanged if ``full`` is True. NaN counts as
+    the largest magnitude, so that it is not hidden.
     """
 
     name = "topk"
@@ -56,7 +58,7 @@ class TopK(Sparsifier):
         return sum(self._lengths(numel, itemsize))
 
     def _lengths(self, numel: int, itemsize: int) -> list[int]:
-        """Bytes of values (padded to whole words), of counts, of the scale, of offsets."""
+        """Return the sizes in bytes of the values (padded to a multiple of 4), counts, scale and offsets."""
         k = num_kept(self.ratio, numel)
         return [
             -(-k * (itemsize if self.full else 2) // 4) * 4,
@@ -66,7 +68,7 @@ class TopK(Sparsifier):
         ]
 
     def _parts(self, payload: Tensor, out: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """(values (k,), counts (blocks,) int32, scale (1,) float32 or nothing, offsets (k,) int16) as views."""
+        """Return views of the values (k,), int32 counts (blocks,), float32 scale (1,) or (0,), and int16 offsets (k,)."""
         lengths = self._lengths(len(out), out.element_size())
         if len(payload) != sum(lengths):
             raise ValueError(f"topk: {len(payload)} bytes for {len(out)} values, not {sum(lengths)}")
@@ -100,7 +102,7 @@ class TopK(Sparsifier):
             values.copy_(large.div_(scale.copy_(fitting_scale(large))))
         ends = torch.searchsorted(chosen, torch.arange(1, len(counts) + 1, device=x.device) * BLOCK)
         counts.copy_(torch.diff(ends, prepend=ends.new_zeros(1)))
-        offsets.copy_(chosen & (BLOCK - 1))  # 40,000 becomes -25,536: 16 bits either way
+        offsets.copy_(chosen & (BLOCK - 1))  # large offsets wrap to negative int16 with the same bits
         if plus is not None:
             x[chosen] -= scaled(values, scale, x.dtype)
         return payload
@@ -119,27 +121,31 @@ class TopK(Sparsifier):
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
-    """It holds any scale."""
+    """Return ``dtype`` promoted to at least float32, which can represent any scale."""
     return torch.promote_types(dtype, torch.float32)
 
 
 def fitting_scale(values: Tensor) -> Tensor:
-    """The power of two by which the largest becomes 16,384 to 32,767: then fp16 keeps 11 bits of values down to 4e-9 times that one,
-    and division by it rounds nothing. It is a normal float32; any, if there are values that are not finite."""
+    """Return the power of two that, as a divisor, brings the largest magnitude into [16,384, 32,768).
+
+    The division is exact, and fp16 then keeps 11 bits for values down to 4e-9 times the largest. The scale is always a
+    normal float32, but is arbitrary if ``values`` has non-finite elements.
+    """
     low, high = values.aminmax()
     exponent = torch.frexp(torch.maximum(-low, high).nan_to_num_(posinf=1.0)).exponent - 15
     return torch.ldexp(torch.ones_like(low), exponent.clamp_(-126, 127))
 
 
 def scaled(values: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
-    """What was sent, in ``dtype``; as it is, without a scale."""
+    """Return ``values`` in ``dtype``, multiplied by ``scale`` unless that is empty."""
     return values.to(wide(dtype)).mul_(scale).to(dtype) if len(scale) else values.to(dtype)
 
 
 def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array]:
-    """(indices, values) of the k largest magnitudes, ascending by index. With ``plus`` it is added to ``x`` first.
+    """Return the sorted indices and the values of the k largest magnitudes, after adding ``plus`` to ``x`` in place.
 
-    A threshold is guessed from a sample, and what exceeds it compared. As ``np.argsort(-abs(x))[:k]``, sorted, but for ties.
+    A threshold is estimated from a sample, and only the elements above it are ranked. Except for ties, the indices
+    equal ``sorted(np.argsort(-abs(x))[:k])``.
     """
     n = len(x)
     every = slice(None, None, max(1, n // SAMPLE))
@@ -148,7 +154,7 @@ def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array
     threshold = np.partition(sample, len(sample) - 1 - wanted)[len(sample) - 1 - wanted]
     chosen, values = above(x, threshold, plus)
     while len(chosen) < k:
-        if not threshold > 0 or k == n:  # more than n - k of them are 0
+        if not threshold > 0 or k == n:  # fewer than k elements are nonzero, or all are needed
             chosen, values = np.arange(n), x.copy()
             break
         threshold *= 0.5
@@ -166,7 +172,7 @@ def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array
 
 
 def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indices, Array]:
-    """Where |x| > threshold or is NaN, and x there. With ``plus`` it is added to ``x`` first."""
+    """Return the indices and values where ``x`` is NaN or |x| > threshold, after adding ``plus`` to ``x`` in place."""
     at_most, below = np.empty(PIECE, np.bool_), np.empty(PIECE, np.bool_)
     chosen, values = [], []
     for start in range(0, len(x), PIECE):
@@ -174,7 +180,7 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
         if plus is not None:
             np.add(piece, plus[start : start + PIECE], out=piece)
         size = len(piece)
-        np.less_equal(piece, threshold, out=at_most[:size])  # neither is true of NaN
+        np.less_equal(piece, threshold, out=at_most[:size])  # both comparisons are False for NaN
         np.less(piece, -threshold, out=below[:size])
         found = where_true(np.equal(at_most[:size], below[:size], out=below[:size]))
         values.append(piece[found])
@@ -184,8 +190,12 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
 
 
 def where_true(mask: np.ndarray[Any, np.dtype[np.bool_]]) -> Indices:
-    """``np.flatnonzero(mask)``. That one mispredicts a branch at each hit, unless more than a tenth are hits: so first find the
-    words of eight that hold one, among as many more that count as found, then look into these, an eighth of which are hits."""
+    """Return ``np.flatnonzero(mask)``, computed faster for sparse masks.
+
+    Numpy mispredicts a branch at every hit unless more than a tenth of the elements are True. This function keeps both
+    of its searches above that density. It first finds the nonzero 8-byte words, in a mask padded with True. It then
+    searches those words, in which at least an eighth of the bytes are True.
+    """
     num_words = len(mask) // 8
     if num_words * 8 != len(mask) or not num_words:
         return np.flatnonzero(mask)
@@ -234,9 +244,10 @@ class RandomK(Sparsifier):
 
 
 class RandomBlocks(Sparsifier):
-    """Whole blocks of neighbours, ceil(ratio * blocks) of them: nothing else is read, so it is far the quickest.
+    """Sparsification by random contiguous blocks, of which ceil(ratio * blocks) are sent in each exchange.
 
-    All are sent in turn, in an order that is drawn anew when all were.
+    It reads only those blocks, which makes it by far the fastest codec. The blocks are sent in a random order that is
+    reshuffled after each full cycle.
     """
 
     name = "blocks"
@@ -245,7 +256,7 @@ class RandomBlocks(Sparsifier):
     def __init__(self, ratio: float, block: int = 256) -> None:
         super().__init__(ratio)
         self.block = block
-        #: what it was drawn for, and the order: it takes longer to draw than to send, and holds for a whole turn
+        #: The cache key and block order of the current cycle. Shuffling takes longer than sending.
         self._order: tuple[tuple[int, ...], Indices] | None = None
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
@@ -272,7 +283,7 @@ class RandomBlocks(Sparsifier):
         inside = torch.from_numpy(chosen[chosen < whole]).to(x.device)
         rows = payload.view(-1, self.block)
         torch.index_select(x[: whole * self.block].view(-1, self.block), 0, inside, out=rows[: len(inside)])
-        if len(inside) < len(chosen):  # the last block, which is shorter
+        if len(inside) < len(chosen):  # the final, partial block was chosen
             rows[-1].zero_()[: len(x) - whole * self.block] = x[whole * self.block :]
         return payload
 

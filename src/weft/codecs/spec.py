@@ -1,4 +1,4 @@
-"""From what a user writes (``topk:0.01``) to a codec's name and arguments. Without torch: the launcher reads it, too."""
+"""Parsing of codec specs such as ``topk:0.01``. The launcher uses this module, so it must not import torch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from weft.errors import ConfigError, UnknownName
 
 NONE = "none"
-AUTO = "auto"  # what pays on the link of the run: resolved before anything else reads it
+AUTO = "auto"  # replaced by the best codec for the measured link before other code reads it
 
 
 @dataclass(frozen=True)
@@ -20,19 +20,17 @@ class Argument:
     wanted: str
     read: Callable[[str], Any]
     fits: Callable[[Any], bool]
-    default: Any = None  # None: must be given
+    default: Any = None  # None means that the argument is required
 
 
 @dataclass(frozen=True)
 class CodecInfo:
     doc: str
     arguments: tuple[Argument, ...] = ()
-    wants_momentum: bool = (
-        False  # it does better on momentum than on gradients (codecs/error_feedback.MomentumCorrection)
-    )
-    needs_momentum: bool = False  # and is refused where none can be taken
-    biased: bool = True  # as the codec's own: it needs error feedback
-    narrow: bool = False  # gradients may be beyond what it can hold
+    wants_momentum: bool = False  # works better on momentum than on gradients (see MomentumCorrection)
+    needs_momentum: bool = False  # rejected if the optimizer has no momentum to take over
+    biased: bool = True  # needs error feedback; mirrors Codec.biased
+    narrow: bool = False  # gradients may exceed the codec's range
 
     def usage(self, name: str) -> str:
         return name + "".join(
@@ -41,7 +39,7 @@ class CodecInfo:
 
 
 def whole_number(text: str) -> int:
-    """In ASCII digits, with nothing around or between them: int() takes more than one would write."""
+    """Parse an integer strictly. Unlike ``int``, reject whitespace, underscores and non-ASCII digits."""
     if not re.fullmatch(r"-?[0-9]+", text):
         raise ValueError(text)
     return int(text)
@@ -89,13 +87,13 @@ CODECS: dict[str, CodecInfo] = {
         ),
     ),
 }
-#: What one worker or client encodes alone: without the others, and without a momentum that is the server's.
+#: The codecs that one worker or client can apply alone, without other ranks or the server's momentum.
 ALONE = tuple(name for name in CODECS if name not in ("dgc", "powersgd"))
 
 
 @dataclass(frozen=True)
 class Spec:
-    """``name`` of CODECS and its arguments by name."""
+    """A parsed codec spec: a key of CODECS and the codec's arguments by name."""
 
     name: str
     arguments: dict[str, Any]
@@ -105,16 +103,16 @@ class Spec:
         return CODECS[self.name]
 
     def dropped(self, of: str) -> str:
-        """What becomes of what it held back, where it cannot be gone on with; empty if that is nothing."""
+        """Return the plan note for a resume that discards the residual of ``of``, or "" if the codec has none."""
         return f"what {self.name} held back of {of} is dropped" if self.choice.biased else ""
 
     @property
     def takes_momentum(self) -> bool:
-        """It is better taken before this codec than after it; not where all values are sent, and none waits."""
+        """Whether momentum should be applied before this codec. That has no benefit at ratio 1."""
         return self.choice.wants_momentum and self.arguments.get("ratio", 0) != 1
 
     def warmup(self, steps: int) -> int:
-        """Exchanges until it leaves out as much as it was asked to, in a run of so many."""
+        """Return the number of warm-up exchanges in a run of ``steps`` exchanges."""
         return int(steps * self.arguments.get("warmup", WARMUP))
 
     @property
@@ -127,7 +125,8 @@ class Spec:
         return ":".join([self.name, *(v if isinstance(v, str) else f"{v:g}" for v in self.arguments.values())])
 
 
-#: Norms, biases and other small tensors are a thousandth of the bytes and much of the training: they travel whole.
+#: Smaller tensors, such as norms and biases, are sent uncompressed. They are a thousandth of the bytes but matter a lot
+#: for training.
 MIN_NUMEL = 1024
 
 
@@ -135,26 +134,26 @@ def is_compressed(shape: Sequence[int]) -> bool:
     return len(shape) >= 2 and math.prod(shape) >= MIN_NUMEL
 
 
-#: The share of a run's exchanges in which a codec leaves out less (Codec.warm_up), if it has no argument for it.
+#: The fraction of a run's exchanges used for warm-up (Codec.warm_up), unless the codec has an argument for it.
 WARMUP = 0.2
 
 
 def warmed(whole: float, final: float, done: float) -> float:
-    """``final / done`` as ``done`` goes from 0 to 1, and ``whole`` at most: all at first, half too much at two thirds.
+    """Return ``final / done``, capped at ``whole``, for a warm-up progress ``done`` from 0 to 1.
 
-    What waits costs most in the first steps, when the gradient still turns from one to the next and few of them count for much;
-    the whole of a warm-up costs 1 + log(whole / final) of its exchanges at ``final``.
+    The schedule starts without compression because delayed updates hurt most in the first steps, when gradients change
+    direction quickly. In total, a warm-up sends 1 + log(whole / final) times as much as it would at ``final``.
     """
     return max(final, min(whole, final / done)) if 0 < done < 1 else (whole if done <= 0 else final)
 
 
 def usages(of_gradients: bool = True) -> list[str]:
-    """The usage strings of all codecs; for deltas (``of_gradients=False``), only of those that need no momentum."""
+    """Return the codecs' usage strings. For deltas (``of_gradients=False``), omit the codecs that need momentum."""
     return [choice.usage(name) for name, choice in CODECS.items() if of_gradients or not choice.needs_momentum]
 
 
 def parse(text: str) -> Spec:
-    """Raises UnknownName, or ConfigError for wrong arguments."""
+    """Parse a codec spec. Raise UnknownName for an unknown codec, and ConfigError for invalid arguments."""
     name, *given = text.split(":")
     if name in (NONE, AUTO) and given:
         raise ConfigError(f"compress={text!r} has too many arguments: write {name}.")

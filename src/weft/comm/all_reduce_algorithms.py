@@ -1,13 +1,16 @@
-"""Who sends what to whom in an all-reduce, step by step: the algorithms as their papers draw them, with no socket in sight.
+"""All-reduce algorithms, expressed as schedules of sends and receives that do no I/O.
 
-A schedule is what one rank does. It depends on sizes and ranks only, so the order of every sum does, too, and what a
-rank sends is known before. ``collectives`` carries it out; a test adds up sets of ranks by it.
+A schedule lists the steps of one rank. It depends only on sizes and ranks, so the summation order and the bytes sent
+are deterministic. ``collectives`` executes the schedules.
 
-With p ranks, n bytes, alpha seconds for a message and beta for a byte, to which a fold adds 2 alpha + 2 n beta:
-  ring      2(p-1) alpha + 2(p-1)/p n beta                 Patarasuk & Yuan 2009: bandwidth-optimal for any p
-  halving   2 log2(p) alpha + 2(p-1)/p n beta, or folded   Rabenseifner 2004; Thakur, Rabenseifner & Gropp 2005, 4.4
-  tree      log2(p) (alpha + n beta), or folded            recursive doubling, Thakur et al. 2005, 4.1
-``cost.choose`` weighs them. Small messages among few ranks go straight to everybody, which needs no schedule.
+The costs below are for p ranks, n bytes, alpha seconds per message and beta seconds per byte. If p is not a power of
+two, halving and tree fold the extra ranks in, which adds 2 alpha + 2 n beta.
+
+  ring      2(p-1) alpha + 2(p-1)/p n beta       Patarasuk & Yuan 2009; bandwidth-optimal for any p
+  halving   2 log2(p) alpha + 2(p-1)/p n beta    Rabenseifner 2004; Thakur, Rabenseifner & Gropp 2005, 4.4
+  tree      log2(p) (alpha + n beta)             recursive doubling; Thakur et al. 2005, 4.1
+
+``cost.choose`` picks the cheapest. Small messages among few ranks are sent directly and need no schedule.
 """
 
 from __future__ import annotations
@@ -17,15 +20,15 @@ from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-ALIGN = 64  # chunks begin at multiples of this: of every dtype's size, and of a cache line
+ALIGN = 64  # chunk alignment, a multiple of every dtype's size and of the cache line
 NOBODY = -1
 
-Span = tuple[int, int]  # bytes of the stream, from and to
+Span = tuple[int, int]  # (start, stop) in bytes
 NOTHING: Span = (0, 0)
 
 
 class Step(NamedTuple):
-    """Both directions at once. What comes is added to ours (``adds``), or takes its place."""
+    """A simultaneous send and receive. The received data is added to ours if ``adds`` is True, else replaces it."""
 
     to: int
     gives: Span
@@ -35,7 +38,7 @@ class Step(NamedTuple):
 
     @property
     def overlaps(self) -> bool:
-        """What is sent must not change while it is on its way."""
+        """Whether the received span overlaps the sent span, which must not change while it is in flight."""
         both = self.to != NOBODY and self.source != NOBODY
         return both and max(self.gives[0], self.takes[0]) < min(self.gives[1], self.takes[1])
 
@@ -44,7 +47,7 @@ Schedule = Callable[[int, int, int], Iterator[Step]]  # (rank, world, nbytes)
 
 
 def chunk_bounds(nbytes: int, world: int) -> list[int]:
-    """Where the ``world`` chunks of a buffer begin and end, from its size alone; late chunks may be empty."""
+    """Return the boundaries of a buffer's ``world`` aligned chunks. The last chunks may be empty."""
     per_chunk = math.ceil(nbytes / world / ALIGN) * ALIGN
     return [min(k * per_chunk, nbytes) for k in range(world + 1)]
 
@@ -52,10 +55,10 @@ def chunk_bounds(nbytes: int, world: int) -> list[int]:
 def ring(rank: int, world: int, nbytes: int) -> Iterator[Step]:
     chunks = list(pairwise(chunk_bounds(nbytes, world)))
     right, left = (rank + 1) % world, (rank - 1) % world
-    # Reduce-scatter: in step s, chunk rank-s goes on to the right, the one before comes and is added to ours.
+    # Reduce-scatter: in step s, send chunk rank-s to the right and add the previous chunk, received from the left.
     for s in range(world - 1):
         yield Step(right, chunks[(rank - s) % world], left, chunks[(rank - s - 1) % world], adds=True)
-    # All-gather: each rank has one chunk of the sum, rank+1; the chunks go round once more.
+    # All-gather: each rank now holds the sum of chunk rank+1, and the chunks circle the ring once more.
     for s in range(world - 1):
         yield Step(right, chunks[(rank + 1 - s) % world], left, chunks[(rank - s) % world], adds=False)
 
@@ -65,18 +68,18 @@ def halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def tree(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """Every rank is the root of a binomial tree, and all trees grow at once.
+    """Yield the steps of recursive doubling, in which every rank is the root of its own binomial tree.
 
-    One tree and the way back down would take 2 log2(p) steps, for fewer bytes in all; but no rank would send less, as
-    its root sends log2(p) n, and where messages are small it is steps that count.
+    A single tree followed by a broadcast would send fewer bytes in total, but take 2 log2(p) steps. Its root would
+    still send log2(p) n bytes, and the number of steps dominates for small messages.
     """
     return _folded(rank, world, nbytes, _doubling)
 
 
 def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """For a power of two. The nearest exchange the most: half of everything."""
+    """Yield the steps of halving and doubling for a power-of-two world. The nearest ranks exchange the most data."""
     bounds = chunk_bounds(nbytes, world)
-    # Reduce-scatter by vector halving, distance doubling: chunks lo to hi are still ours to sum.
+    # Reduce-scatter by vector halving and distance doubling. This rank still has to sum the chunks lo to hi.
     lo, hi, halves = 0, world, list[tuple[int, int, int]]()
     distance = 1
     while distance < world:
@@ -86,14 +89,17 @@ def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
         halves.append((distance, *gives))
         lo, hi = keeps
         distance *= 2
-    # All-gather by vector doubling, distance halving: back the same way.
+    # All-gather by vector doubling and distance halving, which retraces those steps.
     for distance, first, last in reversed(halves):
         yield Step(rank ^ distance, (bounds[lo], bounds[hi]), rank ^ distance, _span(bounds, (first, last)), adds=False)
         lo, hi = min(lo, first), max(hi, last)
 
 
 def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """For a power of two. Both partners add the same two sums, the lower ranks' first, and get the same bits."""
+    """Yield the steps of recursive doubling for a power-of-two world.
+
+    Both partners add the same two sums, with the lower ranks' first, so they get the same bits.
+    """
     distance = 1
     while distance < world:
         yield Step(rank ^ distance, (0, nbytes), rank ^ distance, (0, nbytes), adds=True)
@@ -101,9 +107,9 @@ def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Step]:
-    """Any world, by an algorithm for powers of two: of the first ranks every second stands aside.
+    """Extend the power-of-two algorithm ``within`` to any world size (Thakur et al. 2005, 4.4).
 
-    It gives what it has to the rank before it, and gets the result from there (Thakur et al. 2005, 4.4).
+    Among the first ranks, each odd one sends its data to the preceding rank, sits out, and receives the result.
     """
     size = 1 << (world.bit_length() - 1)
     num_aside, whole = world - size, (0, nbytes)
@@ -130,14 +136,17 @@ SCHEDULES: dict[str, Schedule] = {"ring": ring, "halving": halving, "tree": tree
 
 
 def bytes_sent(algorithm: str, rank: int, world: int, nbytes: int) -> int:
-    """By one rank in an all-reduce of ``nbytes``, exactly; ``cost`` has the mean over ranks."""
+    """Return the exact bytes that ``rank`` sends in an all-reduce of ``nbytes``. ``cost`` has the mean over ranks."""
     if algorithm == "direct":
         return (world - 1) * nbytes
     return sum(step.gives[1] - step.gives[0] for step in SCHEDULES[algorithm](rank, world, nbytes))
 
 
 def broadcast_tree(rank: int, world: int, root: int) -> tuple[int, list[int]]:
-    """(parent, children) in a binomial tree; the child that has most to pass on comes first. The root's parent is NOBODY."""
+    """Return the parent and children of ``rank`` in a binomial tree, largest subtree first.
+
+    The root's parent is NOBODY.
+    """
     place = (rank - root) % world
     lowest = place & -place if place else 1 << (world - 1).bit_length()
     distances = [1 << k for k in reversed(range(lowest.bit_length() - 1))]

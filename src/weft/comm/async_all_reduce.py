@@ -1,8 +1,8 @@
-"""All-reduces that go on while the caller computes: one thread carries them out, one after the other, in the order given.
+"""All-reduces that overlap with compute by running in order on a background thread.
 
-A Link is used from one thread at a time. From the first ``all_reduce`` of a step until ``join`` it belongs to the thread,
-which lives no longer than that: between steps there is none, so none can outlive an error or the run. Starting it costs some
-60 us. A transport with queues of its own (NCCL's streams) would offer these three calls itself, without a thread.
+A link may be used by only one thread at a time. The background thread owns it from a step's first ``all_reduce`` until
+``join``. The thread exists only for that period, so it cannot outlive an error or the run. Starting it takes about 60
+us. A transport with its own queues, such as NCCL's streams, could offer the same calls without a thread.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Hidden(NamedTuple):
 
 
 class Background:
-    """Runs one rank's all-reduces in a background thread.
+    """A queue that runs one rank's all-reduces in a background thread.
 
     All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
     """
@@ -42,7 +42,7 @@ class Background:
         self._carried_s = 0.0
 
     def all_reduce(self, buffers: Sequence[torch.Tensor]) -> None:
-        """Queue a sum. What goes wrong with it is raised by ``join``."""
+        """Queue a sum over all ranks. Any error is raised by ``join``."""
         if self._thread is None:
             traffic = self.link.traffic
             self._before = (traffic.busy_s, traffic.wait_s)
@@ -52,7 +52,7 @@ class Background:
         self._queue.put(buffers)
 
     def join(self) -> Hidden:
-        """Wait until all that was queued is done; the link is the caller's again. Raises what the first failed one raised."""
+        """Wait for all queued all-reduces and hand the link back to the caller. Re-raise the first error."""
         begin = time.monotonic()
         if not self._end():
             return Hidden(0.0, 0.0)
@@ -63,16 +63,16 @@ class Background:
         return Hidden(share * (traffic.busy_s - self._before[0]), share * (traffic.wait_s - self._before[1]))
 
     def close(self) -> None:
-        """After an error of the caller: drop what has not begun, and wait for what has, at most until its deadline."""
+        """Discard queued all-reduces after a caller's error, and wait for the running one to finish or time out."""
         self._dropped = True
         self._end()
 
     def _end(self) -> bool:
-        """False if nothing was begun."""
+        """Stop the thread. Return False if it was not running."""
         if self._thread is None:
             return False
         self._queue.put(None)
-        self._thread.join()  # each call of the link has a deadline, and after one that fails no other is begun
+        self._thread.join()  # bounded, because every call has a timeout and none starts after a failure
         self._thread = None
         return True
 
@@ -83,6 +83,6 @@ class Background:
             begin = time.monotonic()
             try:
                 self.link.all_reduce(buffers)
-            except BaseException as error:  # handed over to the caller's thread
+            except BaseException as error:  # re-raised in the caller's thread
                 self._error = error
             self._carried_s += time.monotonic() - begin

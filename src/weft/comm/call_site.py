@@ -1,4 +1,4 @@
-"""Where the code of a rank called a collective: the first frame outside weft.comm, the pattern's or the user's."""
+"""The call site of a collective, which is the first stack frame outside weft.comm."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import sys
 from types import CodeType
 
 _HERE = os.path.dirname(os.path.abspath(__file__)) + os.sep
-_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(_HERE))) + os.sep  # where the package weft lies
+_PACKAGES = os.path.dirname(os.path.dirname(os.path.dirname(_HERE))) + os.sep  # the directory that contains weft
 _SKIPPED = (_HERE, os.path.dirname(os.__file__) + os.sep + "contextlib.py")
 
 _is_ours: dict[CodeType, bool] = {}
 _sites: dict[tuple[CodeType, int], str] = {}
-MAX_SITES = 10_000  # code that is made anew all the time must not fill the memory
+MAX_SITES = 10_000  # bounds the cache if code objects are created repeatedly
 
 
 def call_site() -> str:
-    """ "train.py:12". Half a microsecond where it has been before."""
+    """Return the call site, such as "train.py:12". A cached lookup takes half a microsecond."""
     frame = sys._getframe(1)
     while True:
         code = frame.f_code
@@ -37,7 +37,7 @@ def call_site() -> str:
 
 
 def _short(path: str) -> str:
-    """As the user would say it: from where they work, or from the package."""
+    """Return ``path`` relative to the working directory or to the directory that contains weft, if possible."""
     for start in (os.getcwd() + os.sep, _PACKAGES):
         if path.startswith(start):
             return path[len(start) :]

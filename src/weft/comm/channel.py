@@ -1,11 +1,12 @@
-"""One direction between two members: messages that leave while their sender goes on, and arrive while their receiver does something else.
+"""One-way asynchronous message channels between two processes.
 
-A thread at each end carries them, one after the other, over a link of these two that nobody else uses. A message is some tensors and a tag
-(plain data), by which its receiver asks for it: what comes before it is asked for is kept. That is bounded by what was announced (``expect``).
+A thread at each end transfers messages in order over a dedicated two-rank link. A message is a list of tensors with a
+tag of plain data. The receiver asks for messages by tag, and early arrivals are buffered, up to the number announced
+with ``expect``.
 
-The link's own calls have no deadline to speak of, for what is announced may come at the end of a long step. Who needs a message, or wants what
-was sent to be away, has one: ``deadline_s`` from then on, or from the last message. Sent is what need not be kept any more: the transport has it,
-and the receiver, perhaps, not yet.
+The link itself has practically no timeout, because an announced message may only come at the end of a long step.
+Instead, ``take`` and ``flush`` time out after ``deadline_s`` without progress. A message counts as sent once the
+transport has it, even if the receiver does not yet.
 """
 
 from __future__ import annotations
@@ -26,59 +27,62 @@ from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
 
 ALIGN = 64
-MAX_QUEUED = 1024  # messages that wait to be sent
-JOIN_S = 1.0  # for threads to end: what waits is interrupted within half a second
+MAX_QUEUED = 1024  # maximum number of unsent messages
+JOIN_S = 1.0  # timeout for threads to exit; a blocked call is interrupted within half a second
 
 Tag = Hashable
 Message = Sequence[torch.Tensor]
 
 
 class Channel:
-    """``sends``: this member's end; ``peer``: who is at the other. Errors of the thread are raised by the next call of its owner."""
+    """The sending end (if ``sends``) or the receiving end of a channel to ``peer``.
+
+    An error in the background thread is raised by the owner's next call.
+    """
 
     def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
         self.link, self.sends, self.peer, self.deadline_s = link, sends, peer, deadline_s
-        self.waited_s = 0.0  # of the owner, in ``take`` and ``flush``
+        self.waited_s = 0.0  # time that the owner spent in ``take`` and ``flush``
         self._queue: queue.Queue[tuple[Tag, Message] | int | None] = queue.Queue(MAX_QUEUED)
         self._arrived: dict[Tag, Message] = {}
         self._change = threading.Condition()
-        self._under_way = 0  # sent or announced, and not yet done
+        self._under_way = 0  # messages queued or announced, but not yet transferred
         self._error: BaseException | None = None
         self._why: CommError | None = None
-        self.on_error: Callable[[BaseException], None] | None = None  # hears of one of the thread's, in it
+        self.on_error: Callable[[BaseException], None] | None = None  # called in the thread when it fails
         self._thread: threading.Thread | None = None
 
     def send(self, tag: Tag, message: Message) -> None:
-        """Queue it. Its tensors must not be written to before ``flush``."""
+        """Queue a message. Do not modify its tensors until after ``flush``."""
         self._begin((tag, message), 1)
 
     def expect(self, number: int) -> None:
-        """So many more messages will come."""
+        """Announce that ``number`` more messages will arrive."""
         self._begin(number, number)
 
     def take(self, tag: Tag) -> Message:
-        """The message of that tag, which was announced."""
+        """Wait for the message with ``tag`` and return it. It must have been announced with ``expect``."""
         found: Message = self._wait(lambda: self._arrived.pop(tag, None), f"send {tag}")
         return found
 
     def flush(self) -> None:
-        """Wait until all that was queued is sent."""
+        """Wait until all queued messages have been sent."""
         self._wait(lambda: True if not self._under_way else None, "take what was sent")
 
     def fail(self, error: BaseException) -> None:
-        """Something is wrong elsewhere: who waits here, or comes to, raises it."""
+        """Make current and future waits on this channel raise ``error``."""
         with self._change:
             self._error = self._error or error
             self._change.notify_all()
 
     def stop(self, why: CommError) -> None:
-        """What has not been sent or has not come is dropped; a peer that waits for us raises ``why``."""
+        """Drop all pending messages. A peer that is waiting for this end raises ``why``."""
         self.fail(CommError("this channel is closed"))
         self._why = why if self._under_way else None
         self.link.interrupt(why)
 
     def join(self, until: float) -> None:
-        """Wait, at most until then (time.monotonic), for the thread to end: before, the link is its own."""
+        """Wait for the thread, which owns the link, to exit. ``until`` is a ``time.monotonic`` value."""
         if self._thread is not None:
             with contextlib.suppress(queue.Full):
                 self._queue.put(None, timeout=max(0.0, until - time.monotonic()))
@@ -99,7 +103,7 @@ class Channel:
             raise late_error([self.peer], self.deadline_s, "take what was sent") from None
 
     def _wait(self, ready: Any, what: str) -> Any:
-        begin = since = time.monotonic()  # since: when the last message was done
+        begin = since = time.monotonic()  # ``since`` is the time of the last progress
         with self._change:
             under_way = self._under_way
             while (found := ready()) is None:
@@ -128,7 +132,7 @@ class Channel:
             return
         try:
             arrived = self._exchange(work)
-        except BaseException as error:  # handed over to the owner's thread
+        except BaseException as error:  # re-raised in the owner's thread
             arrived, self._error = None, error
         with self._change:
             self._under_way -= 1
@@ -160,7 +164,7 @@ def fail_together(channels: Sequence[Channel]) -> None:
 
 
 def close_all(channels: Sequence[Channel], why: CommError) -> None:
-    """``why``: what peers that still wait are told. At most JOIN_S."""
+    """Stop the channels and wait at most JOIN_S for their threads. Peers that are still waiting raise ``why``."""
     for channel in channels:
         channel.stop(why)
     until = time.monotonic() + JOIN_S
@@ -169,7 +173,7 @@ def close_all(channels: Sequence[Channel], why: CommError) -> None:
 
 
 def packed(tag: Tag, message: Message) -> torch.Tensor:
-    """Length of the head, head, then each tensor, at multiples of ALIGN bytes."""
+    """Serialize a message as the header length, the header and the tensors, each aligned to ALIGN bytes."""
     kinds = [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
     head = msgspec.msgpack.encode((tag, kinds))
     pieces = [torch.tensor([len(head)]).view(torch.uint8), torch.frombuffer(bytearray(head), dtype=torch.uint8)]
@@ -185,7 +189,7 @@ def packed(tag: Tag, message: Message) -> torch.Tensor:
 
 
 def unpacked(flat: torch.Tensor) -> tuple[Tag, Message]:
-    """Views of ``flat``."""
+    """Deserialize the output of ``packed``. The tensors are views of ``flat``."""
     length = int(flat[:8].view(torch.int64).item())
     at = aligned(8)
     tag, kinds = msgspec.msgpack.decode(flat[at : at + length].numpy().tobytes())

@@ -1,8 +1,8 @@
-"""Collectives over any Endpoint: a Link that picks, by size and speed, how an all-reduce travels.
+"""Collectives over any ``Endpoint``, with the all-reduce algorithm chosen by message size and link speed.
 
-The algorithms are schedules (all_reduce_algorithms.py), which one loop here carries out; small messages among few ranks go straight
-to everybody and each adds up in rank order. Every element is summed in an order that depends on sizes and ranks only, and
-every rank ends with the same bits.
+One loop executes the schedules of all_reduce_algorithms.py. Small messages among few ranks are instead sent directly to
+every rank and summed in rank order. The summation order depends only on sizes and ranks, and every rank gets the same
+bits.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from weft.errors import CommError, Mismatch
 if TYPE_CHECKING:
     import torch
 
-    Combine = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], object]  # the first and the second, into the third
+    Combine = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], object]  # (first, second, out)
 
-MIXED_BYTES = 1 << 20  # of a peer's numbers that are sent to its neighbours at once
-BLOCK_BYTES = 512 << 10  # received and added up piece by piece, so that a piece is still in the cache
+MIXED_BYTES = 1 << 20  # bytes per frame in ``mix``
+BLOCK_BYTES = 512 << 10  # data is received and summed in blocks of this size, which stay in the cache
 
 
 class Run(NamedTuple):
-    """A stretch of one dtype in a stream of bytes, beginning at byte ``start``."""
+    """A range of one dtype in a byte stream, beginning at byte ``start``."""
 
     start: int
     tensor: torch.Tensor  # flat
@@ -43,13 +43,15 @@ class Run(NamedTuple):
 
 
 class RingLink(Link):
-    """A Link over ``endpoint``, whose members ``members`` (by default 0 to world-1) are the ranks; errors speak of members.
+    """A link that implements collectives on ``endpoint``. GPU tensors are staged through the CPU.
 
-    ``collective``: how an all-reduce travels; ``auto`` chooses by ``speed`` (None: nobody measured). Both must be the same
-    on all ranks. Tensors of a device pass through the CPU.
+    Each frame carries the sequence number, operation, shapes, dtypes and call site of its call. An error closes the
+    link and is sent to the other ranks, which raise it too. Every later call raises it again.
 
-    Each frame carries the number, operation, shapes, dtypes and call site of its call. After an error the link is closed:
-    the others are told the error and raise it too, whatever they were waiting for, and every later call raises it again.
+    Args:
+        collective: All-reduce algorithm, or "auto" to choose by ``speed``. It must be the same on all ranks.
+        speed: Measured link speed, if any. It must be the same on all ranks.
+        members: Process IDs in rank order, which are used in error messages. Defaults to 0 to world-1.
     """
 
     def __init__(
@@ -86,7 +88,7 @@ class RingLink(Link):
         self._scratch = _Kept()
         endpoint.on_unclaimed = self._see_unclaimed
 
-    # The collectives
+    # Collectives
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         if op not in _COMBINE:
@@ -102,7 +104,7 @@ class RingLink(Link):
                 self._follow(call, steps, stream, runs, _COMBINE[op])
 
     def algorithm_for(self, nbytes: int) -> str:
-        """By which an all-reduce of so many bytes travels."""
+        """Return the name of the algorithm used to all-reduce ``nbytes``."""
         return choose(nbytes, self.world, self._speed).algorithm if self._collective == AUTO else self._collective
 
     def _follow(
@@ -130,7 +132,7 @@ class RingLink(Link):
 
             receives = {step.source: call.expect([block[:length] for _, length in parts])}
             self._step(call, sends, receives, None if step.overlaps else add)
-            if step.overlaps and parts:  # what is on its way must not change: added to when all of it has left
+            if step.overlaps and parts:  # data in flight must not change, so add only after it is sent
                 add(0)
 
     def _all_reduce_direct(self, call: _Call, stream: memoryview, runs: Sequence[Run], combine: Combine) -> None:
@@ -147,7 +149,7 @@ class RingLink(Link):
         stream[:] = view[rows[0]]
 
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """Neighbours alone talk to each other, piece by piece: what has come is added up while it is in the cache."""
+        """Exchange with neighbors only, and sum each chunk while it is still in the cache."""
         import torch
 
         if self.world == 1 or any(b.device.type != "cpu" or not b.is_contiguous() for b in buffers):
@@ -162,7 +164,7 @@ class RingLink(Link):
                     _add_up(piece, {k: theirs[n] for k, theirs in came.items()} | {self.rank: piece}, takes)
 
     def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        """Neighbours alone talk to each other."""
+        """Exchange with neighbors only."""
         import torch
 
         if self.world == 1 or tensor.device.type != "cpu":
@@ -175,7 +177,7 @@ class RingLink(Link):
         return came
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Each rank sends to each: as many bytes as round a ring, in one step."""
+        """Send directly to every rank, which takes one step and as many bytes as a ring."""
         mine = tensor.detach().cpu().contiguous()
         gathered = {self._ids[self.rank]: tensor.detach().clone()}
         others = [k for k in range(self.world) if k != self.rank]
@@ -185,7 +187,7 @@ class RingLink(Link):
         return [gathered[k].to(tensor.device) for k in self._ids]
 
     def send(self, tensor: torch.Tensor) -> None:
-        """Nothing comes back, which on a slow link would wait behind what the other sends."""
+        """Send without an acknowledgment, which on a slow link would queue behind the peer's own messages."""
         self._check_two()
         with self._call(f"message of rank {self.rank}", [tensor], ragged=True) as call:
             self._endpoint.look(self._others, call)
@@ -213,7 +215,10 @@ class RingLink(Link):
             self._step(call, {k: [as_bytes(mine.detach())] for k in others}, receives)
 
     def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """Each rank sends each the row that is its, which adds up: as many bytes as round a ring, in one step for each piece."""
+        """Send each row directly to the rank that sums it.
+
+        This takes one step per chunk and as many bytes as a ring.
+        """
         if mine.device.type != "cpu" or self.world == 1:
             super().reduce_scatter(mine, given)
             return
@@ -232,8 +237,7 @@ class RingLink(Link):
                     _add(total, each, total)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        """The root sends to each, or by a binomial tree; who has no more to say sends empty frames, so that all see a
-        mismatch."""
+        """Broadcast directly or along a binomial tree. All other pairs exchange empty frames to detect mismatches."""
         if not 0 <= root < self.world:
             raise ValueError(f"root {root} is not a rank, possible: 0 to {self.world - 1}")
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
@@ -246,7 +250,7 @@ class RingLink(Link):
             sending = self._send(call, {k: [] for k in others if k not in children})
             if self.rank != root:
                 self._wait(call, [receives.pop(parent)], [], begin)
-            for child in children:  # one after the other: the first has the most to pass on
+            for child in children:  # sequentially, starting with the largest subtree
                 self._wait(call, [], self._send(call, {child: [stream]}), time.monotonic())
             self._wait(call, list(receives.values()), sending, time.monotonic())
 
@@ -275,11 +279,11 @@ class RingLink(Link):
     def close(self) -> None:
         self._endpoint.close(self._error)
 
-    # What they share
+    # Helpers
 
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[_Call]:
-        """Number and name the call, keep the time; tell the others if it fails."""
+        """Number, describe and time a call. If it fails, notify the other ranks."""
         if self._error is not None:
             raise self._error
         self._seq += 1
@@ -293,7 +297,7 @@ class RingLink(Link):
             yield self._now
             self.traffic.call(self._seq, None)
         except BaseException as error:
-            # Also one of ours or of torch: frames may be half-way, nobody can go on from here.
+            # Any exception may leave frames half sent, so the link cannot be used again.
             self.fail(
                 error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}", (self._now.rank,))
             )
@@ -309,7 +313,7 @@ class RingLink(Link):
         receives: dict[int, Place],
         filled: Callable[[int], None] | None = None,
     ) -> None:
-        """Send and receive one frame to and from each rank named, all at once."""
+        """Send one frame to each rank in ``sends`` and receive one from each in ``receives``, concurrently."""
         begin = time.monotonic()
         receiving = [self._receive(rank, place, filled) for rank, place in receives.items()]
         self._wait(call, receiving, self._send(call, sends), begin)
@@ -323,20 +327,22 @@ class RingLink(Link):
         return [self._endpoint.isend(self._ids[k], call.seq, call.encoded, views) for k, views in sends.items()]
 
     def _wait(self, call: _Call, receiving: list[Receiving], sending: list[Sending], begin: float) -> None:
-        """Until all is done. The time until the last frame came is waiting, not work."""
+        """Wait for all transfers. The time until the last frame starts to arrive counts as waiting, not as work."""
         self._endpoint.wait([*receiving, *sending], call.until, watch=self._others, doing=call)
         came = max((r.began for r in receiving), default=begin)
         self.traffic.waited(begin, max(begin, came))
 
     def _see_unclaimed(self, peer: int, head: Head) -> None:
-        """A frame that we do not wait for: of the peer's next call, or of another call than ours, which may wait for us
-        while we wait for a third."""
+        """Check an unexpected frame, which belongs either to the peer's next call or to a mismatched call.
+
+        A mismatch must be raised here, because that peer may be waiting for us while we wait for a third rank.
+        """
         if self._now is not None and head.seq == self._now.seq:
             self._now.check(head)
 
 
 class _Call:
-    """One collective call on this rank: its number, what it is, and when it must be over."""
+    """One collective call on this rank, with its sequence number, metadata and expiry time."""
 
     def __init__(self, rank: int, seq: int, meta: Meta, until: float, ragged: bool) -> None:
         self.rank, self.seq, self.meta, self.until, self.ragged = rank, seq, meta, until, ragged
@@ -346,7 +352,7 @@ class _Call:
         return f"{self.meta}, call {self.seq} of rank {self.rank}"
 
     def expect(self, views: Sequence[memoryview]) -> Place:
-        """A frame of this very call, into ``views``."""
+        """Return a callback that checks that a frame belongs to this call and receives it into ``views``."""
 
         def place(head: Head) -> Sequence[memoryview]:
             self.check(head)
@@ -355,7 +361,7 @@ class _Call:
         return place
 
     def expect_any_length(self, dtype: torch.dtype, into: dict[int, torch.Tensor]) -> Place:
-        """A frame of this very call, with a tensor of whatever length, which is put ``into`` by who sent it."""
+        """Like ``expect``, but allocate a tensor of the sender's length and store it in ``into[sender]``."""
         import torch
 
         def place(head: Head) -> list[memoryview]:
@@ -364,7 +370,7 @@ class _Call:
                 raise CommError(f"rank {head.sender} sent {head.payload_bytes} bytes as {list(shape)}", (head.sender,))
             try:
                 into[head.sender] = torch.empty(shape, dtype=dtype)
-            except RuntimeError as error:  # no memory for it
+            except RuntimeError as error:  # out of memory
                 raise CommError(
                     f"rank {head.sender} sent a tensor of shape {shape}: {error}", (head.sender,)
                 ) from error
@@ -373,7 +379,7 @@ class _Call:
         return place
 
     def check(self, head: Head) -> Meta:
-        """What the frame is about. Mismatch if not this very call, from wherever in the code."""
+        """Return the frame's metadata. Raise Mismatch if it belongs to another call. Call sites may differ."""
         if head.seq == self.seq and head.meta == self.encoded:
             return self.meta
         their = decode_meta(head.meta)
@@ -385,7 +391,7 @@ class _Call:
         return their
 
     def _compared(self, meta: Meta) -> tuple[object, ...]:
-        """In which ranks must agree: in a ragged gather, in all but the length."""
+        """Return the fields that must match across ranks. A ragged call leaves out the length in dim 0."""
         shapes = tuple((len(s), s[1:]) for s in meta.shapes) if self.ragged else meta.shapes
         return meta.op, meta.dtypes, shapes
 
@@ -395,7 +401,7 @@ def _said(rank: int, meta: Meta, seq: int) -> str:
 
 
 def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """All numbers of ``buffers``, in stretches that travel together."""
+    """Split ``buffers`` into lists of flat views that hold about MIXED_BYTES each."""
     frame: list[torch.Tensor] = []
     room = MIXED_BYTES
     for buffer in buffers:
@@ -413,7 +419,7 @@ def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def _add_up(total: torch.Tensor, values: Mapping[int, torch.Tensor], weights: Mapping[int, float]) -> None:
-    """In the order of ranks, the same for all; ``total`` may be one of ``values``."""
+    """Write the weighted sum, computed in rank order, to ``total``, which may be one of ``values``."""
     import torch
 
     first, *rest = sorted(weights)
@@ -424,7 +430,7 @@ def _add_up(total: torch.Tensor, values: Mapping[int, torch.Tensor], weights: Ma
 
 
 class _Kept:
-    """Memory that stays: it grows to the largest size asked for, and is not zeroed."""
+    """A reusable, uninitialized buffer that grows to the largest size requested."""
 
     def __init__(self) -> None:
         self._tensor: torch.Tensor | None = None
@@ -439,13 +445,16 @@ class _Kept:
 
     @contextmanager
     def staged(self, buffers: Sequence[torch.Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
-        """The buffers as one stream of bytes, grouped by dtype. A single flat buffer is used where it lies."""
+        """Yield the buffers as one byte stream, grouped by dtype, and copy it back on exit.
+
+        A single contiguous CPU buffer is used in place.
+        """
         tensors = [b.detach() for b in buffers if b.numel()]
         if len(tensors) == 1 and tensors[0].is_contiguous() and tensors[0].device.type == "cpu":
             flat = tensors[0].view(-1)
             yield as_bytes(flat), [Run(0, flat)]
             return
-        tensors.sort(key=lambda t: (-t.element_size(), str(t.dtype)))  # the widest first: all stay aligned
+        tensors.sort(key=lambda t: (-t.element_size(), str(t.dtype)))  # widest dtype first, to keep all aligned
         staging, view = self.bytes(sum(t.nbytes for t in tensors))
         runs: list[Run] = []
         parts: list[torch.Tensor] = []
@@ -463,7 +472,7 @@ class _Kept:
 
 
 def as_bytes(tensor: torch.Tensor) -> memoryview:
-    """The memory of a contiguous CPU tensor of any dtype."""
+    """Return a byte view of a contiguous CPU tensor of any dtype."""
     return byte_view(tensor).numpy().data
 
 
@@ -495,7 +504,7 @@ _COMBINE: dict[Op, Combine] = {"sum": _add, "max": _max}
 def _combine_bytes(
     combine: Combine, runs: Sequence[Run], start: int, block: torch.Tensor, theirs_first: bool = False
 ) -> None:
-    """Combine a block of bytes, which belongs at ``start`` of the stream, into the runs it touches."""
+    """Reduce ``block``, which belongs at byte ``start`` of the stream, into the ``runs`` that it overlaps."""
     for run in runs:
         lo, hi = max(start, run.start), min(start + block.numel(), run.end)
         if lo < hi:

@@ -1,16 +1,15 @@
-"""An Endpoint exchanges frames with peers that come and go: servers, peers in a graph, and the ring all live on it.
+"""Point-to-point messaging with peers that may join and leave. Servers, gossip peers and collectives build on it.
 
-Nothing is queued behind the caller's back: a payload waits with its sender until the receiver says where it shall go
-(``irecv``, or ``recv_any``), and sends and receives progress together inside any call that waits. Use an endpoint from
-one thread.
+There is no hidden buffering. A payload stays with its sender until the receiver provides a destination with ``irecv``
+or ``recv_any``. Sends and receives make progress inside any blocking call. Use an endpoint from one thread only.
 
-Who is there. A peer that dies is seen at once as ``Lost``. A frozen one keeps its connection, and no kernel tells: it
-gives no sign of life. Signs are given by the calls that wait, with no thread beside them: a thread's heartbeat would go
-on while the member it speaks for is stuck. So a sign means that the member itself is being served, and none that it is
-frozen or at work elsewhere; both count only by the deadline, for whoever waits for it. Who waits together with others
-(``wait`` with ``watch``) gives them a sign every so often, unasked, for a question may be stuck behind a frame that is not
-taken; its error names those that gave none. A server that waits for nobody in particular (``recv_any``) asks those that
-have been quiet for a while (PING), and tells of the silent by a ``Silent`` event.
+A dead peer is reported immediately as ``Lost``. A frozen peer keeps its connection, so only missing heartbeats reveal
+it. Heartbeats are sent by blocking calls, because a heartbeat thread would keep running while its process is stuck. A
+peer without heartbeats is therefore either frozen or computing, which is an error only after the timeout.
+
+``wait`` sends heartbeats to the ``watch`` peers unprompted, because a request could be stuck behind an unclaimed frame.
+Its timeout error names the peers that sent none. ``recv_any`` instead sends a PING to peers that have been quiet, and
+reports those that do not reply as ``Silent``.
 """
 
 from __future__ import annotations
@@ -31,10 +30,11 @@ from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, P
 from weft.serialization.bounded_json import decode_json
 
 Buffer = bytes | bytearray | memoryview
-#: Where a payload shall go: views whose lengths add up to ``head.payload_bytes``. May raise to refuse the frame.
+#: A callback that returns the destination of a payload, as views whose lengths add up to ``head.payload_bytes``. It may
+#: raise to reject the frame.
 Place = Callable[[Head], Sequence[memoryview]]
 
-MAX_QUEUED = 256  # frames on their way to one peer; isend waits when they are more
+MAX_QUEUED = 256  # maximum number of frames in flight to one peer, beyond which isend blocks
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class Joined:
 
 @dataclass(frozen=True)
 class Lost:
-    """``reason``: how it ended; ``left``: the peer said goodbye; ``error``: why, if it said so."""
+    """A disconnected peer. ``left`` is True if it sent a goodbye, and ``error`` is the error it reported, if any."""
 
     peer: int
     incarnation: int
@@ -67,7 +67,7 @@ class Lost:
 
 @dataclass(frozen=True)
 class Silent:
-    """No sign of life for ``seconds``, the deadline or more, though it was asked. It is still a peer, and may come back."""
+    """A peer that has not answered for ``seconds``, past its timeout. It is still connected and may recover."""
 
     peer: int
     incarnation: int
@@ -78,7 +78,7 @@ Event = Arrival | Joined | Lost | Silent
 
 
 class Sending:
-    """``done``: the payload's memory may be used again."""
+    """A pending send. Once ``done`` is True, the payload's memory may be reused."""
 
     def __init__(self, peer: int) -> None:
         self.peer = peer
@@ -86,7 +86,11 @@ class Sending:
 
 
 class Receiving:
-    """``began``: when the frame was there (time.monotonic). ``filled(i)`` is called as soon as views[i] is full."""
+    """A pending receive.
+
+    ``began`` is the ``time.monotonic`` at which the frame arrived. ``filled(i)`` is called as soon as ``views[i]`` is
+    full.
+    """
 
     def __init__(self, peer: int, place: Place, filled: Callable[[int], None] | None = None) -> None:
         self.peer = peer
@@ -110,7 +114,7 @@ class Receiving:
 
 
 class _ReceivingAny(Receiving):
-    """A frame that nobody expected by name: it becomes an event."""
+    """A receive started by ``recv_any``, which produces an ``Arrival`` event."""
 
     def __init__(self, peer: int, place: Place, events: deque[Event]) -> None:
         super().__init__(peer, place)
@@ -118,7 +122,7 @@ class _ReceivingAny(Receiving):
 
     def begin(self, head: Head) -> None:
         super().begin(head)
-        self._head = head if head.lent is None else head._replace(lent=None)  # which is given back when the views are
+        self._head = head if head.lent is None else head._replace(lent=None)  # only the views may hold the loan
 
     def finish(self) -> None:
         super().finish()
@@ -126,7 +130,7 @@ class _ReceivingAny(Receiving):
 
 
 def allocate(head: Head) -> Sequence[memoryview]:
-    """Fresh memory. Not zeroed: the kernel gives pages as bytes arrive, not for what a header merely promises."""
+    """Allocate uninitialized memory for a payload, so that pages are committed only as its bytes actually arrive."""
     try:
         return [np.empty(head.payload_bytes, np.uint8).data]
     except MemoryError as error:
@@ -145,54 +149,57 @@ class Endpoint(ABC):
         self._events: deque[Event] = deque()
         self._posted: dict[int, deque[Receiving]] = {}
         self._lost: dict[int, Lost] = {}
-        self._heard: dict[int, float] = {}  # when each peer last gave a sign of life
-        #: Seconds without a sign of life after which a peer is told of as silent, where it is not the deadline.
+        self._heard: dict[int, float] = {}  # time of each peer's last heartbeat or data
+        #: Per-peer overrides of ``deadline_s``, the time without a heartbeat after which a peer is reported as silent.
         self.patience: dict[int, float] = {}
-        self._asked: dict[int, float] = {}  # by recv_any: when those that have not answered yet were asked
-        self._silent: set[int] = set()  # those told of
+        self._asked: dict[int, float] = {}  # time of each unanswered PING from recv_any
+        self._silent: set[int] = set()  # peers already reported as silent
         self._silent_since: dict[int, float] = {}
-        self._signed = 0.0  # when we last gave those that we wait with a sign of life
+        self._signed = 0.0  # time of our last heartbeat to the watched peers
         self._look_again = 0.0
         self._place_any: Place | None = None
         self._interruption: CommError | None = None
-        #: Hears of a frame that has come and that nobody takes; it may take it (``irecv``), or raise.
+        #: Called for a frame that no receive is waiting for. It may claim the frame with ``irecv``, or raise.
         self.on_unclaimed: Callable[[int, Head], None] | None = None
 
-    # What a transport brings
+    # Implemented by transports
 
     @property
     @abstractmethod
     def peers(self) -> tuple[int, ...]:
-        """Those present now, in order of their ids."""
+        """The IDs of the connected peers, in ascending order."""
 
     @abstractmethod
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
-        """Queue a frame. PeerLost if the peer is not there."""
+        """Queue a frame. Raise PeerLost if the peer is not connected."""
 
     @abstractmethod
     def _num_queued(self, peer: int) -> int:
-        """Frames on their way to ``peer``."""
+        """Return the number of frames queued for ``peer``."""
 
     @abstractmethod
     def _progress(self, timeout_s: float) -> None:
-        """Move what can be moved, in all directions; wait for that at most ``timeout_s``."""
+        """Advance all sends and receives, waiting at most ``timeout_s`` for activity."""
 
     @abstractmethod
     def close(self, error: CommError | None = None) -> None:
-        """Say goodbye, and why, if with an error; release everything. Safe to call twice."""
+        """Send peers a goodbye, with ``error`` if given, and release all resources. Safe to call twice."""
 
     def memory(self, nbytes: int) -> memoryview:
-        """Zeros to send from, for as long as this endpoint is there: in memory that peers map, if there is such and room in it, where a frame
-        that begins with it is read (and not ``done`` before)."""
+        """Return a zeroed send buffer that stays valid as long as this endpoint.
+
+        It is in shared memory if the transport has room there. Peers then read it in place, and a send that starts with
+        it is not ``done`` until they have finished.
+        """
         return np.zeros(nbytes, np.uint8).data
 
     def reach(self, peers: Iterable[int], wait_s: float = 0.0) -> set[int]:
-        """Connect with those of them that are not there. Returns who refuses, or, where we wait, has not answered in time."""
+        """Connect to ``peers``. Return those that refuse or, if ``wait_s`` is set, do not answer within that time."""
         return set()
 
     @property
     def addresses(self) -> Mapping[int, tuple[str, int]]:
-        """Where those that are there listen, this member too, as far as it is known."""
+        """The known listening addresses of this process and its connected peers."""
         return {}
 
     def learn(self, addresses: Mapping[int, tuple[str, int]]) -> set[int]:
@@ -203,15 +210,15 @@ class Endpoint(ABC):
         return set()
 
     def pace(self, bytes_per_s: float) -> None:
-        """Send no more than this to each peer present, from now on."""
+        """Limit the sending rate to each connected peer."""
         raise Incompatible(f"a {type(self).__name__} has no sockets whose pace could be set: use --link tcp.")
 
     # Messages
 
     def isend(self, peer: int, seq: int, meta: bytes, payload: Sequence[Buffer] = ()) -> Sending:
-        """Start sending. The payload must not change until ``done``. ``meta`` comes from ``Meta.encode``.
+        """Start a send. The payload must not change until it is ``done``. ``meta`` comes from ``Meta.encode``.
 
-        What goes to a peer that is lost is never done: ``wait`` says why.
+        A send to a lost peer never completes, and ``wait`` raises the reason.
         """
         if peer in self._lost:
             return Sending(peer)
@@ -222,7 +229,7 @@ class Endpoint(ABC):
         return self._send(peer, head, views)
 
     def irecv(self, peer: int, place: Place, filled: Callable[[int], None] | None = None) -> Receiving:
-        """Expect the next frame of ``peer``. Its payload goes where ``place(head)`` says."""
+        """Start receiving the next frame from ``peer`` into the memory that ``place(head)`` returns."""
         receiving = Receiving(peer, place, filled)
         self._posted.setdefault(peer, deque()).append(receiving)
         return receiving
@@ -230,15 +237,15 @@ class Endpoint(ABC):
     def send(
         self, peer: int, seq: int, meta: Meta, payload: Sequence[Buffer] = (), deadline_s: float | None = None
     ) -> None:
-        """Send, and return when the payload's memory may be used again (not: when the peer has read it)."""
+        """Send a frame and wait until its memory may be reused. The peer may not have read it yet."""
         until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
         self.wait([self.isend(peer, seq, meta.encode(), payload)], until, doing=f"the sending of {meta}")
 
     def recv_any(self, deadline_s: float | None = None, place: Place = allocate) -> Event:
-        """The next thing that happens: a frame from any peer, a peer that joined, was lost, or is silent.
+        """Return the next event: a frame from any peer, or a peer that joined, was lost or went silent.
 
-        DeadlineExceeded if nothing does. ``place`` gives the memory for a payload (default: fresh memory); one that it
-        refuses with a CommError, as the default does what there is no memory for, ends the connection that brought it.
+        ``place`` provides the memory for a payload, and allocates it by default. If it raises CommError, as the default
+        does when out of memory, the sender is disconnected. Raises DeadlineExceeded if no event occurs in time.
         """
         until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
         self._place_any = place
@@ -260,9 +267,12 @@ class Endpoint(ABC):
         return ask_after_s(min([self.deadline_s, *self.patience.values()])) / 4
 
     def _look_for_silent(self) -> None:
-        """What has come was read before: who has no sign of life there was asked in time, and did not answer."""
+        """Ping quiet peers, and report those that have not answered in time.
+
+        Read incoming frames before calling this.
+        """
         now = time.monotonic()
-        if now < self._look_again:  # a busy server has no time to look at all peers between any two frames
+        if now < self._look_again:  # a busy server cannot afford to check every peer after every frame
             return
         self._look_again = now + self._look_every_s
         for peer in self.peers:
@@ -282,14 +292,14 @@ class Endpoint(ABC):
 
     @property
     def silent(self) -> frozenset[int]:
-        """Those told of as Silent of whom nothing has been heard since."""
+        """The peers that were reported as ``Silent`` and have sent nothing since."""
         return frozenset(p for p in self._silent if self._heard.get(p, 0.0) <= self._silent_since.get(p, 0.0))
 
     def _incarnation_of(self, peer: int) -> int:
         return 0
 
     def _is_ahead(self, peer: int) -> bool:
-        """A frame of it has come that nobody takes yet: what it sent later cannot be read."""
+        """Return True if an unclaimed frame from ``peer`` blocks the reading of its later frames."""
         return False
 
     def wait(
@@ -299,11 +309,15 @@ class Endpoint(ABC):
         watch: Collection[int] = (),
         doing: object = "an exchange",
     ) -> None:
-        """Until all are done, or ``until`` (time.monotonic) has come, or a peer that is needed is lost.
+        """Wait until all ``handles`` are done. Raise if a required peer is lost or the time runs out.
 
-        ``watch``: members that wait together with us: their death matters even if no handle waits for them, and they are
-        given signs of life. If the deadline passes, the error names the one that gave none, not the one that waits for it
-        too. If it raises, receives that have not begun are withdrawn.
+        On an error, receives that have not started are canceled.
+
+        Args:
+            until: The ``time.monotonic`` value at which to raise DeadlineExceeded.
+            watch: Peers in the same operation. They are sent heartbeats, and their death is an error even if no handle
+                involves them. A timeout names the peers that sent no heartbeat, not those that are also waiting.
+            doing: Description of the operation, for error messages.
         """
         handles = list(handles)
         try:
@@ -319,13 +333,16 @@ class Endpoint(ABC):
                     self._signed = now
                 self._progress(min(until, self._signed + self._sign_every_s if watch else until) - now)
         except BaseException:
-            for posted in self._posted.values():  # they must not take what comes later
+            for posted in self._posted.values():  # canceled receives must not claim later frames
                 for receiving in set(posted).intersection(handles):
                     posted.remove(receiving)
             raise
 
     def look(self, peers: Collection[int], doing: object) -> None:
-        """Take in what has come, without waiting. Raises if one of ``peers`` is gone: who only sends would not hear of it, nor make room for it."""
+        """Process incoming frames without blocking, and raise if one of ``peers`` is gone.
+
+        A process that only sends must call this. Otherwise it would neither notice a lost peer nor drain its sockets.
+        """
         heard: list[float | None] | None = None
         while heard != (now := [self._heard.get(peer) for peer in sorted(peers)]):
             heard = now
@@ -333,39 +350,42 @@ class Endpoint(ABC):
         self._raise_if_lost(peers, (), doing)
 
     def serve(self, timeout_s: float) -> None:
-        """Move what can be moved, and wait at most so long for more."""
+        """Advance all sends and receives, waiting at most ``timeout_s`` for activity."""
         if self._interruption is not None:
             raise self._interruption
         self._progress(timeout_s)
 
     def withdraw(self) -> None:
-        """Nobody waits any more for frames that have not begun to come."""
+        """Cancel all receives that have not started."""
         self._posted.clear()
 
     def take_events(self) -> list[Event]:
-        """Who has joined or was lost since the last call, for a member that never calls ``recv_any``."""
+        """Return and clear the pending join and loss events, for a process that never calls ``recv_any``."""
         events = list(self._events)
         self._events.clear()
         return events
 
     def raise_if_failed(self) -> None:
-        """PeerFailed if one that is gone has ended by a mistake of its own."""
+        """Raise PeerFailed if a lost peer exited because of its own error."""
         for lost in self._lost.values():
             if isinstance(lost.error, PeerFailed):
                 raise lost.error
 
     def interrupt(self, error: CommError) -> None:
-        """From another thread: the ``wait`` or ``recv_any`` under way, and any later one, raises it, within half a second."""
+        """Make the current ``wait`` or ``recv_any``, and every later one, raise ``error`` within half a second.
+
+        Call this from another thread.
+        """
         self._interruption = error
 
     @property
     def _sign_every_s(self) -> float:
-        """Four signs in the time after which a peer counts as silent: some may be late on a busy machine."""
+        """The heartbeat interval. A peer is silent only after four intervals, because a busy machine delays some."""
         return min(0.5, self.deadline_s / 8)
 
     def _give_sign(self, watch: Collection[int]) -> None:
         for peer in set(watch).intersection(self.peers):
-            if not self._num_queued(peer):  # or it is on its way, or stuck: one more does not help
+            if not self._num_queued(peer):  # a heartbeat behind queued frames would add nothing
                 self._send(peer, self._control(Kind.PONG), ())
 
     def _raise_if_lost(self, needed: Collection[int], watch: Collection[int], doing: object) -> None:
@@ -376,7 +396,7 @@ class Endpoint(ABC):
 
     def _late(self, needed: Collection[int], watch: Collection[int], until: float, doing: object) -> DeadlineExceeded:
         silent = {p for p in watch if p in self.peers and self._heard.get(p, 0.0) < until - 4 * self._sign_every_s}
-        not_ahead = {p for p in silent if not self._is_ahead(p)}  # its signs wait behind a frame that we do not take
+        not_ahead = {p for p in silent if not self._is_ahead(p)}  # their heartbeats may be behind an unclaimed frame
         ranks = tuple(sorted(not_ahead or silent or needed))
         if watch and not silent:
             return late_error(ranks, self.deadline_s, f"the end of {doing}", "there, but too slow to end")
@@ -392,7 +412,7 @@ class Endpoint(ABC):
                 )
             self._progress(left)
 
-    # For transports
+    # Helpers for transports
 
     def _control(self, kind: Kind, meta: bytes = b"") -> Head:
         return Head(kind, self.member, self.incarnation, 0, meta, 0)
@@ -400,12 +420,12 @@ class Endpoint(ABC):
     def _goodbye(self, error: CommError | None) -> Head:
         if error is None:
             return self._control(Kind.GOODBYE)
-        short = type(error)(error.message[:10_000], error.ranks)  # a message may hold another member's traceback
+        short = type(error)(error.message[:10_000], error.ranks)  # the message may contain a long traceback
         text = msgspec.json.encode(to_wire(short)).decode()
         return self._control(Kind.GOODBYE, Meta("goodbye", tag=text).encode())
 
     def _taker(self, peer: int, head: Head) -> Receiving | None:
-        """Who takes this data frame; it has said where the payload goes. None: nobody wants it yet."""
+        """Start and return the receive that claims this data frame, or return None if there is none yet."""
         if not self._posted.get(peer) and self._place_any is None and self.on_unclaimed is not None:
             self.on_unclaimed(peer, head)
         if posted := self._posted.get(peer):
@@ -418,7 +438,7 @@ class Endpoint(ABC):
         return receiving
 
     def _answer(self, peer: int, head: Head) -> None:
-        """A sign of life was asked for, or came."""
+        """Handle a PING or PONG frame. A PING is answered with a heartbeat."""
         if head.kind is Kind.PING and self._num_queued(peer) < MAX_QUEUED:
             self._send(peer, self._control(Kind.PONG), ())
 
@@ -436,7 +456,10 @@ class Endpoint(ABC):
 
 
 def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> None:
-    """First for one that said why it ended, then for those that died, last for those that left while they are ``needed``."""
+    """Raise for the most informative loss in ``gone``, if any.
+
+    A reported error takes priority, then a peer that died, then a ``needed`` peer that left cleanly.
+    """
     for lost in gone:
         if lost.error is not None:
             raise lost.error
@@ -448,7 +471,7 @@ def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> N
 
 
 def ask_after_s(patience_s: float) -> float:
-    """The silence after which a peer is asked for a sign of life; and how long its answer may take."""
+    """Return how long a peer may be quiet before it is pinged, which is also the time allowed for its reply."""
     return min(1.0, patience_s / 4)
 
 
@@ -464,5 +487,5 @@ def error_in(goodbye: Head) -> CommError | None:
 
 
 def ranks_are(ranks: Sequence[int]) -> str:
-    """ "rank 2 is", "ranks 1, 3 are"."""
+    """Return a phrase such as "rank 2 is" or "ranks 1, 3 are"."""
     return f"{name_ranks(ranks)} {'is' if len(ranks) == 1 else 'are'}"

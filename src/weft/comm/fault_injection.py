@@ -1,6 +1,7 @@
-"""Faults as plain data, and a Link that injects them: ``FaultyLink(link, [kill(rank=2, step=5)], step=lambda: step)``.
+"""Fault descriptions, and wrappers that inject them into a link or an endpoint.
 
-Patterns never know of them. Those of a member's own work are injected by ``weft.resilience.task_faults``. A launcher hands them to its workers.
+The launcher passes faults to its workers as plain data, and patterns are unaware of them. Faults in compute and data
+loading are injected by ``weft.resilience.task_faults``.
 """
 
 from __future__ import annotations
@@ -29,7 +30,23 @@ STRIKES_LINK = ("kill", "freeze", "delay", "drop", "corrupt", "raise_error", "sk
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to ``rank`` at its first exchange in ``step`` or after it (None: at every exchange, or all the time)."""
+    """A fault to inject into one rank. Create one with a helper such as ``kill`` or ``delay``.
+
+    Args:
+        kind: Name of the fault, which is also the name of its helper.
+        rank: Rank to affect.
+        step: A communication fault triggers once, at the first exchange in or after this step. "slow" and
+            "slow_loading" apply to this step only. None applies the fault throughout the run.
+        seconds: Added time, for "delay" and "slow_loading".
+        factor: Slowdown factor, for "slow".
+        bytes_per_s: Rate limit, for "throttle".
+
+    Raises:
+        ConfigError: If ``kind`` is unknown or a value is out of range.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[Fault("kill", rank=2, step=5)])
+    """
 
     kind: FaultKind
     rank: int
@@ -59,58 +76,165 @@ class Fault:
 
 
 def kill(rank: int, step: int) -> Fault:
-    """The process ends as by SIGKILL: no clean-up, no goodbye."""
+    """Return a fault that kills a process with SIGKILL, so that it cannot clean up or notify its peers.
+
+    Args:
+        rank: Rank to kill.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[kill(rank=2, step=5)])
+    """
     return Fault("kill", rank, step)
 
 
 def freeze(rank: int, step: int) -> Fault:
-    """The process stops as by SIGSTOP: it is there, and silent."""
+    """Return a fault that stops a process with SIGSTOP, so that it stays connected but stops responding.
+
+    Args:
+        rank: Rank to stop.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[freeze(rank=2, step=5)])
+    """
     return Fault("freeze", rank, step)
 
 
 def delay(rank: int, seconds: float, step: int | None = None) -> Fault:
-    """What the rank sends in an exchange leaves ``seconds`` late, as over a link of that latency."""
+    """Return a fault that delays a rank's sends, to simulate network latency.
+
+    Args:
+        rank: Rank to delay.
+        seconds: Delay per exchange.
+        step: Delay only the first exchange in or after this step. None delays every exchange.
+
+    Raises:
+        ConfigError: If ``seconds`` is negative or not finite.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, faults=[delay(rank=1, seconds=0.01)])
+    """
     return Fault("delay", rank, step, seconds)
 
 
 def drop(rank: int, step: int) -> Fault:
-    """The rank's link breaks: PeerLost there, and a peer that is gone for the others."""
+    """Return a fault that breaks a rank's link. The rank raises PeerLost, and the others see it as gone.
+
+    Args:
+        rank: Rank to disconnect.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[drop(rank=2, step=5)])
+    """
     return Fault("drop", rank, step)
 
 
 def corrupt(rank: int, step: int) -> Fault:
-    """One byte of what the rank gives is flipped (the middle one of its first tensor that has any)."""
+    """Return a fault that inverts the middle byte of the first non-empty tensor in an exchange.
+
+    Args:
+        rank: Rank whose data is corrupted.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[corrupt(rank=2, step=5)])
+    """
     return Fault("corrupt", rank, step)
 
 
 def raise_error(rank: int, step: int) -> Fault:
-    """The rank's own code raises a RuntimeError."""
+    """Return a fault that raises a RuntimeError, to simulate a bug in a rank's code.
+
+    Args:
+        rank: Rank that raises.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[raise_error(rank=2, step=5)])
+    """
     return Fault("raise_error", rank, step)
 
 
 def skip(rank: int, step: int) -> Fault:
-    """The rank leaves out one exchange and goes on, as code does that only some ranks run."""
+    """Return a fault that skips one collective, to simulate code that runs on only some ranks.
+
+    Args:
+        rank: Rank that skips the collective.
+        step: The fault triggers at the rank's first exchange in or after this step.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=4, faults=[skip(rank=2, step=5)])
+    """
     return Fault("skip", rank, step)
 
 
 def throttle(rank: int, bytes_per_s: int) -> Fault:
-    """The rank's sockets send no more than this to each peer, paced by the kernel (transport tcp)."""
+    """Return a fault that limits a rank's sending rate with kernel pacing. It requires the tcp link.
+
+    Args:
+        rank: Rank to throttle.
+        bytes_per_s: Maximum rate to each peer.
+
+    Raises:
+        ConfigError: If ``bytes_per_s`` is not between 1 and 2**31 - 1.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, link="tcp", faults=[throttle(rank=1, bytes_per_s=1_000_000)])
+    """
     return Fault("throttle", rank, bytes_per_s=bytes_per_s)
 
 
 def slow(rank: int, factor: float, step: int | None = None) -> Fault:
-    """The rank's compute takes ``factor`` times as long: it sleeps after it, in proportion to what it took."""
+    """Return a fault that slows a rank's compute by sleeping in proportion to the time it took.
+
+    Args:
+        rank: Rank to slow down.
+        factor: How many times longer the compute takes.
+        step: Slow down only this step. None slows down every step.
+
+    Raises:
+        ConfigError: If ``factor`` is below 1 or not finite.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, faults=[slow(rank=1, factor=3)])
+    """
     return Fault("slow", rank, step, factor=factor)
 
 
 def slow_loading(rank: int, seconds: float, step: int | None = None) -> Fault:
-    """Each batch takes the rank ``seconds`` longer to load."""
+    """Return a fault that slows a rank's data loading.
+
+    Args:
+        rank: Rank to slow down.
+        seconds: Time added to the loading of each batch.
+        step: Slow down only this step. None slows down every step.
+
+    Raises:
+        ConfigError: If ``seconds`` is negative or not finite.
+
+    Example:
+        >>> weft.run("digits-mlp", workers=2, faults=[slow_loading(rank=1, seconds=0.05)])
+    """
     return Fault("slow_loading", rank, step, seconds)
 
 
 class FaultyLink(WrappedLink):
-    """``link``, but for the faults of its ``rank`` (in the world, where that is not its rank in this group). ``step`` tells where
-    the rank stands. Each fault with a step strikes once."""
+    """A link wrapper that injects faults into exchanges. Each fault that has a step triggers once.
+
+    Args:
+        link: Link to wrap.
+        faults: Faults to inject. Those of other ranks are ignored.
+        step: Function that returns the current step.
+        rank: Global rank of this process, if it differs from its rank in ``link``.
+
+    Raises:
+        Incompatible: If a throttle fault applies and ``link`` has no sockets.
+
+    Example:
+        >>> link = FaultyLink(link, [kill(rank=2, step=5)], step=lambda: step)
+    """
 
     def __init__(self, link: Link, faults: Sequence[Fault], step: Callable[[], int], rank: int | None = None) -> None:
         who = link.rank if rank is None else rank
@@ -122,7 +246,7 @@ class FaultyLink(WrappedLink):
                 link.pace(fault.bytes_per_s)
 
     def _strike(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """False: the exchange is left out."""
+        """Trigger the faults that are due. Return False if the exchange should be skipped."""
         due = [fault for fault in self._faults if fault.step is None or fault.step <= self._step()]
         self._faults = [fault for fault in self._faults if fault.step is None or fault not in due]
         for fault in due:
@@ -132,7 +256,7 @@ class FaultyLink(WrappedLink):
                 os.kill(os.getpid(), signal.SIGSTOP)
             elif fault.kind == "delay":
                 time.sleep(fault.seconds)
-                self.traffic.wait_s += fault.seconds  # the others wait as long: it is the link's time, not the rank's
+                self.traffic.wait_s += fault.seconds  # counted as network time, because the other ranks wait too
             elif fault.kind == "drop":
                 self._link.close()
                 raise PeerLost(f"the link of rank {self.rank} broke, as {fault} asks", (self.rank,))
@@ -193,7 +317,7 @@ STRIKES_ENDPOINT = ("kill", "freeze", "delay", "drop", "raise_error", "throttle"
 
 
 def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int]) -> None:
-    """Commit those of ``faults`` that concern this endpoint's member, from now on: each at a frame that it sends in its step or after it."""
+    """Patch ``endpoint`` to inject its process's faults, each at the first frame sent in or after the fault's step."""
     own = [fault for fault in faults if fault.rank == endpoint.member]
     for fault in own:
         if fault.kind == "throttle":

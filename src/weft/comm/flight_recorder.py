@@ -1,7 +1,7 @@
-"""What each member called last, in memory that others can read when the member can no longer speak.
+"""A record of each process's latest communication call, which stays readable if the process hangs or dies.
 
-A frozen or killed process answers no question, and what it did last is what one wants to know. So each member writes the
-call it begins, and that it ended, to a page that it shares with its supervisor. Costs 3 us a call.
+Each process writes the start and end of every call to a page that it shares with its supervisor. This costs 3 us per
+call.
 """
 
 from __future__ import annotations
@@ -17,9 +17,13 @@ MAX_WHAT = 600
 
 
 class LastCall(msgspec.Struct, frozen=True, array_like=True):
-    """The newest call of a member, over all its groups. Times by time.monotonic of its host; ``ended``: 0 while it lasts.
+    """A process's most recent call on any of its links.
 
-    ``step``: the update that the member was at work on. ``number``: of its calls in ``group``.
+    Attributes:
+        step: Training step in progress.
+        number: Sequence number of the call within ``group``.
+        began: Start time, from ``time.monotonic`` on the process's host.
+        ended: End time, or 0 while the call is running.
     """
 
     step: int
@@ -35,7 +39,7 @@ _decode = msgspec.msgpack.Decoder(LastCall).decode
 
 
 class Board:
-    """A page for each member, made before the members are forked (or shared by threads)."""
+    """Shared memory with one page per process. Create it before forking."""
 
     def __init__(self, members: Sequence[int]) -> None:
         self.members = tuple(members)
@@ -48,7 +52,7 @@ class Board:
         self._memory[start : start + 2 + len(data)] = len(data).to_bytes(2, "little") + data
 
     def read(self, member: int) -> LastCall | None:
-        """None if it has not called anything, or was stopped in the middle of these few bytes."""
+        """Return the process's last call, or None if it made none or was stopped while writing the record."""
         start = PAGE * self.members.index(member)
         length = int.from_bytes(self._memory[start : start + 2], "little")
         try:
@@ -60,9 +64,9 @@ class Board:
 def recorder(
     group: str, write: Callable[[LastCall], None], step: Callable[[], int]
 ) -> Callable[[int, object | None], None]:
-    """For ``Traffic.on_call`` of the link of this group."""
+    """Return a ``Traffic.on_call`` callback that records the calls of ``group`` with ``write``."""
     now = LastCall(0, group, 0, "", 0.0)
-    texts: dict[object, str] = {}  # to name a call takes longer than to write it down, and there are few
+    texts: dict[object, str] = {}  # cached, because formatting a call takes longer than recording it
 
     def on_call(number: int, what: object | None) -> None:
         nonlocal now

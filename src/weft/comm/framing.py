@@ -1,7 +1,7 @@
-"""Frames on the wire: a fixed header, metadata of a known schema (msgpack), raw bytes. No pickle.
+"""The wire format: a 36-byte header, msgpack metadata with a fixed schema, and a raw payload. Pickle is never used.
 
-Lengths are checked before any memory is taken for them, so that a hostile or broken peer costs an error, not memory.
-Overhead: 36 bytes a frame and the metadata.
+Lengths are checked before memory is allocated, so a hostile or broken peer causes an error instead of exhausting
+memory.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ HEADER_BYTES = _HEADER.size
 
 
 class Kind(IntEnum):
-    HELLO = 1  # first on every connection: who I am
+    HELLO = 1  # first frame on every connection; identifies the sender
     DATA = 2
-    PING = 3  # "are you there?", answered by PONG
-    PONG = 4  # a sign of life, asked for or not
-    GOODBYE = 5  # last on every connection; its metadata may carry the error that made the sender leave
-    LENT = 6  # DATA whose payload begins in memory that both map: its metadata begins with where
-    RETURN = 7  # what was lent is not read any more
+    PING = 3  # requests a PONG
+    PONG = 4  # a heartbeat, requested or not
+    GOODBYE = 5  # last frame on every connection; may carry the error that made the sender leave
+    LENT = 6  # DATA whose payload starts in shared memory; the metadata starts with its location
+    RETURN = 7  # the receiver has finished reading a LENT payload
 
 
 class Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a frame is about. ``tag`` is free text of the caller; ``shapes`` and ``dtypes`` describe the payload."""
+    """A frame's metadata. ``shapes`` and ``dtypes`` describe the payload, and ``tag`` is free text from the caller."""
 
     op: str = ""
     shapes: tuple[tuple[int, ...], ...] = ()
@@ -70,8 +70,11 @@ def decode_meta(data: bytes) -> Meta:
 
 
 class Head(NamedTuple):
-    """A frame but for its payload. ``meta`` is left encoded: equal calls have equal bytes. ``lent``: the payload's beginning, where the
-    sender has it; who places this very view as the first reads it there, and gives it back by letting go of all that was made of it."""
+    """A frame without its payload. ``meta`` stays encoded, so that calls can be compared as bytes.
+
+    ``lent`` is the start of the payload in the sender's shared memory, if any. A receiver that uses this view as its
+    first destination reads it without a copy. The loan ends when all references to the view are dropped.
+    """
 
     kind: Kind
     sender: int
@@ -92,7 +95,7 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
-    """(head without metadata, length of the metadata)."""
+    """Return the ``Head``, still without its metadata, and the length of the metadata."""
     magic, version, kind, sender, incarnation, meta_bytes, seq, payload_bytes = _HEADER.unpack(data)
     if magic != MAGIC:
         raise CommError(f"not a Weft frame: it begins with {bytes(magic)!r}, not {MAGIC!r}")
@@ -108,12 +111,10 @@ def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
 
 
 class Reader:
-    """Turns a stream of bytes into frames. It says where the next bytes go, so that payloads land in place.
+    """An incremental frame parser that provides the buffer for the next read, so that payloads need no copy.
 
-    while (space := reader.space()) is not None:      # None: a head is complete, where shall the payload go?
-        reader.advance(sock.recv_into(space))
-    reader.place(views, filled)                       # filled(i) is called when views[i] is full
-    ... until reader.complete; then reader.reset()
+    Read into ``space()`` and call ``advance`` with the number of bytes read. When ``space()`` returns None, ``head`` is
+    complete, and ``place`` must supply the payload's destination. Continue until ``complete``, then call ``reset``.
     """
 
     def __init__(self) -> None:
@@ -121,7 +122,7 @@ class Reader:
         self.reset()
 
     def reset(self) -> None:
-        """Be ready for the next frame."""
+        """Prepare for the next frame."""
         self.head: Head | None = None
         self.placed = False
         self.complete = False
@@ -161,7 +162,10 @@ class Reader:
         self._space = None
 
     def place(self, views: Sequence[memoryview], filled: Callable[[int], None] | None = None) -> None:
-        """Memory for the payload. The same memory may come several times: ``filled`` empties it in between."""
+        """Set the payload's destination.
+
+        ``filled(i)`` is called once ``views[i]`` is full, so views may share memory.
+        """
         assert self.head is not None
         assert sum(len(v) for v in views) == self.head.payload_bytes
         self._views, self._filled, self.placed = views, filled, True

@@ -1,11 +1,10 @@
-"""A Link of two Links: ranks of one host meet in its shared memory, one leader of each host meets the others over TCP.
+"""A two-level link that uses shared memory within each host and TCP between one leader per host.
 
-An all-reduce of n bytes over h hosts: reduced in each host, then between the leaders, then handed out in each host. Each
-host sends 2(h-1)/h n over the network, however many ranks it has. All of a host get their leader's bytes, and leaders hold
-the same bits, so all ranks do.
+An all-reduce reduces within each host, then across the leaders, and then broadcasts within each host. For n bytes and h
+hosts, each host sends 2(h-1)/h n bytes over the network, however many ranks it has. All ranks get the same bits.
 
-An error of either part is raised on all ranks. Three deadlines, one after the other, see to it that the culprit is
-named, and not who waits for it: first the ranks of a host give up, then leaders, then those who wait for their leader.
+An error at either level is raised on all ranks. The three phases have staggered timeouts, so that an error names the
+rank at fault and not a rank that is waiting for it.
 """
 
 from __future__ import annotations
@@ -28,8 +27,13 @@ if TYPE_CHECKING:
 
 
 class HierarchicalLink(Link):
-    """``hosts``: the ranks of each host; its first leads. ``inner`` joins ``rank``'s host, in that order; ``outer`` the
-    leaders, in the order of hosts (None: not a leader, or there is one host). Both speak of ranks of the whole in errors."""
+    """A link composed of an intra-host link and an inter-host link. Both report errors with global ranks.
+
+    Args:
+        inner: Link among the ranks of this host, in the order given by ``hosts``.
+        outer: Link among the leaders, in host order. None if this rank is not a leader or there is only one host.
+        hosts: Ranks of each host. The first is its leader.
+    """
 
     transport = HIERARCHICAL
 
@@ -47,7 +51,7 @@ class HierarchicalLink(Link):
         self._inner, self._outer = inner, outer
         self._parts = [inner] if outer is None else [outer, inner]
         self.traffic = Traffic()
-        for part in self._parts:  # they never work at the same time
+        for part in self._parts:  # safe, because the two links are never active at the same time
             part.traffic = self.traffic
         self._grace_s = min(1.0, deadline_s / 4)
         self._until = 0.0
@@ -88,7 +92,7 @@ class HierarchicalLink(Link):
                 self._inner.barrier()
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """The parts of a host travel together: first how long each is, then all of them one after the other."""
+        """Gather within each host, then exchange the lengths and the concatenated tensors between leaders."""
         import torch
 
         rows = tensor.detach() if tensor.dim() else tensor.detach().reshape(1)
@@ -158,7 +162,7 @@ class HierarchicalLink(Link):
             raise
 
     def _leaders(self) -> Link | None:
-        """For the second phase, if this rank takes part in it."""
+        """Return the leaders' link with its timeout set for the second phase, or None if this rank is not in it."""
         if self._outer is not None:
             self._outer.deadline_s = self._left(1)
         return self._outer
@@ -187,9 +191,9 @@ def join_hosts(
     collective: str = AUTO,
     speed: LinkSpeed | None = None,
 ) -> HierarchicalLink:
-    """Meet the others by a torch store that all reach. ``address``: where this host listens; whoever reaches it may join.
+    """Rendezvous through ``store`` and return the link. Raise DeadlineExceeded if a rank does not arrive.
 
-    ``members``: what errors call the ranks. Returns when all are there; DeadlineExceeded if somebody does not come.
+    This host listens on ``address`` without authentication. ``members`` are the process IDs used in error messages.
     """
     names = tuple(members) or tuple(range(sum(map(len, hosts))))
     here = next(ranks for ranks in hosts if rank in ranks)
@@ -205,7 +209,7 @@ def join_hosts(
 def meet_in_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
-    """The leader makes a memory file, which has no name; the others open it by the leader's process."""
+    """Create the link within a host. The leader creates a memfd, which the others open through /proc."""
     from weft.comm.shm import Region, ShmLink
 
     key = f"memory/{here[0]}"
@@ -219,7 +223,7 @@ def meet_in_memory(
         region = Region.create(len(here), nbytes, fd, crowded == "1")
     try:
         link = ShmLink(region, here.index(rank), deadline_s, members=[names[r] for r in here])
-        link.barrier()  # all have opened it
+        link.barrier()  # keep the descriptor open until every rank has opened the file
     finally:
         os.close(fd)
     return link
@@ -236,12 +240,12 @@ def join_by_store(
     collective: str = AUTO,
     speed: LinkSpeed | None = None,
 ) -> RingLink:
-    """A link over TCP between ``ranks``, one of which is ``rank``; the rest as in ``join_hosts``."""
+    """Return a TCP link among ``ranks``, which include ``rank``. See ``join_hosts`` for the other arguments."""
     from weft.comm.collectives import RingLink
     from weft.comm.tcp import TcpEndpoint, listen
 
     names = members or range(max(ranks) + 1)
-    listener = listen(address, insecure=True)  # the session has asked whether that may be
+    listener = listen(address, insecure=True)  # the session has already checked --insecure
     store.set(f"leader/{rank}", f"{address} {listener.getsockname()[1]}")
     addresses: dict[int, Any] = {}
     try:

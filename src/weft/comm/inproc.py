@@ -1,4 +1,4 @@
-"""Endpoints of threads in one process, for notebooks, tests and debugging. A payload is copied twice."""
+"""Endpoints for threads of one process, for notebooks, tests and debugging. Each payload is copied twice."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Baton(Protocol):
-    """Held by the one thread that computes: let go before waiting, taken again before going on."""
+    """A lock held by the one thread that is computing. A thread releases it while it waits."""
 
     def acquire(self, *, timeout: float = -1) -> bool: ...
 
@@ -29,7 +29,7 @@ class Baton(Protocol):
 def inproc_endpoints(
     num_members: int, *, baton: Baton | None = None, deadline_s: float = DEADLINE_S
 ) -> list[InprocEndpoint]:
-    """Endpoints 0 to num_members-1, all connected. Each is for one thread, which holds ``baton`` when it computes."""
+    """Return ``num_members`` fully connected endpoints, one per thread. A thread holds ``baton`` while it computes."""
     members = [InprocEndpoint(k, baton, deadline_s) for k in range(num_members)]
     for endpoint in members:
         endpoint._connect(members)
@@ -37,14 +37,14 @@ def inproc_endpoints(
 
 
 class InprocEndpoint(Endpoint):
-    """Made by ``inproc_endpoints``."""
+    """An endpoint that delivers frames through in-memory queues. Create it with ``inproc_endpoints``."""
 
     def __init__(self, member: int, baton: Baton | None, deadline_s: float) -> None:
         super().__init__(member, deadline_s=deadline_s)
         self._baton = baton
         self._news = threading.Condition()
         self._has_news = False
-        self._senders: set[int] = set()  # whose inbox may hold a frame: of hundreds of peers few do
+        self._senders: set[int] = set()  # peers whose inbox may be non-empty, to avoid scanning hundreds
         self._closed = False
         self._others: dict[int, InprocEndpoint] = {}
         self._inbox: dict[int, deque[tuple[Head, bytes]]] = {}
@@ -73,14 +73,14 @@ class InprocEndpoint(Endpoint):
         return sending
 
     def _put(self, head: Head, payload: bytes) -> None:
-        """Called by the sender's thread."""
+        """Add a frame to this endpoint's inbox. This runs in the sender's thread."""
         with self._news:
             self._inbox[head.sender].append((head, payload))
             self._senders.add(head.sender)
             self._wake()
 
     def _give_sign(self, watch: Collection[int]) -> None:
-        """Without a frame, which would wake each of them."""
+        """Record a heartbeat directly, because sending a frame would wake every peer."""
         now = time.monotonic()
         for peer in self._others.keys() & watch:
             self._others[peer]._heard[self.member] = now
@@ -110,7 +110,7 @@ class InprocEndpoint(Endpoint):
         try:
             yield
         finally:
-            if not self._baton.acquire(timeout=self.deadline_s * (1 + len(self._others))):  # they compute one by one
+            if not self._baton.acquire(timeout=self.deadline_s * (1 + len(self._others))):  # the threads take turns
                 holder = getattr(self._baton, "holder", None)
                 who = "another member" if holder is None else f"member {holder}"
                 raise DeadlineExceeded(
@@ -120,7 +120,7 @@ class InprocEndpoint(Endpoint):
                 )
 
     def _deliver(self, peer: int) -> bool:
-        """One frame of ``peer`` to whoever takes it; a frame that nobody takes stays where it is."""
+        """Deliver the next frame from ``peer``. Return False, leaving it queued, if no receive claims it."""
         inbox = self._inbox[peer]
         head, payload = inbox[0]
         if head.kind is not Kind.DATA:
@@ -135,7 +135,7 @@ class InprocEndpoint(Endpoint):
         try:
             receiving = self._taker(peer, head)
         except CommError as refusal:
-            if by_name or self._place_any is None:  # the error of the call under way
+            if by_name or self._place_any is None:  # the error belongs to the current call
                 raise
             inbox.clear()
             self._others[peer]._put(self._goodbye(refusal), b"")
@@ -146,7 +146,7 @@ class InprocEndpoint(Endpoint):
         inbox.popleft()
         self._heard[peer] = time.monotonic()
         if len(inbox) >= MAX_QUEUED - 1:
-            self._others[peer]._wake()  # it may wait for room
+            self._others[peer]._wake()  # the sender may be waiting for queue space
         at = 0
         for index, view in enumerate(receiving.views):
             view[:] = payload[at : at + len(view)]

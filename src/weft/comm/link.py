@@ -1,8 +1,9 @@
-"""A Link joins a fixed list of members: rank, world, and collectives. Transports override what they do better.
+"""The ``Link`` interface, which provides collectives among a fixed group of ranks.
 
-Every collective is called by all ranks in the same order. A call that differs between ranks in operation, shapes or
-dtypes raises ``Mismatch`` naming the ranks; one that does not end within ``deadline_s`` raises ``DeadlineExceeded``
-naming who is missing; a member that is gone raises ``PeerLost``. Results are bit-identical on every rank.
+All ranks must call the same collectives in the same order, and they get bit-identical results. A call raises
+``Mismatch`` if ranks disagree on the operation, shapes or dtypes, ``DeadlineExceeded`` if it takes longer than
+``deadline_s``, and ``PeerLost`` if a rank is gone. Each error names the ranks at fault. Transports override the default
+implementations where they can be faster.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ if TYPE_CHECKING:
 
 Op = Literal["sum", "max"]
 DEADLINE_S = 60.0
-PIECE_BYTES = 8 << 20  # of a large exchange that is done piece by piece: what it may take beside its tensors
-WORLD = "world"  # the name of the group of all members
+PIECE_BYTES = 8 << 20  # temporary memory allowed for a large exchange that is split into chunks
+WORLD = "world"  # name of the group of all processes
 
 
 def name_ranks(ranks: Sequence[int]) -> str:
-    """ "rank 2", "ranks 1, 3"."""
+    """Return a phrase such as "rank 2" or "ranks 1, 3"."""
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
 
 
 def late_error(
     ranks: Sequence[int], deadline_s: float, doing: object, why: str = "stopped, stuck, or much slower than the others"
 ) -> DeadlineExceeded:
-    """What every transport says of ``ranks`` that keep the others waiting."""
+    """Return the timeout error that all transports raise for ``ranks`` that keep the others waiting."""
     return DeadlineExceeded(
         f"{name_ranks(ranks)} did not come within {deadline_s:g} s to {doing}: {why}. See what it does, or allow a longer deadline",
         tuple(ranks),
@@ -42,24 +43,24 @@ def late_error(
 
 @dataclass
 class Traffic:
-    """What this member has moved and waited for since the start."""
+    """Cumulative communication statistics of this process."""
 
     bytes_sent: int = 0
     messages: int = 0
-    busy_s: float = 0.0  # inside exchanges, waiting left out
-    wait_s: float = 0.0  # until the others had come
-    on_wait: Callable[[float, float], None] | None = None  # hears when each wait began and ended
-    #: Hears the number of each call and what it is (its str) as it begins, and (number, None) when it has ended well.
+    busy_s: float = 0.0  # time in exchanges, excluding waiting
+    wait_s: float = 0.0  # time waiting for other ranks
+    on_wait: Callable[[float, float], None] | None = None  # called with the start and end of each wait
+    #: Called with (number, description) when a call begins, and with (number, None) when it succeeds.
     on_call: Callable[[int, object | None], None] | None = None
 
     def waited(self, begin: float, end: float) -> None:
-        """A transport waited for others; times by time.monotonic or time.perf_counter."""
+        """Record a wait for other ranks. The times come from ``time.monotonic`` or ``time.perf_counter``."""
         self.wait_s += end - begin
         if self.on_wait is not None:
             self.on_wait(begin, end)
 
     def call(self, number: int, what: object | None) -> None:
-        """A transport begins a call, or (None) has ended it. ``what`` is hashable."""
+        """Record the start of a call with the hashable description ``what``, or its end if ``what`` is None."""
         if self.on_call is not None:
             self.on_call(number, what)
 
@@ -67,7 +68,7 @@ class Traffic:
 class Posted(NamedTuple):
     """A message from ``Link.post``."""
 
-    sender: int  # its rank
+    sender: int  # the sender's rank
     tag: str
     tensors: list[torch.Tensor]
 
@@ -77,42 +78,47 @@ class Link(ABC):
     world: int
     deadline_s: float
     traffic: Traffic
-    transport: str  # the name that --link knows
-    purpose: str = (
-        ""  # of a link that is part of another: what its calls are for; ranks must agree in it, errors name it
-    )
+    transport: str  # the value of --link
+    purpose: str = ""  # the enclosing operation of a sub-link
 
     @property
     def error(self) -> CommError | None:
-        """By which it broke, where the transport keeps that."""
+        """The error that broke this link, if the transport records it."""
         return None
 
     def allocate(self, numel: int, dtype: torch.dtype) -> torch.Tensor:
-        """A zeroed flat buffer in which this transport reduces fastest. All ranks allocate the same, in the same order."""
+        """Return a zeroed flat buffer in the memory that this transport reduces fastest.
+
+        All ranks must make the same allocations in the same order.
+        """
         import torch
 
         return torch.zeros(numel, dtype=dtype)
 
     def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
-        """A buffer from ``allocate`` as each rank holds it, in rank order; none where ranks cannot see each other's memory.
+        """Return every rank's copy of a buffer from ``allocate``, in rank order, or [] if memory is not shared.
 
-        What a rank writes there is seen by those that come to a later call with it. Who reads while another writes, or
-        writes where another does, gets anything: so that it cannot happen is up to the caller.
+        A write is visible to other ranks after the next collective. The caller must prevent data races.
         """
         return []
 
     @abstractmethod
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
-        """Combine each buffer over all ranks, in place. One call, one exchange, however many buffers and dtypes."""
+        """Reduce each buffer over all ranks, in place. Buffers of any number and dtype share a single exchange."""
 
     @abstractmethod
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Every rank's tensor, in rank order. Lengths in dim 0 may differ (also 0); other dims and dtype may not."""
+        """Return every rank's tensor, in rank order. Only the length in dim 0, which may be 0, can differ."""
 
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """Each buffer becomes the sum of those of some ranks, in place: ``takes`` says of whose, and how much of each; ``gives``, who takes of this rank's.
+        """Replace each buffer with a weighted sum of some ranks' buffers.
 
-        All ranks call it together, each with neighbours of its own. Who takes the same of the same ranks gets the same bits.
+        All ranks call this together, each with its own neighbors. Ranks with equal ``takes`` get the same bits.
+
+        Args:
+            buffers: Tensors to update in place.
+            takes: Weight of each rank in this rank's sum.
+            gives: Ranks whose sums include this rank's buffers.
         """
         import torch
 
@@ -124,48 +130,63 @@ class Link(ABC):
             buffer.detach().copy_(total.view(buffer.shape))
 
     def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        """The tensors that the ranks in ``takes`` give, alike in shape, by rank; ``gives``: who takes this rank's. All ranks call it together."""
+        """Return the tensors of the ranks in ``takes``, keyed by rank.
+
+        All ranks call this together with tensors of the same shape. ``gives`` lists the ranks that receive this one's.
+        """
         every = self.all_gather(tensor.detach().reshape(1, -1))
         return {rank: every[rank].view(tensor.shape) for rank in sorted(takes)}
 
     @abstractmethod
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        """Every rank's buffers become those of ``root``, in place."""
+        """Overwrite every rank's buffers with those of ``root``."""
 
     def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
-        """Row r of ``whole`` (world, n) becomes rank r's ``mine`` (n,), which may lie in ``whole`` as its row. Both contiguous."""
+        """Copy each rank's ``mine`` (n,) into that rank's row of ``whole`` (world, n).
+
+        Both must be contiguous. ``mine`` may be a view of this rank's row.
+        """
         for part in self._pieces(mine):
             for row, piece in zip(
                 whole, self.all_gather(mine[part][None]), strict=True
-            ):  # only in dim 0 might they differ
+            ):  # the added dim makes all_gather check the lengths
                 row[part].copy_(piece[0])
 
     def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """``mine`` (n,) becomes the sum over ranks of this rank's row of their ``given`` (world, n), which stays. Both contiguous."""
+        """Sum ``given`` (world, n) over all ranks, and write this rank's row of the sum to ``mine`` (n,).
+
+        Both must be contiguous. ``given`` is not modified.
+        """
         for part in self._pieces(mine):
             held = given[:, part].clone()
             self.all_reduce([held])
             mine[part].copy_(held[self.rank])
 
     def send(self, tensor: torch.Tensor) -> None:
-        """Flat bytes to the other of a link of two, whose call is ``receive``. Done when their memory may be used again."""
+        """Send flat bytes to the other rank of a two-rank link. Return when the tensor's memory may be reused."""
         self._check_two()
         if self.all_gather(tensor)[1 - self.rank].numel():
             raise Mismatch("ranks disagree: both ends of a link of two send, and neither receives", (0, 1))
 
     def receive(self) -> torch.Tensor:
-        """What the other of a link of two sends, however much."""
+        """Receive flat bytes of any length from the other rank of a two-rank link."""
         import torch
 
         self._check_two()
         return self.all_gather(torch.empty(0, dtype=torch.uint8))[1 - self.rank]
 
     def post(self, rank: int, tag: str, tensors: Sequence[torch.Tensor] = ()) -> None:
-        """Send a message to one rank without waiting; the tensors must not change any more. It must be fetched before the next collective."""
+        """Send a message to one rank without waiting.
+
+        Do not modify the tensors afterward. The receiver must ``fetch`` the message before the next collective.
+        """
         raise Incompatible(f"link {self.transport!r} carries collectives alone.")
 
     def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
-        """The messages that have arrived, those of each sender in their order; if there are none, wait at most so long. Each has tensors ``like`` these, or none."""
+        """Return the posted messages that have arrived, waiting at most ``wait_s`` if there are none.
+
+        Each sender's messages stay in order. A message has either no tensors or tensors shaped as in ``like``.
+        """
         raise Incompatible(f"link {self.transport!r} carries collectives alone.")
 
     def _check_two(self) -> None:
@@ -173,9 +194,9 @@ class Link(ABC):
             raise CommError(f"only a link of two passes messages one way, and this one has {self.world} members.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
-        """Slices that split ``mine``, which has the same size on every rank, into pieces.
+        """Yield slices that split ``mine``, which has the same size on every rank, into chunks.
 
-        One piece from every rank together takes at most PIECE_BYTES.
+        One chunk from every rank together takes at most PIECE_BYTES.
         """
         step = max(1, PIECE_BYTES // (self.world * mine.element_size()))
         for start in range(0, max(1, mine.numel()), step):
@@ -188,25 +209,25 @@ class Link(ABC):
 
     @abstractmethod
     def all_reduce_bytes(self, nbytes: int) -> int:
-        """Bytes that this rank sends in an all-reduce of ``nbytes`` (for the plan; a law says that counting agrees)."""
+        """Return the bytes that this rank sends in an all-reduce of ``nbytes``. This must agree with ``traffic``."""
 
     def pace(self, bytes_per_s: float) -> None:
-        """Send no more than this to each peer from now on, to see how a slower network would do."""
+        """Limit the sending rate to each peer, to simulate a slower network."""
         raise Incompatible(f"link {self.transport!r} has no sockets whose pace could be set: use --link tcp.")
 
     def interrupt(self, error: CommError) -> None:
-        """From another thread than the link's: the call under way, if it waits, raises this within half a second, and the link is closed by it."""
+        """Make a blocked call raise ``error`` within half a second and close the link. Call from another thread."""
 
     def fail(self, error: CommError) -> None:
-        """Tell the others that we leave, and why, so that they raise it, too; the link is of no more use."""
+        """Close the link and report ``error`` to the other ranks, so that they raise it too."""
         self.close()
 
     def close(self) -> None:
-        """Release sockets and memory; safe to call twice."""
+        """Release sockets and memory. Safe to call twice."""
 
 
 class WrappedLink(Link):
-    """``link`` itself, in all but its exchanges: those a subclass passes on, with something done around them."""
+    """The base class of link wrappers. It delegates everything except the exchanges, which subclasses implement."""
 
     def __init__(self, link: Link) -> None:
         self.rank, self.world, self.deadline_s = link.rank, link.world, link.deadline_s
@@ -246,7 +267,7 @@ class WrappedLink(Link):
 
 
 def all_gather_object(link: Link, value: Any) -> list[Any]:
-    """Every rank's value (plain data), by rank."""
+    """Return every rank's JSON-serializable ``value``, in rank order."""
     import torch
 
     own = torch.frombuffer(bytearray(msgspec.json.encode(value)), dtype=torch.uint8)
@@ -254,7 +275,7 @@ def all_gather_object(link: Link, value: Any) -> list[Any]:
 
 
 class SoloLink(Link):
-    """A world of one: every collective is already done."""
+    """A link with a single rank, on which collectives need no communication."""
 
     def __init__(self) -> None:
         self.rank, self.world, self.deadline_s = 0, 1, DEADLINE_S

@@ -1,8 +1,8 @@
-"""How quick a link is: latency from small exchanges, bandwidth from the difference of two large ones.
+"""Measurement of a link's latency and bandwidth. All ranks get the same result.
 
-By the collectives themselves, so that it holds for every transport, and for two members as for all at once. A transfer grows until
-it takes long enough to be told from noise; bytes n and n/2 then take times whose difference has no latency in it, and no first
-burst either (a token bucket lets some bytes through at once, after each pause as many). All ranks come to the same numbers.
+The benchmark uses ordinary collectives, so it works for any transport and world size. Latency comes from small
+exchanges. For bandwidth, the transfer size n grows until its time stands out from noise. The time difference between n
+and n/2 bytes then cancels both the latency and the initial burst that a token bucket allows after each pause.
 """
 
 from __future__ import annotations
@@ -20,23 +20,27 @@ if TYPE_CHECKING:
 
 
 class Effort(NamedTuple):
-    """``latency_s``: for all small exchanges; ``transfer_s``: what the largest should take, unless it has ``max_bytes``."""
+    """The budget of a measurement.
+
+    ``latency_s`` is the time for the small exchanges. The large transfer grows until it takes ``transfer_s`` or reaches
+    ``max_bytes``.
+    """
 
     latency_s: float
     transfer_s: float
     max_bytes: int
 
 
-QUICK = Effort(latency_s=0.005, transfer_s=0.05, max_bytes=4 << 20)  # before a run
+QUICK = Effort(latency_s=0.005, transfer_s=0.05, max_bytes=4 << 20)  # used before a run
 THOROUGH = Effort(latency_s=0.1, transfer_s=0.25, max_bytes=32 << 20)
 FIRST_BYTES = 256 << 10
-HEAP_BYTES = THOROUGH.max_bytes + (1 << 16)  # in the transport
+HEAP_BYTES = THOROUGH.max_bytes + (1 << 16)  # shared memory that the benchmark needs
 MAX_SAMPLES = 7
 MIN_CALLS, MAX_CALLS = 10, 300
 
 
 def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
-    """To be called by all ranks of ``link``, with nothing else under way on it."""
+    """Measure the link's speed. All ranks must call this while the link is otherwise idle."""
     import torch
 
     small = torch.zeros(8, device=device)
@@ -49,14 +53,14 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
         return _agreed(link, _timed(lambda: link.all_reduce([buffer[: nbytes // 4]]), device), device)
 
     nbytes, slow = FIRST_BYTES, 0.0
-    transfer(nbytes)  # it meets fresh memory, and a congestion window that has not opened
+    transfer(nbytes)  # warms up the memory and the TCP congestion window
     while (slow := transfer(nbytes)) < effort.transfer_s and 2 * nbytes <= effort.max_bytes:
         nbytes *= 2
     samples = max(1, min(MAX_SAMPLES, round(4 * effort.transfer_s / slow)))
     pairs = [(transfer(nbytes), transfer(nbytes // 2)) for _ in range(samples)]
-    whole, half = (min(column) for column in zip(*pairs, strict=True))  # whatever disturbs one makes it longer
-    # With latency in it, this is too low. A ring has 2 (n - 1) of them, and they are at most half of the time: where the shorter transfers alone
-    # were disturbed, the difference says more than can be.
+    whole, half = (min(column) for column in zip(*pairs, strict=True))  # noise only adds time
+    # The lower bound includes latency. The upper bound removes a ring's 2 (n - 1) latencies, up to half of the time. It
+    # is needed because noise in only the shorter transfers would inflate the estimate.
     sent = link.all_reduce_bytes(nbytes)
     least, most = sent / whole, sent / max(whole / 2, whole - 2 * (link.world - 1) * alpha)
     gained = sent - link.all_reduce_bytes(nbytes // 2)
@@ -65,7 +69,7 @@ def measure(link: Link, effort: Effort, device: torch.device) -> LinkSpeed:
 
 
 def _small(link: Link, effort: Effort, call: Callable[[], object]) -> float:
-    """Median seconds; as many calls on all ranks."""
+    """Return the median duration of ``call`` in seconds. All ranks make the same number of calls."""
     import torch
 
     cpu = torch.device("cpu")
@@ -87,7 +91,7 @@ def _timed(call: Callable[[], object], device: torch.device) -> float:
 
 
 def _agreed(link: Link, seconds: float, device: torch.device) -> float:
-    """The longest of all ranks'; and all are here when the next begins."""
+    """Return the maximum of ``seconds`` over all ranks. This also synchronizes them for the next measurement."""
     import torch
 
     told = torch.tensor([seconds], dtype=torch.float64, device=device)

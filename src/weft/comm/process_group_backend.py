@@ -1,12 +1,14 @@
-"""torch's process groups on Weft's links, so that fully_shard, DTensor and pipelines move their data over whatever transport joins the
-workers, and are counted, traced, checked and given deadlines as all else is.
+"""A torch.distributed backend that runs on Weft's links.
 
-The one place that knows how a backend is made: torch calls it stable only for C++. tests/comm/test_process_group_backend.py holds it to
-what the split patterns need. Calls are done when they return, so a Work is a future that is there.
+It lets fully_shard, DTensor and pipelines use any transport, with Weft's byte counts, tracing, mismatch checks and
+timeouts. Calls are synchronous, so every Work is already complete.
+
+Torch's backend API is stable only in C++, so its use is confined to this module.
+tests/comm/test_process_group_backend.py covers what the model-parallel patterns need.
 """
 
 # mypy: disable-error-code="override"
-# (torch's stubs list two ways to call each collective; a backend is called in the first)
+# Torch's stubs list two overloads of each collective, but a backend is only called with the first.
 
 from __future__ import annotations
 
@@ -30,14 +32,14 @@ _LINKS: dict[tuple[int, ...], Link] = {}
 
 
 class LinkGroup(dist.ProcessGroup):
-    """One rank's end of a group. ``links``: of this group and of all others that this rank stands in, by their ranks in the world."""
+    """One rank's process group. ``links`` holds the links of all of its groups, keyed by their global ranks."""
 
     def __init__(self, links: Mapping[tuple[int, ...], Link], ranks: tuple[int, ...]) -> None:
         self.link, self.links = links[ranks], links
-        super().__init__(self.link.rank, self.link.world)  # type: ignore[call-arg]  # a group of Python has no store
+        super().__init__(self.link.rank, self.link.world)  # type: ignore[call-arg]  # a Python group has no store
 
     def new_group(self, ranks: Sequence[int], **_: Any) -> LinkGroup | None:
-        """As torch's default group is asked; all ranks ask for all groups."""
+        """Create a subgroup. Torch calls this on the default group, on every rank for every subgroup."""
         if self.link.rank not in ranks:
             return None
         if len(ranks) == 1:
@@ -51,7 +53,7 @@ class LinkGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> str:
-        """By which functional collectives (DTensor's) find it. torch's own asks a C++ backend, which there is none."""
+        """The name by which functional collectives find this group. Torch's implementation needs a C++ backend."""
         return str(dist.distributed_c10d._world.pg_names[self])
 
     def allreduce(self, tensors: Sequence[Tensor], opts: Any = None) -> Any:
@@ -72,7 +74,7 @@ class LinkGroup(dist.ProcessGroup):
                 torch.neg(n, out=tensor)
         elif (
             op == dist.ReduceOp.SUM or op == dist.ReduceOp.AVG
-        ):  # not `in`: a ReduceOp equals its kind, and not the reverse
+        ):  # `in` fails, because ReduceOp equality is not symmetric
             self.link.all_reduce(tensors)
             if op == dist.ReduceOp.AVG:
                 torch._foreach_div_(list(tensors), self.link.world)
@@ -100,7 +102,7 @@ class LinkGroup(dist.ProcessGroup):
             self.link.reduce_scatter(output.view(-1), rows)
             if op == dist.ReduceOp.AVG:
                 output.div_(self.link.world)
-        else:  # seldom, and never in a step
+        else:  # rare, and never part of a training step
             whole = rows.clone()
             self._reduce([whole], opts)
             output.view(-1).copy_(whole[self.link.rank])
@@ -118,7 +120,7 @@ class LinkGroup(dist.ProcessGroup):
         return done(list(tensors))
 
     def scatter(self, outputs: Sequence[Tensor], inputs: Sequence[Sequence[Tensor]], opts: Any = None) -> Any:
-        """Seldom, and never in a step: as a broadcast, of which each keeps its part."""
+        """Scatter by broadcasting all parts. This is rare and never part of a training step."""
         root, (output,) = opts.rootRank if opts is not None else 0, outputs
         numel = output.numel()
         whole = output.new_empty(self.link.world * numel)
@@ -134,7 +136,7 @@ class LinkGroup(dist.ProcessGroup):
 
 
 def done(value: Any) -> Any:
-    """A Work that has ended with ``value``."""
+    """Return a completed Work whose result is ``value``."""
     future: Future[Any] = Future()
     future.set_result(value)
     return _create_work_from_future(future)
@@ -146,9 +148,10 @@ def _make(store: Any, rank: int, world: int, timeout: Any) -> LinkGroup:
 
 @contextmanager
 def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = None) -> Iterator[None]:
-    """torch's default group, of all ranks of ``world``, for as long as this lasts; torch can then make those of ``groups``, too.
+    """Install ``world`` as torch's default process group within the block, with ``groups`` available as subgroups.
 
-    One at a time in a process, since torch keeps it in a global: within one of the same ``world`` it is that one; where there is another, CommError.
+    The default group is global to the process. Nesting with the same ``world`` reuses it, and any other existing
+    default group raises CommError.
     """
     if dist.is_initialized() and getattr(dist.group.WORLD, "link", None) is world:
         yield
@@ -160,7 +163,7 @@ def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = 
     _LINKS.update(groups or {})
     _LINKS[tuple(range(world.world))] = world
     try:
-        # nobody meets in this store: links know their members
+        # The store is unused, because the links are already connected.
         dist.init_process_group(BACKEND, store=HashStore(), rank=world.rank, world_size=world.world)
     finally:
         _LINKS.clear()

@@ -1,12 +1,12 @@
-"""Who goes on together when members are lost or come, without anybody in the middle.
+"""Decentralized rendezvous: agree on a new group after processes leave or join.
 
-Members that exchange all the time form a group, which has a number. Whoever loses one of the others, or wants to come in, calls all that it can reach together, to form
-the group of the next number; so does whoever is called. When all have called that are there, the first of them says who belongs to the new group. One that is silent is
-waited for until the deadline, and then left out; it comes in again when it calls. If one is lost meanwhile, some may have begun as a group with it already: so
-all are called anew, for the next number.
+Each group has a number. A process that loses a peer, wants to join or receives a CALL sends a CALL for the next number
+to every peer it can reach. Once all connected peers have called, the one with the lowest ID announces the new group
+with FORM. A silent peer is left out after the timeout, and rejoins when it calls. If a peer is lost during the
+rendezvous, some processes may already have formed a group with it, so the rendezvous restarts with the next number.
 
-What was sent in an earlier group is thrown away: connections keep the order of frames, so that nothing of it can come after its sender has called. Where a network was cut in
-two, each half forms a group of its own, and what each had called into the other half brings them together when it gets through.
+Frames of earlier groups are discarded. Connections preserve order, so none can arrive after its sender's CALL. In a
+network partition, each side forms its own group, and the delayed CALLs merge them once the network recovers.
 """
 
 from __future__ import annotations
@@ -29,21 +29,24 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 CALL, FORM = "calls all together", "forms a group"
-PLACE_BITS = 32  # of a frame's sequence number, for its place within the group: 0 is of one that calls or forms
-POSTED = (1 << PLACE_BITS) - 1  # the place of all frames that belong to no collective
+PLACE_BITS = 32  # low bits of a sequence number, for the position within a group; 0 marks CALL and FORM
+POSTED = (1 << PLACE_BITS) - 1  # the position of all frames that are not part of a collective
 LOOK_S = 0.05
-MEET_S = 1.0  # to hear from a member of whom another has told
+MEET_S = 1.0  # how long to wait for a process that another one has announced
 
 
 class PeerGroup(NamedTuple):
-    """``members``: who is rank 0, 1, ... in it."""
+    """A numbered group. ``members`` holds its process IDs in rank order."""
 
     number: int
     members: tuple[int, ...]
 
 
 class GroupLink(RingLink):
-    """Joins the members of a group, over an endpoint that outlives it. It breaks, with PeerLost, when a member is lost and when somebody calls all together."""
+    """The link of one group, on an endpoint that outlives it.
+
+    It raises PeerLost when a peer is lost or any process requests a new group.
+    """
 
     def __init__(self, endpoint: Endpoint, group: PeerGroup, deadline_s: float = DEADLINE_S) -> None:
         rank = group.members.index(endpoint.member)
@@ -51,7 +54,7 @@ class GroupLink(RingLink):
         self.group = group
         self._seq = group.number << PLACE_BITS
         self._posted_seq = self._seq | POSTED
-        self._fetches: Sequence[Tensor] | None = None  # while it does: what the tensors of a message are like
+        self._fetches: Sequence[Tensor] | None = None  # the ``like`` argument, while ``fetch`` runs
         self._arriving: list[tuple[Receiving, Posted]] = []
 
     def post(self, rank: int, tag: str, tensors: Sequence[Tensor] = ()) -> None:
@@ -76,7 +79,7 @@ class GroupLink(RingLink):
 
     @contextmanager
     def _exchanging(self) -> Iterator[None]:
-        """Outside of collectives: keeps the time, and the error that breaks the link."""
+        """Time an operation that is not a collective, and mark the link as broken if it fails."""
         if self._error is not None:
             raise self._error
         begin, waited = time.monotonic(), self.traffic.wait_s
@@ -96,7 +99,7 @@ class GroupLink(RingLink):
         self._error = self._error or error
 
     def close(self) -> None:
-        """The endpoint is somebody else's."""
+        """Do nothing, because this link does not own the endpoint."""
 
     def _receive(self, rank: int, place: Place, filled: Any = None) -> Receiving:
         def of_this_group(head: Head) -> Any:
@@ -110,7 +113,7 @@ class GroupLink(RingLink):
         if calls(head):
             raise self._called(peer)
         if number_of(head) != self.group.number or peer not in self.group.members:
-            self._endpoint.irecv(peer, allocate)  # of an earlier group, from one that was silent for long
+            self._endpoint.irecv(peer, allocate)  # discard a stale frame from an earlier group
         elif head.seq != self._posted_seq:
             super()._see_unclaimed(peer, head)
         elif self._fetches is not None:
@@ -121,23 +124,30 @@ class GroupLink(RingLink):
 
 
 def number_of(head: Head) -> int:
-    """The number of the group in which the frame was sent, or to which it refers."""
+    """Return the number of the group that the frame was sent in or refers to."""
     return head.seq >> PLACE_BITS
 
 
 def calls(head: Head) -> bool:
-    """It calls all together, or says who they are: else it belongs to a collective."""
+    """Return True if the frame is a rendezvous message (CALL or FORM)."""
     return not head.seq & ((1 << PLACE_BITS) - 1)
 
 
 def regroup(endpoint: Endpoint, last: PeerGroup | None, patience_s: float) -> PeerGroup:
-    """The next group, which all of its members come to alike. ``last``: the one that this member was in, None if it comes new; ``patience_s``: how long to wait for one that is
-    there and silent. Raises CommError if they do not agree."""
+    """Run a rendezvous and return the new group, which is the same on all of its processes.
+
+    ``last`` is this process's previous group, or None if it is new. ``patience_s`` is how long to wait for a connected
+    but silent peer. Raises CommError if the processes cannot agree.
+    """
     return _Gathering(endpoint, last, patience_s).form()
 
 
 class Told(NamedTuple):
-    """``members``: of the sender's last group, or of the new one; ``there``: where those listen whom it can reach."""
+    """The body of a rendezvous message.
+
+    ``members`` is the sender's previous group in a CALL, and the new group in a FORM. ``there`` holds the addresses of
+    the peers that the sender can reach.
+    """
 
     members: tuple[int, ...]
     there: dict[int, tuple[str, int]]
@@ -148,13 +158,13 @@ class _Gathering:
         self.endpoint, self.patience_s = endpoint, patience_s
         self.own = last.members if last is not None else ()
         self.proposed: PeerGroup | None = None
-        self.dialled: dict[int, float] = {}  # and until when each is waited for
+        self.dialled: dict[int, float] = {}  # peers being dialed, and when to stop waiting for each
         self._call((last.number if last is not None else 0) + 1)
 
     def _call(self, number: int) -> None:
-        """From now on for the group of this number; all hear of it in ``form``."""
+        """Start the rendezvous for group ``number``. ``form`` then sends the CALLs."""
         self.number = number
-        self.heard: dict[int, tuple[int, ...]] = {self.endpoint.member: self.own}  # who has called, and its last group
+        self.heard: dict[int, tuple[int, ...]] = {self.endpoint.member: self.own}  # each caller's previous group
         self.told = set[int]()
         self.proposed = None
         self.until = time.monotonic() + self.patience_s
@@ -175,7 +185,10 @@ class _Gathering:
         return formed
 
     def _formed(self) -> PeerGroup | None:
-        """The new group, once its members are known and have all called. The first of those that are there says who they are, when all have called or have had the time to."""
+        """Advance the rendezvous. Return the new group once it is announced and all of its processes have called.
+
+        The caller with the lowest ID announces it when all connected peers have called or the timeout has expired.
+        """
         lost = {event.peer for event in self.endpoint.take_events() if isinstance(event, Lost)}
         waits_in_vain = self.proposed is not None and not self._all_proposed_called() and time.monotonic() > self.until
         if lost & self.told or waits_in_vain:
@@ -202,17 +215,17 @@ class _Gathering:
         try:
             meta = Meta(what, tag=msgspec.json.encode(told).decode()).encode()
             self.endpoint.isend(peer, self.number << PLACE_BITS, meta)
-        except PeerLost:  # so it is not there any more
+        except PeerLost:  # the peer has already disconnected
             pass
 
     def _see(self, peer: int, head: Head) -> None:
-        """A frame has come, and nobody takes it so far."""
+        """Handle a frame that no receive has claimed."""
         number = number_of(head)
         if not calls(head) and number >= self.number:
-            return  # of the group that is being formed: for its link
+            return  # leave it for the link of the group being formed
         self.endpoint.irecv(peer, allocate)
         if not calls(head):
-            return  # of an earlier one
+            return  # a stale frame of an earlier group
         meta = decode_meta(head.meta)
         members, there = msgspec.json.decode(meta.tag, type=Told)
         self._reach(there)
@@ -225,13 +238,15 @@ class _Gathering:
         elif self.endpoint.member in members:
             self.proposed = PeerGroup(number, members)
             self.until = time.monotonic() + min(MEET_S, self.patience_s)
-        else:  # too late for this one
+        else:  # the group was formed without this process
             self._call(number + 1)
 
     def _reach(self, there: Mapping[int, tuple[str, int]]) -> None:
-        """Others that the sender has, and this member has not met. Of two the one with the lower number goes to the other.
+        """Dial the late joiners in ``there`` that are not connected yet. In each pair, the lower ID dials.
 
-        One that was started again comes by itself: two that dial each other at once may each keep the connection that the other drops."""
+        A restarted process connects by itself. If both sides dialed at once, each might keep the connection that the
+        other drops.
+        """
         joined = self.endpoint.learn(there)
         if unknown := {peer for peer in joined if peer > self.endpoint.member} - {*self.endpoint.peers}:
             for peer in unknown - self.endpoint.reach(unknown):
@@ -239,8 +254,8 @@ class _Gathering:
 
 
 def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
-    """Members by the group that each was in before: first those of whom most come, in their order; who is new comes last."""
-    # Groups that differ only by who is gone count as one: so the first stays the first.
+    """Order processes by their previous group, largest first, keeping each group's order. New ones come last."""
+    # Groups that differ only in lost processes count as one, so that rank 0 keeps its rank.
     heard = {member: tuple(each for each in last if each in heard) for member, last in heard.items()}
     come = Counter(heard.values())
 

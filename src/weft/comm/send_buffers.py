@@ -1,4 +1,4 @@
-"""Memory to send from, in buffers of one size, each written to again when nobody reads it any more."""
+"""A pool of equally sized send buffers, each of which is reused once no peer is reading it."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
 class Buffers:
-    """As many as are in use at once. What a peer had when it was lost is never used again: it may still read it."""
+    """A buffer pool that grows on demand. A buffer in flight to a lost peer is not reused, as it may still be read."""
 
     def __init__(self, endpoint: Endpoint, nbytes: int) -> None:
         self._endpoint, self._nbytes = endpoint, nbytes
         self._left: list[Bytes] = []
-        self._sendings: dict[int, list[Sending]] = {}  # by id of the buffer, which lives as long as there are any
+        self._sendings: dict[int, list[Sending]] = {}  # keyed by the buffer's ID; the buffer outlives its sends
 
     def take(self) -> Bytes:
-        """One to write to: of zeros, or with what was in it."""
+        """Return a writable buffer. A new buffer is zeroed, and a reused one keeps its contents."""
         for k, buffer in enumerate(self._left):
             if not self.is_read(buffer):
                 return self._left.pop(k)
         return np.frombuffer(self._endpoint.memory(self._nbytes), np.uint8)
 
     def leave(self, buffer: Bytes) -> None:
-        """It may be taken again, once nobody reads it."""
+        """Return ``buffer`` to the pool, for reuse once its pending sends are done."""
         self._left.append(buffer)
 
     def sent(self, buffer: Bytes, sending: Sending) -> None:

@@ -1,7 +1,7 @@
-"""Endpoints over TCP: a full mesh of plain sockets, one selector, no threads.
+"""TCP endpoints, which form a full mesh of sockets served by one selector and no threads.
 
-Costs a copy into the kernel and one out of it: payloads are sent from the caller's memory and received into it. The
-kernel tells at once when a peer's process is gone.
+Payloads are sent from and received into the caller's memory, so the only copies are into and out of the kernel. A
+peer's exit is detected immediately.
 """
 
 from __future__ import annotations
@@ -25,21 +25,19 @@ from weft.comm.tcp_connection import Connection, Queued, flush, garbage_is_a_bro
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
 
-GLANCE_S = (
-    0.25  # after this one looks at what comes slowly all the same, when one looks at all: any of it is a sign of life
-)
-MAX_STRANGERS = 64  # connections that have not yet said who they are
-SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; Python 3.11's socket does not name it
+GLANCE_S = 0.25  # interval for reading slow connections
+MAX_STRANGERS = 64  # maximum number of connections that have not sent HELLO yet
+SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 
 Address = tuple[str, int]
 
 
 def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) -> socket.socket:
-    """A listening socket; port 0 takes a free one (``sock.getsockname()[1]`` tells which).
+    """Return a listening socket. Port 0 picks a free port, which ``sock.getsockname()[1]`` reports.
 
-    A parent makes one for every rank before it forks. AddressInUse if the port is taken. Any host but a loopback one
-    is refused unless ``insecure``: whoever reaches the port could join, and read what travels.
+    Raises AddressInUse if the port is taken. Raises ConfigError for a non-loopback ``host`` unless ``insecure`` is
+    True, because anyone who can reach the port could join and read the traffic.
     """
     if not insecure and not _is_loopback(host):
         raise ConfigError(
@@ -65,7 +63,7 @@ def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) ->
 
 
 def dial(address: Address, timeout_s: float) -> socket.socket:
-    """A connected socket, which ``timeout_s`` bounds from then on, too. CommError if nobody answers."""
+    """Return a connected socket whose timeout stays at ``timeout_s``. Raise CommError if the connection fails."""
     try:
         return socket.create_connection(address, timeout_s)
     except OSError as error:
@@ -90,14 +88,20 @@ def _is_loopback(host: str) -> bool:
 
 
 class TcpEndpoint(Endpoint):
-    """Member ``member`` of a full mesh; ``addresses`` holds the listeners of all members, also its own.
+    """The endpoint of process ``member`` in a full TCP mesh. Each pair shares a connection, dialed by the lower ID.
 
-    ``listener`` comes from ``listen`` and belongs to the endpoint from now on; copies of other members' listeners,
-    inherited by a fork, should be closed by the caller. Every pair shares one connection, dialled by the lower id. A
-    member that comes back (``rejoin``, with a higher ``incarnation``) dials all that are there. Returns when all are
-    connected (rejoin: all that answer); DeadlineExceeded names those that did not come within ``deadline_s``. Members of number
-    ``open_from`` and above, of whom there is no address, may come later: they ``rejoin``, too. ``dials`` (False): nobody yet, who comes back
-    is not ready; ``reach`` does. ``key``: the file that all members hold (tls.py); empty: what travels is not encrypted.
+    The constructor blocks until all peers are connected. It raises DeadlineExceeded, naming the missing peers, after
+    ``deadline_s``.
+
+    Args:
+        listener: Socket from ``listen``, which the endpoint takes over. The caller should close any other listeners
+            inherited through a fork.
+        addresses: Listening addresses of all processes, including this one.
+        incarnation: Restart count. A returning process must use a higher one than before.
+        rejoin: Whether to dial every peer and wait only for those that answer, as returning and late processes do.
+        open_from: Lowest ID of the processes that may join later without being in ``addresses``.
+        dials: If False, do not connect yet. A returning process calls ``reach`` when it is ready.
+        key: Path of the shared key file (see tls.py). If empty, traffic is not encrypted.
     """
 
     def __init__(
@@ -120,7 +124,7 @@ class TcpEndpoint(Endpoint):
         self._selector = selectors.DefaultSelector()
         self._connected: dict[int, Connection] = {}
         self._strangers: dict[Connection, None] = {}  # in order of arrival
-        self._newest: dict[int, int] = {}  # incarnation of each member, also of those that are gone
+        self._newest: dict[int, int] = {}  # latest incarnation of each process, including lost ones
         self._closed = False
         self._glanced = 0.0
         self._listener = listener
@@ -170,11 +174,11 @@ class TcpEndpoint(Endpoint):
 
     @property
     def _dialled(self) -> set[int | None]:
-        """Who has not said hello yet."""
+        """The dialed peers that have not sent HELLO yet."""
         return {connection.expected for connection in self._strangers}
 
     def _dial(self, peer: int, address: Address, until: float, patient: bool) -> bool:
-        """Connect. A refusal means that nobody listens yet (``patient``: try again), or no more."""
+        """Connect to ``peer``. On failure, retry if ``patient`` (it may not be listening yet), or else return False."""
         while True:
             try:
                 sock = socket.create_connection(address, timeout=max(0.001, until - time.monotonic()))
@@ -192,7 +196,7 @@ class TcpEndpoint(Endpoint):
                 return True
 
     def _welcome(self, sock: socket.socket, expected: int | None) -> None:
-        """A new connection: both sides say hello at once."""
+        """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
         if len(self._strangers) == MAX_STRANGERS:
             self._drop(next(iter(self._strangers)), "too many connections that do not say who they are")
         connection = Connection(secured(sock, self._key, server_side=expected is None), expected)
@@ -224,12 +228,12 @@ class TcpEndpoint(Endpoint):
         if connection.deaf and not is_data:
             return sending
         connection.out.append(Queued([memoryview(framing.encode_head(head)), *payload], sending, is_data))
-        if len(connection.out) == 1:  # most frames fit into the kernel's buffer: no need to ask the selector
+        if len(connection.out) == 1:  # most frames fit in the kernel's buffer, so skip the selector
             with self._serving(connection):
                 self._write(connection)
         return sending
 
-    # Moving bytes
+    # Socket I/O
 
     def _progress(self, timeout_s: float) -> None:
         glance = time.monotonic() - self._glanced > min(GLANCE_S, self.deadline_s / 8)
@@ -244,7 +248,7 @@ class TcpEndpoint(Endpoint):
         for key, mask in self._selector.select(max(0.0, timeout_s)):
             connection = key.data
             if connection is None:
-                with suppress(OSError):  # it may have gone again
+                with suppress(OSError):  # the client may have disconnected already
                     self._welcome(self._listener.accept()[0], expected=None)
             elif not connection.dropped:
                 with self._serving(connection):
@@ -255,7 +259,7 @@ class TcpEndpoint(Endpoint):
 
     @contextmanager
     def _serving(self, connection: Connection) -> Iterator[None]:
-        """What goes wrong with the connection ends the connection, not the caller."""
+        """Drop the connection on an OSError instead of raising the error to the caller."""
         try:
             yield
         except OSError as error:
@@ -296,16 +300,16 @@ class TcpEndpoint(Endpoint):
             connection.write()
         except OSError:
             if connection.peer is not None and not any(queued.is_data for queued in connection.out):
-                connection.out.clear()  # signs of life, which nobody misses there
+                connection.out.clear()  # only control frames are queued, and those can be dropped
                 connection.deaf = True
                 return
-            with suppress(OSError):  # a peer that closes says why before, and the kernel keeps what it said
+            with suppress(OSError):  # read the peer's goodbye, which the kernel may still have buffered
                 while not connection.dropped and connection.read(self._take_head, self._heard):
                     pass
             raise
 
     def _take_head(self, connection: Connection, head: Head) -> bool:
-        """Act on a head. False: a payload that nobody wants yet."""
+        """Handle a frame's header. Return False if no receive claims its payload yet."""
         peer = connection.peer
         if head.kind is Kind.DATA and peer is not None and is_from(head, connection):
             receiving = self._receiving(peer, head)
@@ -335,17 +339,17 @@ class TcpEndpoint(Endpoint):
         return True
 
     def _receiving(self, peer: int, head: Head) -> Receiving | None:
-        """Who takes this frame. What ``recv_any`` is refused to place ends the connection."""
+        """Return the receive that claims this frame, if any. A frame that ``recv_any`` rejects ends the connection."""
         by_name = bool(self._posted.get(peer))
         try:
             return self._taker(peer, head)
         except CommError as refusal:
-            if by_name or self._place_any is None:  # the error of the call under way
+            if by_name or self._place_any is None:  # the error belongs to the current call
                 raise
             raise ConnectionResetError(f"its frame was refused: {refusal}") from refusal
 
     def _meet(self, connection: Connection, hello: Head) -> None:
-        """A stranger says who it is. An incarnation that is not newer than the last one seen is a ghost: refused."""
+        """Identify a new connection by its HELLO. Reject unknown peers and stale incarnations."""
         peer = hello.sender
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)
         if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):
@@ -386,8 +390,8 @@ class TcpEndpoint(Endpoint):
         self._listener.close()
 
 
-#: The endpoints of this process. A forked child (a DataLoader's worker) must not keep their connections open: it
-#: may outlive this process, whose exit nobody would then notice.
+#: The endpoints of this process. A forked child, such as a DataLoader worker, must close their sockets. Otherwise it
+#: could outlive this process and hide its exit from the peers.
 _ENDPOINTS: weakref.WeakSet[TcpEndpoint] = weakref.WeakSet()
 
 

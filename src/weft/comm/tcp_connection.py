@@ -1,4 +1,4 @@
-"""One TCP connection between two members: frames that wait to be sent, and the one that is being received."""
+"""A TCP connection between two processes, with its send queue and the frame being received."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from weft.comm.framing import Head, Reader
 from weft.comm.tls import SecureSocket, Stream
 from weft.errors import CommError
 
-CHUNK_BYTES = 1 << 20  # at most this much in one system call: both directions get their turn
-TURN_BYTES = 4 << 20  # at most this much from one peer before the others are looked at
-AT_ONCE_BYTES = 64 << 10  # of a payload that comes slowly; who is woken by each packet takes time from who computes
-FLUSH_S = 1.0  # how long a closing endpoint waits for peers that take nothing more of what it has sent
-LOOK_S = 0.0005  # at how much of it they have taken, for the kernel does not tell
+CHUNK_BYTES = 1 << 20  # limit per system call, so that sends and receives alternate
+TURN_BYTES = 4 << 20  # limit per peer before the other peers are served
+AT_ONCE_BYTES = 64 << 10  # bytes to wait for before waking up; waking for each packet would slow down compute
+FLUSH_S = 1.0  # how long a closing endpoint waits for a peer that has stopped reading
+LOOK_S = 0.0005  # polling interval while flushing, because the kernel gives no notification
 
 
 class Queued:
-    """A frame on its way out: what is left of it, and whom to tell when nothing is."""
+    """An outgoing frame, with its unsent views and the handle to mark as done."""
 
     def __init__(self, views: Sequence[memoryview], sending: Sending, is_data: bool) -> None:
         self.views = deque(views)
@@ -43,38 +43,38 @@ class Queued:
 
 
 class Connection:
-    """One socket and what is under way on it. ``peer`` is None until its HELLO has come."""
+    """A socket and its transfers in progress. ``peer`` is None until its HELLO arrives."""
 
     def __init__(self, sock: Stream, expected: int | None) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock = sock
-        self.expected = expected  # whom we dialled
+        self.expected = expected  # the peer that we dialed, if any
         self.peer: int | None = None
         self.incarnation = 0
         self.reader = Reader()
         self.filling: Receiving | None = None
         self.out: deque[Queued] = deque()
-        self.held = False  # a head is here and nobody takes it: no reading until somebody does
-        self.interest = selectors.EVENT_READ  # what the selector watches
-        self.wakes_at = 1  # bytes that must be there before it does
-        self.deaf = False  # it takes nothing more, but what it has sent before may still be here
+        self.held = False  # reading is paused until a receive claims the current header
+        self.interest = selectors.EVENT_READ  # the events that the selector watches
+        self.wakes_at = 1  # bytes that must be available before the selector wakes up
+        self.deaf = False  # writes fail, but data from the peer may still be readable
         self.dropped = False
         self.secure = sock if isinstance(sock, SecureSocket) else None
 
     @property
     def has_more(self) -> bool:
-        """Bytes have been decrypted and not read: the kernel knows nothing of them."""
+        """Whether TLS holds decrypted bytes that are still unread. The selector cannot see those."""
         return self.secure is not None and self.secure.pending() > 0
 
     def wake_at(self, num_bytes: int) -> None:
-        """The end of a connection does so at any time."""
+        """Wake the selector only once ``num_bytes`` are readable or the connection closes."""
         if num_bytes != self.wakes_at and self.secure is None:
             self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, num_bytes)
             self.wakes_at = num_bytes
 
     def write(self) -> None:
-        """As much as the kernel takes now, up to one turn."""
+        """Send as much as the kernel accepts without blocking, up to about TURN_BYTES."""
         budget = TURN_BYTES
         while self.out and budget > 0:
             queued = self.out[0]
@@ -90,8 +90,11 @@ class Connection:
                 queued.sending.done = True
 
     def read(self, take_head: Callable[[Connection, Head], bool], heard: dict[int, float]) -> bool:
-        """Up to the end of a frame (True), or of this connection's turn, or of what is there. ``take_head`` acts on a head, False: nobody
-        wants its payload yet; ``heard``: when, by peer."""
+        """Read until a frame ends, the data runs out or TURN_BYTES are read. Return True if a frame ended.
+
+        ``take_head`` handles each header, and returns False if no receive claims the payload yet. ``heard`` is updated
+        with the time at which the peer last sent data.
+        """
         reader = self.reader
         self.held = False
         budget = TURN_BYTES
@@ -100,7 +103,7 @@ class Connection:
             if space is None:
                 assert reader.head is not None
                 if not reader.placed:
-                    self.held = True  # also if who was to take it raises: then it is offered again
+                    self.held = True  # stays set if take_head raises, so that the header is offered again
                     if not take_head(self, reader.head):
                         return False
                     self.held = False
@@ -113,10 +116,10 @@ class Connection:
                     return True
                 continue
             if budget <= 0:
-                self.wake_at(1)  # the rest of the frame may be here, and be less than it would wake for
+                self.wake_at(1)  # the rest of the frame may already be here and below the threshold
                 return False
             if self.secure is not None:
-                self.secure.awaits_read = False  # this read may end the handshake, and nothing more may come to wake us
+                self.secure.awaits_read = False  # this read may finish the handshake, with no later wake-up
             try:
                 num_bytes = self.sock.recv_into(space[:CHUNK_BYTES])
             except BlockingIOError:
@@ -133,7 +136,7 @@ class Connection:
 
 
 def _up_to(views: Iterable[memoryview], num_bytes: int) -> list[memoryview]:
-    """The first views, of ``num_bytes`` together at most (and no more of them than one system call takes)."""
+    """Return the leading views, limited to ``num_bytes`` in total and to 64 views for one system call."""
     batch: list[memoryview] = []
     for view in islice(views, 64):
         batch.append(view[:num_bytes])
@@ -144,8 +147,10 @@ def _up_to(views: Iterable[memoryview], num_bytes: int) -> list[memoryview]:
 
 
 def flush(connections: set[Connection], deadline_s: float) -> None:
-    """Until the peers' kernels have all of it. What comes meanwhile is thrown away: a socket that is closed before it is read takes back what it
-    has not delivered."""
+    """Wait until the peers have acknowledged all queued data.
+
+    Incoming data is read and discarded, because closing a socket with unread data drops its undelivered data.
+    """
     until = time.monotonic() + deadline_s
     quiet_since, left = time.monotonic(), -1
     waste = bytearray(CHUNK_BYTES)
@@ -171,7 +176,7 @@ def flush(connections: set[Connection], deadline_s: float) -> None:
 
 
 def undelivered(sock: Stream) -> int:
-    """Bytes that the kernel keeps until the peer's has them; 0 where it does not tell."""
+    """Return the number of bytes that the peer has not acknowledged, or 0 if the kernel does not report it."""
     try:
         return int(struct.unpack("i", ioctl(sock, termios.TIOCOUTQ, b"\0" * 4))[0])
     except OSError:

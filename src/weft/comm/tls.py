@@ -1,7 +1,7 @@
-"""Connections between those who hold the same key file: nobody else can join in, or read what travels.
+"""Encrypted, mutually authenticated connections between processes that hold the same key file.
 
-The file holds a private key and a certificate that it has signed itself. Both sides of a connection show that certificate, and accept no other: so there is no authority to
-set up, and no name to check. TLS 1.3, by Python's own ssl.
+The file contains a private key and a self-signed certificate. Both sides present that certificate and accept no other,
+so no certificate authority or hostname check is needed. Connections use TLS 1.3 through Python's ssl module.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from weft.errors import ConfigError
 from weft.machine.descriptors import wait_ready
 
 YEARS = 10
-RECORD_BYTES = 16 << 10  # of plain text, at most, in a record of TLS
+RECORD_BYTES = 16 << 10  # maximum plaintext size of a TLS record
 CERTIFICATE = re.compile(r"^-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL | re.MULTILINE)
 
 
 def make_key(path: Path) -> None:
-    """Write a new key file, which only its owner can read. ConfigError if there is one, or it cannot be written."""
+    """Write a new key file that only its owner can read. Raise ConfigError if it exists or cannot be written."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -40,7 +40,7 @@ def make_key(path: Path) -> None:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=1))  # clocks differ
+        .not_valid_before(now - datetime.timedelta(days=1))  # allows for clock skew
         .not_valid_after(now + datetime.timedelta(days=365 * YEARS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(key, hashes.SHA256())
@@ -97,7 +97,7 @@ def context_of(path: str, server_side: bool) -> ssl.SSLContext:
 
 
 class SecureSocket:
-    """What we need of a socket, encrypted. It never waits, but in ``sendall``; the two sides get to know each other on the way."""
+    """A minimal TLS socket that is non-blocking except in ``sendall``. The handshake happens during the first I/O."""
 
     def __init__(self, sock: socket.socket, key: str, server_side: bool) -> None:
         sock.setblocking(False)
@@ -106,7 +106,7 @@ class SecureSocket:
         self._ssl = context_of(key, server_side).wrap_socket(
             sock, server_side=server_side, do_handshake_on_connect=False
         )
-        #: It can send no more before something has come.
+        #: Whether TLS must receive data before it can send more.
         self.awaits_read = False
         self.fileno, self.close, self.setsockopt = self._ssl.fileno, self._ssl.close, self._ssl.setsockopt
         self.getsockname, self.getpeername, self.pending = (
@@ -116,7 +116,7 @@ class SecureSocket:
         )
 
     def setblocking(self, flag: bool) -> None:
-        """It stays as it is."""
+        """Do nothing, because this socket is always non-blocking."""
 
     def settimeout(self, seconds: float) -> None:
         """Set the timeout of ``sendall``."""
@@ -143,7 +143,7 @@ class SecureSocket:
             raise BlockingIOError from None
 
     def sendmsg(self, views: Sequence[memoryview]) -> int:
-        """As many bytes of them as can leave now."""
+        """Send as much of ``views`` as possible without blocking, and return the number of bytes sent."""
         sent = 0
         for view in views:
             while len(view):
@@ -183,5 +183,5 @@ Stream = socket.socket | SecureSocket
 
 
 def secured(sock: socket.socket, key: str, server_side: bool) -> Stream:
-    """``key``: the file; empty: the connection stays as it is."""
+    """Wrap ``sock`` in TLS with the key file ``key``, or return it unchanged if ``key`` is empty."""
     return SecureSocket(sock, key, server_side) if key else sock

@@ -1,7 +1,7 @@
-"""Spans that a member records while it works: what, from when to when. One tuple each; batches of them go to a file.
+"""Recording of timed spans, which each process writes to its own files in batches.
 
-Times are CLOCK_MONOTONIC, which all processes of a host share. Bounded on disk: of a long run the first ``segment`` spans
-and the last one to two times ``segment`` are kept. report/trace.py makes one timeline of all members' files.
+Times are CLOCK_MONOTONIC, which all processes of a host share. To bound disk usage, a long run keeps only its first
+segment of spans and its last two. report/trace.py merges the files of all processes into one timeline.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from typing import Any
 
 import msgspec
 
-#: The clock of all spans. On Linux the same as time.monotonic, and as every other process's of this host.
+#: The clock of all spans. On Linux, it equals time.monotonic and is shared by all processes of a host.
 clock = time.perf_counter
 
-SEGMENT = 250_000  # spans; about 10 MB
-SECOND_THREAD = "weft-exchange"  # its name, where a member has one that works beside its own
-BESIDE = "beside: "  # begins the name of what it did
-BATCH = 256  # spans in memory
+SEGMENT = 250_000  # spans per file, about 10 MB
+SECOND_THREAD = "weft-exchange"  # name of the background communication thread
+BESIDE = "beside: "  # prefix of the names of that thread's spans
+BATCH = 256  # maximum number of spans buffered in memory
 FLUSH_S = 0.2
 
 
 class Clock(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What tells how this member's clock stands to others': those of one ``boot`` are the same clock.
+    """The information needed to align a process's clock with others. Processes with the same ``boot`` share a clock.
 
-    ``offset_s``: this clock minus that of the boot ``over``, known to +-``error_s`` (None: not measured).
+    ``offset_s`` is this clock minus that of the boot ``over``, accurate to ``error_s``. It is None if not measured.
     """
 
     boot: str
@@ -40,7 +40,7 @@ class Clock(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The first line of each file. Later lines: lists of (name, begin, end, step)."""
+    """The first line of each trace file. Every later line is a list of (name, begin, end, step)."""
 
     role: str
     member: int
@@ -53,7 +53,7 @@ Span = tuple[str, float, float, int]
 
 
 def local_clock() -> Clock:
-    """Containers of one host have one clock; a host that was started anew has another."""
+    """Describe this host's clock. Containers on one host share a boot ID, and a reboot changes it."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -62,12 +62,12 @@ def local_clock() -> Clock:
 
 
 def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[float, float]]) -> tuple[float, float]:
-    """(offset, error): our clock minus theirs, from rounds in which everybody waits for everybody.
+    """Return the offset of our clock from theirs and its error bound, estimated from rounds of barriers.
 
-    A round is (clock on entering, clock on leaving) of each side. Nobody leaves before both have entered, so each round
-    proves  own_in - their_out <= offset <= own_out - their_in ; all rounds together leave an interval (Marzullo 1984),
-    whose middle is the estimate and whose half width bounds its error, whatever the delays were. A clock that drifts or
-    jumps meanwhile can leave no interval: the least contradiction is then taken, and told as the error.
+    A round is one side's (entry time, exit time). Neither side exits before both have entered, so each round proves
+    ``own_in - their_out <= offset <= own_out - their_in``. These intervals are intersected (Marzullo 1984). The
+    midpoint is the estimate and the half width bounds its error, regardless of delays. If clock drift or a jump leaves
+    the intersection empty, the midpoint and half width of the gap are used.
     """
     if not own or len(own) != len(theirs):
         raise ValueError(f"{len(own)} own rounds and {len(theirs)} of the other: give as many of each, one or more")
@@ -77,7 +77,7 @@ def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[floa
 
 
 class Spans:
-    """Records the spans of one process.
+    """A recorder for the spans of one process.
 
     New spans belong to ``step``. ``on_error`` is called once, with a message, if recording has to stop.
     """
@@ -113,7 +113,7 @@ class Spans:
                 self._flush()
 
     def flush(self) -> None:
-        """What was recorded survives a kill from here on."""
+        """Write the buffered spans, so that they survive if the process is killed."""
         with self._lock:
             self._flush()
 
@@ -126,7 +126,7 @@ class Spans:
                 self._next_segment()
             self._file.write(self._encode(batch) + b"\n")
             self._written += len(batch)
-        except OSError as error:  # a full disk ends the trace, not the training
+        except OSError as error:  # a full disk stops the trace, but not training
             self._number = -2
             self._on_error(f"the trace of {self._role} {self._member} ends here: cannot write it ({error.strerror})")
 

@@ -1,4 +1,4 @@
-"""A Link that records each exchange and its waiting as spans, and how far two members' clocks are apart."""
+"""A link wrapper that records exchanges as spans, and measurement of the clock offsets between ranks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROUNDS = 8
 
 
 def measure_clock(link: Link, device: torch.device, own: Clock, now: Callable[[], float] = clock) -> Clock:
-    """``own``, with its offset to rank 0's. All ranks call it together: some barriers and two all-gathers."""
+    """Return ``own`` with its offset from rank 0's clock. This is a collective, so all ranks must call it."""
     import torch
 
     if link.world == 1:
@@ -36,7 +36,7 @@ def measure_clock(link: Link, device: torch.device, own: Clock, now: Callable[[]
 
 
 class TracedLink(WrappedLink):
-    """``link``, with a span for each call and one for each wait inside it."""
+    """A link wrapper that records a span for each call and for each wait within a call."""
 
     def __init__(self, link: Link, spans: Spans) -> None:
         super().__init__(link)

@@ -1,1 +1,1 @@
-"""This machine, as far as a run has to know it: what it has, what is used, and the processes that come and go."""
+"""Utilities for the local machine: resource limits, resource usage and child processes."""

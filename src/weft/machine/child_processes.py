@@ -1,4 +1,4 @@
-"""Processes that come and go with this one, and such as keep this machine's other cores busy while something is timed."""
+"""Helpers that tie a process's lifetime to its parent's, and that load other cores during a measurement."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 
 PR_SET_PDEATHSIG = 1
-SETTLE_S = 0.1  # until those beside us compute
+SETTLE_S = 0.1  # time for the background processes to start computing
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
@@ -51,8 +51,11 @@ def survive_sigterm() -> None:
 
 @contextlib.contextmanager
 def company(count: int, work: Callable[[], object]) -> Iterator[None]:
-    """While ``count`` copies of this process do ``work`` over and over: what cores share (memory, caches, clock) then has as many users as it will have. Where
-    processes cannot be copied in the middle of their work (elsewhere than on Linux), nobody is beside us."""
+    """Run ``work`` repeatedly in ``count`` forked processes for the duration of the block.
+
+    This makes a measurement contend for memory, caches and clock speed as it would in a real run. It does nothing on
+    systems other than Linux.
+    """
     copies: list[int] = []
     here = os.getpid()
     try:
@@ -71,7 +74,7 @@ def company(count: int, work: Callable[[], object]) -> Iterator[None]:
 
 
 def _keep_at_it(parent: int, work: Callable[[], object]) -> None:
-    """Never returns: nothing of the copied process may go on here."""
+    """Run ``work`` until killed. Never return, because the forked child must not resume the parent's code."""
     try:
         die_with_parent(parent)
         silence = os.open(os.devnull, os.O_WRONLY)

@@ -1,4 +1,4 @@
-"""File descriptors in processes that have thousands of them."""
+"""Helpers for processes that have thousands of open file descriptors."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The cores and the memory that this process may use: those of the machine, or what a container, a service or a batch job leaves of them.
+"""The cores and memory available to this process, within the limits of its container, service or batch job.
 
-Linux limits both by control groups (cgroups), of which each lies in another: the tightest limit on the way up holds, and a job's is often
-some groups above its processes (Slurm, systemd). Version 1 has a tree for each resource, version 2 one for all; a machine may have both.
+Linux enforces both limits through nested control groups (cgroups), and the tightest limit among all ancestors applies.
+Slurm and systemd often set a job's limit several levels above its processes. Cgroups v1 has one hierarchy per resource
+and v2 has a single one. A machine may use both.
 """
 
 from __future__ import annotations
@@ -18,14 +19,17 @@ ROOT = Path("/")
 
 
 def usable_cores(root: Path = ROOT) -> float:
-    """Cores' worth of time that this process and its children may take together, such as 1.5: by their affinity, which a cpuset bounds, and
-    by quotas. ``root``: where /proc and the mounted control groups are found."""
+    """Return the number of cores available to this process and its children, which may be fractional.
+
+    The result respects CPU affinity, which includes cpusets, and cgroup quotas. ``root`` is the directory that contains
+    /proc and the cgroup mounts.
+    """
     cores = float(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
     return min([cores, *(quota for group in _groups("cpu", root) if (quota := _quota(group)))])
 
 
 def memory_left(root: Path = ROOT) -> int:
-    """Bytes that can still be taken before the kernel has to kill."""
+    """Return the number of bytes that can still be allocated before the kernel kills a process."""
     left = int(psutil.virtual_memory().available)
     return max(0, min([left, *(room for group in _groups("memory", root) if (room := _room(group)) is not None)]))
 
@@ -36,11 +40,11 @@ class _Group(NamedTuple):
 
 
 def _groups(controller: str, root: Path) -> Iterator[_Group]:
-    """Those that bound this process, from its own upwards, as far as they can be seen here."""
+    """Yield this process's cgroups for ``controller`` and their visible ancestors, innermost first."""
     try:
         memberships = (root / "proc/self/cgroup").read_text().splitlines()
         mounts = (root / "proc/self/mountinfo").read_text().splitlines()
-    except OSError:  # another system than Linux
+    except OSError:  # not Linux
         return
     own: dict[int, str] = {}
     for line in memberships:
@@ -60,8 +64,10 @@ def _groups(controller: str, root: Path) -> Iterator[_Group]:
 
 
 def _upwards(path: str, mounted: str) -> Iterator[PurePosixPath]:
-    """From a group up to the one that is mounted, relative to that. A container may be told a path of the host's, which it does not see: then
-    what is mounted is its own group, or one above."""
+    """Yield the cgroup ``path`` and its ancestors, relative to the ``mounted`` cgroup.
+
+    A container may be given a host path that it cannot see. The mounted cgroup is then its own or an ancestor.
+    """
     try:
         within = PurePosixPath(path).relative_to(mounted)
     except ValueError:
@@ -73,25 +79,28 @@ def _upwards(path: str, mounted: str) -> Iterator[PurePosixPath]:
 
 
 def _unescaped(text: str) -> str:
-    """mountinfo writes a space as ``\\040``."""
+    """Decode mountinfo's octal escapes, which it uses for characters such as spaces."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), text)
 
 
 def _quota(group: _Group) -> float | None:
-    """Cores' worth of time; None: as much as there is."""
+    """Return the cgroup's CPU quota in cores, or None if it is unlimited."""
     try:
         if group.version == 2:
             quota, period = (group.path / "cpu.max").read_text().split()
         else:
             quota, period = ((group.path / f"cpu.cfs_{name}_us").read_text() for name in ("quota", "period"))
-        cores = int(quota) / int(period)  # "max" is no number
-    except (OSError, ValueError, ZeroDivisionError):  # the topmost group has no such file
+        cores = int(quota) / int(period)  # "max" raises ValueError
+    except (OSError, ValueError, ZeroDivisionError):  # the root cgroup has no such file
         return None
-    return cores if cores > 0 else None  # version 1 says -1
+    return cores if cores > 0 else None  # v1 reports -1 for unlimited
 
 
 def _room(group: _Group) -> int | None:
-    """Bytes below its limit, those counted that the kernel gives back when they are needed (files read once); None: it has no limit."""
+    """Return the bytes left under the cgroup's memory limit, or None if it has no limit.
+
+    Inactive file cache counts as free, because the kernel reclaims it on demand.
+    """
     names = (
         ("memory.max", "memory.current", "")
         if group.version == 2
@@ -103,7 +112,7 @@ def _room(group: _Group) -> int | None:
     )
     limit, usage, prefix = names
     try:
-        most = int((group.path / limit).read_text())  # "max" is no number
+        most = int((group.path / limit).read_text())  # "max" raises ValueError
         taken = int((group.path / usage).read_text())
         lines = (line.split() for line in (group.path / "memory.stat").read_text().splitlines())
         given_back = sum(int(value) for name, value in lines if name == f"{prefix}inactive_file")

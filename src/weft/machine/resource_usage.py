@@ -1,4 +1,4 @@
-"""What this process uses: processor, memory, and the GPU's where there is one. A sample costs some 20 us."""
+"""Measurement of this process's CPU, memory and GPU usage. A sample takes about 20 us."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ MAXRSS_UNIT = 1 if sys.platform == "darwin" else 1024
 
 
 class Usage:
-    """``cpu_percent`` counts all threads since the sample before: 100 is one core. Ranks that are threads of one process
-    share its figures. ``peak_rss_bytes`` is the kernel's own high-water mark, so that no peak hides between samples."""
+    """A sampler of this process's resource usage. Ranks that are threads of one process share its figures.
+
+    ``cpu_percent`` covers all threads since the previous sample, and 100 means one core. ``peak_rss_bytes`` is the
+    kernel's high-water mark, so it includes peaks between samples.
+    """
 
     def __init__(self, device: torch.device | None = None) -> None:
         self._process = psutil.Process()
@@ -29,7 +32,7 @@ class Usage:
         self._can_tell_load = True
 
     def sample(self) -> dict[str, Any]:
-        """Values of a "usage" event."""
+        """Return the values of a "usage" event."""
         wall, cpu = time.monotonic(), time.process_time()
         elapsed = wall - self._wall
         percent = 100 * (cpu - self._cpu) / elapsed if elapsed > 0 else 0.0
@@ -40,12 +43,12 @@ class Usage:
             "pid": self._process.pid,
             "cpu_percent": percent,
             "rss_bytes": rss,
-            "peak_rss_bytes": max(peak, rss),  # the kernel counts the former in batches
+            "peak_rss_bytes": max(peak, rss),  # the kernel updates the peak in batches
         }
         return values if self._device is None else values | self._gpu(self._device)
 
     def _gpu(self, device: torch.device) -> dict[str, Any]:
-        """Memory by torch's allocator in this process; ``gpu_percent`` is the whole device's, and needs nvidia-ml-py."""
+        """Return this process's reserved GPU memory and, if nvidia-ml-py is installed, the device's utilization."""
         import torch
 
         values: dict[str, Any] = {
@@ -55,22 +58,22 @@ class Usage:
         if self._can_tell_load:
             try:
                 values["gpu_percent"] = torch.cuda.utilization(device)
-            except Exception:  # no nvidia-ml-py, or a driver or MIG slice that does not tell
+            except Exception:  # nvidia-ml-py is missing, or the driver or MIG slice does not report it
                 self._can_tell_load = False
         return values
 
 
 class PeakMemory:
-    """The most that this process took in some stretches of work, beyond what it had when this was made (bytes).
+    """The peak memory between calls of ``begin`` and ``end``, in bytes above the usage at construction.
 
-    On a CPU: the kernel's high-water mark of its own memory (libraries' files left out), and its part of what it shares (a page that n
-    processes use counts 1/n). That is what the allocator holds, the gaps that it leaves included. On a GPU: torch's tensors.
+    On a CPU, this is the kernel's high-water mark without mapped files, plus a proportional part of shared memory (a
+    page shared by n processes counts 1/n). It includes allocator fragmentation. On a GPU, it counts torch's tensors.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._before = self._now()
-        self.peak_bytes = self.held_bytes = 0  # within stretches, and at the end of the last
+        self.peak_bytes = self.held_bytes = 0  # held_bytes is the usage at the last ``end``
 
     def begin(self) -> None:
         if self._device.type == "cuda":
@@ -78,7 +81,7 @@ class PeakMemory:
 
             torch.cuda.reset_peak_memory_stats(self._device)
             return
-        Path("/proc/self/clear_refs").write_text("5")  # the mark is what it holds now
+        Path("/proc/self/clear_refs").write_text("5")  # resets the high-water mark to the current usage
 
     def end(self) -> None:
         if self._device.type == "cuda":
@@ -103,7 +106,7 @@ class PeakMemory:
 
     @classmethod
     def of(cls, device: torch.device) -> PeakMemory | None:
-        """None where the kernel does not tell."""
+        """Return a started tracker, or None if the kernel does not provide the statistics."""
         try:
             found = cls(device)
             found.begin()
@@ -122,7 +125,7 @@ def _own_memory() -> dict[str, int]:
 
 
 def _shared_memory(own: dict[str, int]) -> int:
-    if not own["RssShmem"]:  # asking makes the kernel walk through all pages of the process
+    if not own["RssShmem"]:  # reading smaps_rollup walks all of the process's pages
         return 0
     for line in Path("/proc/self/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss_Shmem:"):
@@ -130,22 +133,27 @@ def _shared_memory(own: dict[str, int]) -> int:
     raise KeyError("Pss_Shmem")
 
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of glibc's mallopt
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # parameters of glibc's mallopt
 TOP_BYTES = 64 << 20
-#: The most that glibc takes for M_MMAP_THRESHOLD, and for any of its numbers.
+#: The largest values that glibc accepts for M_MMAP_THRESHOLD and for any parameter.
 KEPT_BYTES, NEVER = 32 << 20, (1 << 31) - 1
 
 
 def leave_no_gaps(alone_bytes: int) -> None:
-    """From now on memory of ``alone_bytes`` or more goes back to the kernel when it is freed. glibc by itself would soon keep it, among what
-    lives on: gaps of a fifth of what a sharded worker holds. Where there is another allocator, nothing changes."""
-    _set_allocator(alone_bytes, TOP_BYTES)  # a top that came and went with each small tensor would cost time
+    """Make glibc return freed blocks of at least ``alone_bytes`` to the kernel.
+
+    By default, glibc soon keeps them between live blocks, which wastes about a fifth of a sharded worker's memory. This
+    has no effect with other allocators.
+    """
+    _set_allocator(alone_bytes, TOP_BYTES)  # trimming the heap after every small tensor would be slow
 
 
 def keep_what_is_freed() -> None:
-    """From now on memory that is freed stays with the process, for what it takes next: for when all that lives on has been made. glibc by
-    itself gives much of it back between one step and the next, and the kernel has to clear it anew: 60 ms a step of a pipeline's worker of
-    16M parameters."""
+    """Make glibc keep freed memory for reuse. Call this after all long-lived memory has been allocated.
+
+    By default, glibc returns much of it between steps, and the kernel has to zero it again. That costs a pipeline
+    worker with 16M parameters 60 ms per step.
+    """
     _set_allocator(KEPT_BYTES, NEVER)
 
 

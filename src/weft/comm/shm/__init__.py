@@ -1,16 +1,16 @@
-"""A Link for the ranks of one host: collectives in a shared memory map, with no copy through the kernel.
+"""A shared-memory link for the ranks of one host, with no copies through the kernel.
 
-Buffers from ``allocate`` live in the map, at the same heap offset on every rank. All-reduce of n bytes over p ranks:
-sync; rank r combines chunk r of all ranks, in rank order, in blocks that fit its cache and, while they are there,
-writes them back to every rank; sync. Each rank reads n bytes and writes n bytes whatever p is. Small messages need one
-sync. Ordinary tensors pass through a scratch area and cost a copy in and a copy out more.
+Buffers from ``allocate`` have the same heap offset on every rank. An all-reduce of n bytes runs between two syncs. Rank
+r reduces chunk r of all ranks in rank order, in cache-sized blocks, and writes each block back to every rank while it
+is still cached. Each rank therefore reads and writes n bytes, regardless of the number of ranks. Small messages need
+only one sync. Ordinary tensors go through a scratch area, which costs two more copies.
 
-The order of stores is all that guards the memory: a rank stores its data, then its counter; who sees the counter sees
-the data. x86-64 keeps that order without fences (Intel SDM 3A, 8.2.2), other machines do not: see ``supported``.
+Synchronization relies only on store order: a rank stores its data and then its counter, so any rank that sees the
+counter also sees the data. x86-64 guarantees this without fences (Intel SDM 3A, 8.2.2), but other architectures do not.
+See ``supported``.
 
-Endpoints of one host exchange large payloads through the same kind of map (endpoint.py).
-
-Read region.py (the memory), link.py (calls, syncs, errors), plan.py (what a call does where), arrays.py (the sums).
+Start with region.py (memory layout), then read link.py (calls), sync.py (waiting and errors), plan.py (precomputed
+copies) and arrays.py (reductions). Endpoints send large payloads through the same kind of region (endpoint.py).
 """
 
 from weft.comm.shm.endpoint import ShmEndpoint

@@ -1,6 +1,7 @@
-"""Flat arrays of one dtype: how they are seen in the map, copied and combined.
+"""Operations that view, copy and reduce flat arrays in shared memory.
 
-numpy costs a tenth of torch's time to call. torch has bfloat16 and float8, and is the quicker one with float16.
+Numpy is the default, because its call overhead is a tenth of torch's. Torch handles bfloat16 and float8, which numpy
+lacks, and float16, where it is faster.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ if TYPE_CHECKING:
     import torch
 
 Array = Any  # a flat numpy array or torch tensor
-Combine = Callable[[Sequence[Array], Array], Any]  # (parts in rank order, into); into may be one of the parts
+Combine = Callable[[Sequence[Array], Array], Any]  # (parts in rank order, out); out may be one of the parts
 
-BLOCK = 256 << 10  # bytes: combined and written back before they leave the cache
+BLOCK = 256 << 10  # bytes that are reduced and written back while they are still in the cache
 
 
 class Arrays(NamedTuple):
     view: Callable[[mmap.mmap, int, int], Array]  # (memory, byte offset, numel)
     flat: Callable[[torch.Tensor], Array]
     empty: Callable[[int], Array]
-    copy: Callable[[Array, Array], Any]  # (into, from)
-    combine: Callable[[str], Combine]  # of an op
+    copy: Callable[[Array, Array], Any]  # (destination, source)
+    combine: Callable[[str], Combine]  # maps an op to its reduction
     add_two: Callable[
         [str], Callable[[Array, Array, Array], Any] | None
-    ]  # of an op: the third becomes the first two, combined
+    ]  # maps an op to a fast f(first, second, out), if there is one
 
 
 class _Scratch(threading.local):
@@ -88,11 +89,11 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
         if dtype not in (torch.bfloat16, torch.float16):
             raise ValueError(f"{name_of(dtype)} cannot be combined: use float16, bfloat16, or a wider dtype")
         plus = torch.add if op == "sum" else torch.maximum
-        # float32: a sum is rounded once, whatever the number of ranks
+        # Accumulate in float32, so that a sum is rounded only once for any number of ranks.
         held = _Scratch(lambda: torch.empty(BLOCK // dtype.itemsize, dtype=torch.float32))
 
         def combined(parts: Sequence[Array], into: Array) -> None:
-            if len(parts) == 2:  # torch itself adds in float32
+            if len(parts) == 2:  # torch already adds in float32 internally
                 plus(*parts, out=into)
                 return
             total = held.array[: len(into)].copy_(parts[0])
@@ -113,14 +114,14 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
 
 
 def flat_of(tensor: torch.Tensor) -> Array:
-    """The tensor's own memory in one dimension, or a copy where it is not contiguous."""
+    """Return a flat view of the tensor, or a flat copy if it is not contiguous."""
     if not tensor.is_cpu:
         raise ValueError(f"shared memory exchanges CPU tensors, this one is on {tensor.device}: use --link nccl")
     return arrays_of(tensor.dtype).flat(tensor.detach() if tensor.requires_grad else tensor)
 
 
 def write_back(tensor: torch.Tensor, array: Array) -> None:
-    """Undo ``flat_of`` where it made a copy."""
+    """Copy ``array`` back to ``tensor``, for the case where ``flat_of`` made a copy."""
     import torch
 
     tensor.detach().copy_(torch.as_tensor(array).view(tensor.shape))

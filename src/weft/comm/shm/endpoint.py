@@ -1,8 +1,8 @@
-"""Endpoints of one host: sockets as over TCP, but a payload that begins with memory from ``memory`` travels by reference.
+"""Same-host endpoints that use TCP sockets, but pass payloads allocated with ``memory`` by reference.
 
-The frame says where in the sender's heap it lies, and the receiver reads it there: in place, or straight to where it shall go. A sending is done
-when the receiver has given it back; what a peer still had when it was lost is never done, for it may be read all the same (its process may
-live, and what it has accepted must stay as it was). The map has no name and is gone with the last who has it: who dies leaves nothing behind.
+The sender lends the payload by sending its location in the sender's heap. The receiver reads it in place or copies it
+directly to its destination. The send is done when the receiver returns the loan. A loan to a lost peer stays open,
+because that process may still be alive and reading. The region is anonymous, so a crash leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -24,15 +24,16 @@ from weft.comm.tcp import Address, TcpEndpoint
 from weft.comm.tcp_connection import Connection, is_from
 from weft.errors import CommError
 
-LEAST_LENT = 64 << 10  # bytes: less is sooner copied than given back
-_LOAN = struct.Struct(
-    "!QQQQ"
-)  # number, offset in the sender's heap, bytes; 1 + the number of one that is given back with it, or 0
+LEAST_LENT = 64 << 10  # smaller payloads are faster to copy than to lend and return
+_LOAN = struct.Struct("!QQQQ")  # loan number, offset, size, and 1 + the number of a returned loan (or 0)
 _NUMBER = struct.Struct("!Q")
 
 
 class ShmEndpoint(TcpEndpoint):
-    """``ranks``: whose heap of ``region`` (made before all were forked) is whose, by member. With others all travels through sockets."""
+    """An endpoint that lends large payloads through ``region``, which must be created before forking.
+
+    ``ranks`` maps process IDs to their heaps in the region. Payloads for other peers are sent through sockets.
+    """
 
     def __init__(
         self,
@@ -52,15 +53,15 @@ class ShmEndpoint(TcpEndpoint):
         self._heap = np.frombuffer(region.memory, np.uint8, region.nbytes_per_rank, region.heap(ranks[member]))
         self._begin = self._heap.ctypes.data
         self._numbers = itertools.count()
-        self._lent: dict[tuple[int, int], Sending] = {}  # by peer and number, what it has not given back
-        self._kept_by: defaultdict[int, list[Sending]] = defaultdict(list)  # who was lost with it
-        self._returns: deque[tuple[int, int, int]] = deque()  # peer, incarnation, number: to be given back
-        self._borrowed: dict[Connection, Head] = {}  # of frames that nobody takes yet
+        self._lent: dict[tuple[int, int], Sending] = {}  # open loans, keyed by peer and number
+        self._kept_by: defaultdict[int, list[Sending]] = defaultdict(list)  # open loans of lost peers
+        self._returns: deque[tuple[int, int, int]] = deque()  # (peer, incarnation, number) of loans to return
+        self._borrowed: dict[Connection, Head] = {}  # loans whose frames are still unclaimed
         super().__init__(member, listener, addresses, deadline_s, incarnation, rejoin, open_from, dials, key)
 
     def memory(self, nbytes: int) -> memoryview:
         word = self._region.control(self._ranks[self.member]) // 8 + TAKEN
-        begin = self._region.words[word]  # one that comes back spares what it lent before
+        begin = self._region.words[word]  # a respawned process must not overwrite its predecessor's loans
         if not nbytes or begin + nbytes > len(self._heap):
             return super().memory(nbytes)
         self._region.words[word] = begin + align(nbytes, LINE)
@@ -87,14 +88,14 @@ class ShmEndpoint(TcpEndpoint):
         return sending
 
     def _place_of(self, view: memoryview) -> int | None:
-        """In our heap; None: it is not to be lent."""
+        """Return the view's offset in our heap, or None if it is too small to lend or outside the heap."""
         if len(view) < LEAST_LENT:
             return None
         offset = np.frombuffer(view, np.uint8).ctypes.data - self._begin
         return offset if 0 <= offset <= len(self._heap) - len(view) else None
 
     def _returned_with(self, peer: int) -> int:
-        """A frame of its own would take as long as this one. Who answers by a loan has one to give back as a rule."""
+        """Pop a return to piggyback on a loan to ``peer``, which saves a frame. Return 1 + its number, or 0."""
         if not self._returns or peer not in self._connected:
             return 0
         to, incarnation, number = self._returns[0]
@@ -162,7 +163,10 @@ class ShmEndpoint(TcpEndpoint):
         return True
 
     def _borrow(self, peer: int, incarnation: int, told: Head) -> Head:
-        """The head as its sender meant it. What is lent is given back when nothing refers to it any more."""
+        """Convert a LENT header to a DATA header.
+
+        The loan is returned when the last reference to its memory is gone.
+        """
         if len(told.meta) < _LOAN.size:
             raise ConnectionResetError("it lent nothing")
         number, offset, nbytes, returned = _LOAN.unpack_from(told.meta)
@@ -190,12 +194,12 @@ class ShmEndpoint(TcpEndpoint):
         super()._drop(connection, reason, left, error)
 
     def _has_lost(self, lost: Lost) -> None:
-        """It may only be cut off, and still read what was lent to it."""
+        """Keep the lost peer's loans open, because it may only be disconnected and still be reading them."""
         self._kept_by[lost.peer] += [self._lent.pop(key) for key in list(self._lent) if key[0] == lost.peer]
         super()._has_lost(lost)
 
     def _has_joined(self, peer: int, incarnation: int) -> None:
-        """In the place of one that has ended, and reads nothing any more."""
+        """Close the loans of the peer's previous incarnation, which has exited."""
         for sending in self._kept_by.pop(peer, ()):
             sending.done = True
         super()._has_joined(peer, incarnation)

@@ -1,4 +1,4 @@
-"""One rank's end of the map, as a Link: its calls, which it plans once and repeats."""
+"""The shared-memory link, which plans each kind of call once and reuses the plan."""
 
 from __future__ import annotations
 
@@ -27,16 +27,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-GLANCES = 12  # of these looks before the clock is asked; half a microsecond
+GLANCES = 12  # polls of a counter before reading the clock; about half a microsecond in total
 MAX_PLANS = 256
 
 
 class ShmLink(Link):
-    """``rank``'s end of ``region``, made after the fork in the rank's own process. One call at a time.
+    """The link of ``rank`` on ``region``. Create it in the rank's own process, and make one call at a time.
 
-    ``members``: what errors call the ranks (by default 0 to world-1).
-    Who raises an error writes it into the map, and all raise the same; what was being exchanged is then undefined, and
-    the link of no more use.
+    ``members`` are the process IDs used in error messages, 0 to world-1 by default. A failing rank writes its error to
+    the region, and all ranks raise it. The buffers in flight are then undefined, and the link is unusable.
     """
 
     transport = "shm"
@@ -53,7 +52,7 @@ class ShmLink(Link):
         self._ranks = RankSync(region, rank, deadline_s, tuple(members) or tuple(range(region.world)))
         self._transfers = Transfers(region, rank, self._ranks)
         self._plans: dict[Hashable, Plan] = {}
-        self._kept: dict[int, Kept] = {}  # by the id of a buffer in the heap, which each keeps alive
+        self._kept: dict[int, Kept] = {}  # keyed by the ID of a heap buffer, which the entry keeps alive
         self._again: dict[Hashable, CallsAgain] = {}
         self._error: CommError | None = None
 
@@ -63,11 +62,11 @@ class ShmLink(Link):
 
     @traffic.setter
     def traffic(self, traffic: Traffic) -> None:
-        """A link made of several links counts with them in one place."""
+        """Share the statistics of an enclosing link."""
         self._ranks.traffic = traffic
 
     def allocate(self, numel: int, dtype: torch.dtype) -> torch.Tensor:
-        """A zeroed flat buffer in the heap; once it does not fit (on all ranks alike), an ordinary tensor."""
+        """Return a zeroed flat buffer in the shared heap, or an ordinary tensor if it does not fit there."""
         import torch
 
         start, nbytes = align(self._heap_used, LINE), numel * dtype.itemsize
@@ -140,9 +139,9 @@ class ShmLink(Link):
         return self._planned((self._ranks.calls & 1, text), lambda: Plan(text))
 
     def all_reduce_bytes(self, nbytes: int) -> int:
-        """The bytes this rank moves in an all-reduce: it reads p-1 copies of its slice of ``nbytes`` and writes p-1.
+        """Return the bytes that this rank moves in an all-reduce, in which it reads and writes p-1 copies of its slice.
 
-        That is 2(p-1)/p of ``nbytes`` and, summed over ranks, what a ring sends (Patarasuk & Yuan 2009).
+        That is 2(p-1)/p of ``nbytes``, and the sum over ranks equals that of a ring (Patarasuk & Yuan 2009).
         """
         first, last = nbytes * self.rank // self.world, nbytes * (self.rank + 1) // self.world
         return 2 * (self.world - 1) * (last - first)
@@ -162,10 +161,10 @@ class ShmLink(Link):
         self._kept.clear()
         self._again.clear()
 
-    # -- calls
+    # Executing calls
 
     def _exchange(self, name: str, argument: str | int, buffers: Sequence[torch.Tensor]) -> int:
-        """The bytes exchanged."""
+        """Run an all-reduce, broadcast or barrier, and return the total size of its buffers in bytes."""
         if self.world == 1:
             return 0
         parity = self._ranks.calls & 1
@@ -180,7 +179,7 @@ class ShmLink(Link):
         return plan.nbytes
 
     def _keep(self, buffer: torch.Tensor, op: Op) -> None:
-        """See to it that the same call takes less time when it comes again."""
+        """Cache a fast path for later all-reduces of this buffer, if it is in the heap."""
         place = (self._place(buffer), buffer.shape, buffer.dtype)
         if place[0] < 0 or not buffer.numel():
             return
@@ -194,9 +193,9 @@ class ShmLink(Link):
         self._kept[id(buffer)] = Kept(buffer, buffer.detach(), op, sent, calls)
 
     def _all_reduce_again(self, kept: Kept) -> None:
-        """What ``_exchange`` comes to once all is known, in one piece: a small call takes little longer than Python does.
+        """Run a cached all-reduce. This inlines ``_exchange``, because Python overhead dominates small calls.
 
-        Of the time, only waiting that is more than a glance is counted, and what follows it in a call with two syncs.
+        Only waits longer than GLANCES polls are timed, plus the remaining work of a call with two syncs.
         """
         words, traffic, ranks = self._words, self.traffic, self._ranks
         parity = ranks.calls & 1
@@ -267,7 +266,7 @@ class ShmLink(Link):
         return plan
 
     def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
-        """``body(plan, *args)`` as one call: timed, numbered, and the link's last one if it fails."""
+        """Run ``body(plan, *args)`` as one timed and numbered call. A failure makes the link unusable."""
         if self._error is not None:
             raise type(self._error)(f"{plan.text}: this link is of no more use: {self._error}", self._error.ranks)
         traffic, started = self.traffic, perf_counter()

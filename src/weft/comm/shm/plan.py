@@ -1,6 +1,6 @@
-"""What a call does where: the copies and sums of each of its rounds, as views into the map.
+"""Precomputed plans that list the copies and reductions of a collective as views of shared memory.
 
-Making the views costs more than a small call takes, so a plan is made once for each kind of call and kept.
+Creating the views takes longer than a small call, so each kind of call is planned once and cached.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from weft.comm.shm.region import ARRIVED, HOME_SLOT, LINE, SCRATCH, SIGNATURE, S
 if TYPE_CHECKING:
     import torch
 
-Area = Callable[[int], int]  # rank -> where its slot, scratch or heap starts in the map
-Place = tuple[int, "torch.Size", "torch.dtype"]  # of a buffer; first its offset in the heap, or one of these:
-OUTSIDE, SCATTERED = -1, -2  # SCATTERED: not contiguous, so that it is exchanged as a copy
+Area = Callable[[int], int]  # maps a rank to the byte offset of its slot, scratch area or heap
+Place = tuple[int, "torch.Size", "torch.dtype"]  # a buffer's (heap offset, shape, dtype)
+OUTSIDE, SCATTERED = -1, -2  # offsets of buffers that are outside the heap, and of non-contiguous ones
 
 
 class Copy(NamedTuple):
-    """Between ``arrays[buffer][part]`` of a call and ``stage``."""
+    """A copy between a call's ``arrays[buffer][part]`` and ``stage``."""
 
     copy: Callable[[Array, Array], Any]
     buffer: int
@@ -32,7 +32,7 @@ class Copy(NamedTuple):
 
 
 class Block(NamedTuple):
-    """``mine`` becomes all ``parts`` combined, then ``theirs`` become ``mine``."""
+    """A reduction of ``parts`` into ``mine``, which is then copied to each of ``theirs``."""
 
     combine: Combine
     parts: Sequence[Array]  # in rank order
@@ -43,23 +43,23 @@ class Block(NamedTuple):
 
 @dataclass
 class Round:
-    """In the order of work; the first sync comes after ``fill``."""
+    """The stages of one round, in order of execution. The first sync follows ``fill``."""
 
-    fill: list[Copy] = field(default_factory=list)  # into our staging area
+    fill: list[Copy] = field(default_factory=list)  # copies into our staging area
     blocks: list[Block] = field(default_factory=list)
-    take: list[Copy] = field(default_factory=list)  # out of another rank's memory
+    take: list[Copy] = field(default_factory=list)  # copies out of another rank's memory
     second_sync: bool = True
-    drain: list[Copy] = field(default_factory=list)  # out of our own
+    drain: list[Copy] = field(default_factory=list)  # copies out of our own staging area
 
 
 @dataclass
 class Plan:
-    """``text`` tells all in which ranks must agree."""
+    """The plan of one call. ``text`` describes everything that must match across ranks."""
 
     text: str
     rounds: list[Round] = field(default_factory=list)
-    homes: list[Array | None] = field(default_factory=list)  # of the buffers that live in the heap
-    scattered: list[int] = field(default_factory=list)  # the buffers that are written back
+    homes: list[Array | None] = field(default_factory=list)  # each buffer's view in the heap, or None
+    scattered: list[int] = field(default_factory=list)  # indices of non-contiguous buffers, to be copied back
     nbytes: int = 0
     signature: int = field(init=False)
 
@@ -91,14 +91,14 @@ def make_plan(
 
 
 class CallAgain(NamedTuple):
-    """``stage`` becomes ``home``; sync; each of ``work`` is called; sync again if a second one is needed."""
+    """A cached all-reduce: copy ``home`` to ``stage``, sync, run ``work``, and sync again if ``second_sync``."""
 
     plan: Plan
     signature: int
-    my_signature: int  # where it is told: a word, as those of the others
+    my_signature: int  # index of the word that holds our signature
     stage: memoryview
     home: memoryview
-    others: Sequence[tuple[int, int]]  # of each: where it counts up, where it tells its signature
+    others: Sequence[tuple[int, int]]  # each other rank's counter and signature word indices
     work: Sequence[Callable[[], object]]
     second_sync: bool
 
@@ -107,12 +107,12 @@ CallsAgain = tuple[CallAgain, CallAgain]  # for even and for odd calls
 
 
 class Kept(NamedTuple):
-    """An all-reduce of one buffer in the heap, to be called again.
+    """The cached all-reduce of one buffer in the heap.
 
-    ``twin`` shows the memory that the buffer showed then: it may be made to show other memory in place.
+    ``twin`` aliases the buffer's original memory, to detect whether the buffer has since been pointed elsewhere.
     """
 
-    buffer: torch.Tensor  # kept, so that no other has its id
+    buffer: torch.Tensor  # held so that its ID cannot be reused
     twin: torch.Tensor
     op: str
     bytes_sent: int
@@ -138,7 +138,7 @@ def calls_again(region: Region, rank: int, op: str, place: Place) -> CallsAgain:
         if not only.second_sync:
             slot, into = region.slot(rank, parity), arrays.view(region.memory, heap, shape.numel())
             stage, home = memory[slot : slot + nbytes], memory[heap : heap + nbytes]
-            work = [combining(block._replace(mine=into)) for block in only.blocks]  # the slots hold what it was
+            work = [combining(block._replace(mine=into)) for block in only.blocks]  # the slots hold the inputs
             return CallAgain(plan, plan.signature, my_signature, stage, home, told, work, False)
         work = []
         for block in only.blocks:
@@ -151,13 +151,13 @@ def calls_again(region: Region, rank: int, op: str, place: Place) -> CallsAgain:
 
 class _Piece(NamedTuple):
     buffer: int
-    part: slice  # of the buffer's elements
-    at: slice  # of the stream's elements
+    part: slice  # in the buffer's elements
+    at: slice  # in the stream's elements
 
 
 @dataclass
 class _Stream:
-    """Elements of one dtype, one after the other at byte ``offset`` of every rank's area."""
+    """Consecutive elements of one dtype, at byte ``offset`` of every rank's area."""
 
     dtype: torch.dtype
     offset: int
@@ -170,16 +170,16 @@ class _Stream:
         self.numel = end
 
     def views(self, region: Region, area: Area) -> list[Array]:
-        """The stream in every rank's area."""
+        """Return a view of the stream in each rank's area."""
         view = arrays_of(self.dtype).view
         return [view(region.memory, area(rank) + self.offset, self.numel) for rank in range(region.world)]
 
 
 class _Layout(NamedTuple):
-    small: bool  # all fits the slots
+    small: bool  # whether everything fits in the slots
     area: Area  # where the rounds are staged
     rounds: list[list[_Stream]]  # at least one
-    at_home: list[_Stream]  # not staged: a buffer in the heap each
+    at_home: list[_Stream]  # heap buffers that are used in place, one per stream
 
 
 def _lay_out(region: Region, places: Sequence[Place], parity: int) -> _Layout:
@@ -197,7 +197,7 @@ def _lay_out(region: Region, places: Sequence[Place], parity: int) -> _Layout:
 
 
 def _pack(places: dict[int, Place], room: int) -> list[list[_Stream]]:
-    """Buffers, by dtype and cut where they must be, in rounds of at most ``room`` bytes."""
+    """Pack buffers by dtype into rounds of at most ``room`` bytes, splitting them where necessary."""
     rounds: list[list[_Stream]] = []
     used = room
     for dtype in dict.fromkeys(dtype for _, _, dtype in places.values()):
@@ -226,7 +226,7 @@ def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[
         now = Round(second_sync=not layout.small)
         for stream in streams:
             arrays, staged = arrays_of(stream.dtype), stream.views(region, layout.area)
-            if layout.small:  # each rank combines all of it, into memory of its own
+            if layout.small:  # each rank reduces everything into private memory
                 result = arrays.empty(stream.numel)
                 now.blocks.append(Block(arrays.combine(op), staged, result, arrays.copy, ()))
             else:
@@ -242,7 +242,7 @@ def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[
 
 
 def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) -> list[Block]:
-    """Chunk ``rank`` of the views, cut between lines, in blocks."""
+    """Split this rank's chunk of ``views`` into blocks. Chunks are aligned to cache lines."""
     numel, world, per_line = len(views[0]), len(views), LINE // dtype.itemsize
     lines, step = -(-numel // per_line), BLOCK // dtype.itemsize
     first, last = (min(numel, lines * r // world * per_line) for r in (rank, rank + 1))

@@ -1,4 +1,4 @@
-"""The shared map: one page for all; then for each rank a control page, two slots, a scratch area, and its heap."""
+"""The shared memory layout: one global page, then a control page, two slots, a scratch area and a heap per rank."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ import sys
 from weft.errors import ConfigError
 from weft.machine.resource_limits import memory_left, usable_cores
 
-LINE = 64  # bytes that the processor moves as one; no two processes write to the same line
+LINE = 64  # cache line size; no two processes write to the same line
 PAGE = mmap.PAGESIZE
-SLOT = 16 << 10  # a call of at most this many bytes needs one sync
-HOME_SLOT = 2 << 10  # or this many, if all are in the heap and each rank has a core: a second sync, but no copies
-SCRATCH = 2 << 20  # tensors outside the heap pass through in pieces of this many bytes
+SLOT = 16 << 10  # a call of at most this many bytes needs only one sync
+HOME_SLOT = 2 << 10  # the limit for heap buffers if each rank has a core, where a second sync beats copying
+SCRATCH = 2 << 20  # tensors outside the heap are staged in chunks of this many bytes
 
-# Words (64 bits) of a rank's control page. SIGNATURE and LENGTH are pairs, as the slots are: one for even calls, one
-# for odd ones. A rank is at most one call ahead of another, so what it writes for the next spares what it wrote before.
-ARRIVED, SIGNATURE, LENGTH, PID, CLOSED = 0, 1, 3, 5, 6  # the first line, written by the rank
-GAVE_UP = 7  # in it too: the first sync that a rank which left with an error did not pass
-DEAD = 8  # the second line, written by its supervisor
-TAKEN = 16  # the third line, of an endpoint: how many bytes of the heap are allocated
-TEXT, TEXT_BYTES = 3 * LINE, 512  # byte offset: what the rank calls, again a pair
-LAST_WORDS = TEXT + 2 * TEXT_BYTES  # byte offset, to the end of the page: the error with which the rank left
+# Indices of the 64-bit words in a rank's control page. SIGNATURE, LENGTH and the slots come in pairs, for even and odd
+# calls. A rank is at most one call ahead of any other, so it never overwrites data that is still needed.
+ARRIVED, SIGNATURE, LENGTH, PID, CLOSED = 0, 1, 3, 5, 6  # first cache line, written by the rank
+GAVE_UP = 7  # also in the first line: the first sync that a failed rank did not pass
+DEAD = 8  # second cache line, written by the supervisor
+TAKEN = 16  # third cache line: heap bytes that an endpoint has allocated
+TEXT, TEXT_BYTES = 3 * LINE, 512  # byte offset and size of the call's description, also a pair
+LAST_WORDS = TEXT + 2 * TEXT_BYTES  # byte offset of the rank's error, which may fill the rest of the page
 
-BROKEN = 0  # word of the page for all: 1 + the rank that left with an error
+BROKEN = 0  # word in the global page: 1 + the rank that failed, or 0
 
 
 def supported() -> str | None:
-    """Why ranks cannot share memory on this machine; None if they can."""
+    """Return the reason why ranks cannot share memory on this machine, or None if they can."""
     if not sys.platform.startswith("linux"):
         return f"shared memory needs Linux, this is {sys.platform}"
     if platform.machine().lower() not in ("x86_64", "amd64"):
@@ -38,21 +38,21 @@ def supported() -> str | None:
 
 
 class Region:
-    """An anonymous map, shared by all that are forked after it was made: it has no name, and is gone with the last.
+    """An anonymous memory map, shared with processes forked after its creation and freed when the last one exits.
 
-    It takes no room in /dev/shm, which containers often keep to 64 MB.
+    It uses no space in /dev/shm, which containers often limit to 64 MB.
     """
 
     def __init__(self, memory: mmap.mmap, world: int, nbytes_per_rank: int, crowded: bool) -> None:
         self.memory, self.world, self.nbytes_per_rank = memory, world, nbytes_per_rank
-        self.crowded = crowded  # more ranks than cores; all must see it alike, since layouts depend on it
-        self.words = memoryview(memory).cast("q")  # a word is loaded or stored whole, never torn
+        self.crowded = crowded  # more ranks than cores; must match across ranks, because layouts depend on it
+        self.words = memoryview(memory).cast("q")  # word loads and stores are atomic
 
     @classmethod
     def create(cls, world: int, nbytes_per_rank: int, fd: int = -1, crowded: bool | None = None) -> Region:
-        """Room for ``world`` ranks with a heap of ``nbytes_per_rank`` each. A page takes memory when first touched.
+        """Map a region for ``world`` ranks with a heap of ``nbytes_per_rank`` each. Pages are allocated on first use.
 
-        ``fd``: of a memory file that others map, too, who are no children of ours; ``crowded``: as who made it found.
+        To share it with unrelated processes, pass a memfd as ``fd``. They must pass the creator's value of ``crowded``.
         """
         if reason := supported():
             raise ConfigError(f"{reason}: use --link tcp")
@@ -61,7 +61,7 @@ class Region:
         nbytes_per_rank = align(nbytes_per_rank, PAGE)
         size = PAGE + world * (PAGE + 2 * SLOT + SCRATCH + nbytes_per_rank)
         try:
-            if size > (left := memory_left()):  # the kernel maps it all the same, and kills whoever touches too much
+            if size > (left := memory_left()):  # mmap would succeed, but using the pages would trigger the OOM killer
                 raise OSError(f"{left:,} bytes are left")
             if fd >= 0:
                 os.ftruncate(fd, size)
@@ -76,7 +76,7 @@ class Region:
         return cls(memory, world, nbytes_per_rank, crowded)
 
     def control(self, rank: int) -> int:
-        """Where the rank's control page starts, in bytes; below, the areas that follow it."""
+        """Return the byte offset of the rank's control page."""
         return PAGE + rank * (PAGE + 2 * SLOT + SCRATCH + self.nbytes_per_rank)
 
     def slot(self, rank: int, parity: int) -> int:
@@ -89,7 +89,7 @@ class Region:
         return self.scratch(rank) + SCRATCH
 
     def mark_dead(self, rank: int) -> None:
-        """For the supervisor that has reaped the rank: those that wait for it raise ``PeerLost`` at once."""
+        """Make ranks that wait for ``rank`` raise ``PeerLost``. The supervisor calls this after reaping it."""
         self.words[self.control(rank) // 8 + DEAD] = 1
 
     def write_text(self, rank: int, offset: int, text: bytes) -> None:
@@ -101,10 +101,10 @@ class Region:
         return self.memory[start : start + size].split(b"\0")[0].decode(errors="replace")
 
     def close(self) -> None:
-        """Let go of the map; tensors that live in it stay valid. Safe to call twice."""
+        """Drop the reference to the map. Tensors in it stay valid. Safe to call twice."""
         if hasattr(self, "memory"):
             self.words.release()
-            # Not memory.close(): torch.frombuffer keeps a reference but no lock, and would be left with no memory.
+            # Do not call memory.close(). torch.frombuffer does not lock the buffer, so its tensors would dangle.
             del self.memory
 
 

@@ -1,4 +1,4 @@
-"""How the ranks of a region wait for each other: each counts its syncs where all see it. Errors that all ranks learn of are here, too."""
+"""Synchronization and error propagation among the ranks of a region, based on one shared counter per rank."""
 
 from __future__ import annotations
 
@@ -33,24 +33,30 @@ from weft.comm.shm.region import (
 from weft.errors import CommError, Mismatch, PeerLost, from_wire, to_wire
 from weft.machine.resource_limits import usable_cores
 
-SPINS = 2000  # looks at a counter, about 60 us in all, before the core is offered to others
-YIELD_S = 2e-3  # then this long of sched_yield, then naps
-NAP_S, NAP_PART, MAX_NAP_S = 50e-6, 1 / 16, 1e-3  # a nap is a part of what has been waited so far
-TELL_S = 1.0  # for all to say where they called what others did not
+SPINS = 2000  # polls of a counter (about 60 us) before yielding the core
+YIELD_S = 2e-3  # how long to call sched_yield before sleeping
+NAP_S, NAP_PART, MAX_NAP_S = 50e-6, 1 / 16, 1e-3  # each sleep is a fraction of the time waited so far
+TELL_S = 1.0  # timeout for all ranks to report their call sites after a mismatch
 
 
 class RankSync:
-    """``rank``'s counter among those of all ranks. ``ids``: what errors call these.
+    """The synchronization state of ``rank``. ``ids`` are the process IDs used in error messages.
 
-    ``calls``, ``count``: calls ended, and syncs begun; ``passed``: the syncs to which all have come; ``now``: the call under way; ``said``: the calls
-    whose texts stand in the control page. A call that is repeated (``ShmLink``) does the steps of ``meet`` itself.
+    ``ShmLink`` inlines ``meet`` for cached calls, so it uses these attributes directly.
+
+    Attributes:
+        calls: Number of completed calls.
+        count: Number of syncs that this rank has started.
+        passed: Number of syncs that all ranks have reached.
+        now: Plan of the current call.
+        said: Plans whose descriptions are in the control page, for even and odd calls.
     """
 
     def __init__(self, region: Region, rank: int, deadline_s: float, ids: Sequence[int]) -> None:
         self._region, self._rank, self._ids = region, rank, ids
         self.traffic = Traffic()
         self._words = region.words
-        self.controls = [region.control(r) // 8 for r in range(region.world)]  # as words
+        self.controls = [region.control(r) // 8 for r in range(region.world)]  # word indices
         self.mine = self.controls[rank]
         self._others = [control for control in self.controls if control != self.mine]
         self._words[self.mine + PID] = os.getpid()
@@ -62,11 +68,11 @@ class RankSync:
         self._limit_s, self._deadline = deadline_s, 0.0
 
     def wait_until(self, since: float, limit_s: float) -> None:
-        """From now on others have to come within ``limit_s`` after ``since``."""
+        """Set the timeout of later waits to expire ``limit_s`` seconds after ``since``."""
         self._limit_s, self._deadline = limit_s, since + limit_s
 
     def meet(self) -> None:
-        """The first sync of a call: say what is called, wait for all, see that all call the same."""
+        """Perform a call's first sync: publish its signature, wait for all ranks, and check that theirs match."""
         plan, words, parity = self.now, self._words, self.calls & 1
         if self.said[parity] is not plan:
             self.say()
@@ -80,13 +86,13 @@ class RankSync:
                 self.raise_mismatch()
 
     def say(self, where: str = "") -> None:
-        """What we call, into our control page."""
+        """Write the current call's description, followed by ``where``, to our control page."""
         site = where.encode()[-TEXT_BYTES // 2 :]
         text = self.now.text.encode()[: TEXT_BYTES - 1 - len(site)] + site
         self._region.write_text(self._rank, TEXT + (self.calls & 1) * TEXT_BYTES, text)
 
     def sync(self) -> None:
-        """Count up, and wait until all others have."""
+        """Increment our counter and wait until all other ranks have done so."""
         words = self._words
         self.count += 1
         words[self.mine + ARRIVED] = target = self.count
@@ -103,7 +109,7 @@ class RankSync:
         for _ in range(self._spins):
             if words[counter] >= target:
                 return
-        # in another thread than the first, someone computes beside us, who needs the core and Python's lock
+        # In a background thread, sleep right away, because the main thread needs the core and the GIL.
         aside = threading.current_thread() is not threading.main_thread()
         begin = perf_counter()
         nap_from = begin if aside else begin + YIELD_S
@@ -119,17 +125,20 @@ class RankSync:
             else:
                 time.sleep(min(max(NAP_S, NAP_PART * (now - begin)), MAX_NAP_S))
 
-    # -- errors
+    # Errors
 
     def _look_for_missing(self, target: int, long: bool, late: bool) -> None:
-        """Flags are looked at always, processes once it takes ``long``; ``late`` is too late."""
+        """Raise if a rank that has not reached ``target`` is gone, or if the wait is ``late``.
+
+        The flags are always checked. The processes themselves are checked only once the wait is ``long``.
+        """
         words, missing = self._words, self.missing(target)
         gone = set()
         for rank in missing:
             control = self.controls[rank]
             if words[control + DEAD] or words[control + CLOSED] or (long and _has_ended(words[control + PID])):
                 gone.add(rank)
-        if gone and (lost := tuple(r for r in self.missing(target) if r in gone)):  # again: it may have come, and left
+        if gone and (lost := tuple(r for r in self.missing(target) if r in gone)):  # it may have arrived, then left
             raise PeerLost(
                 f"{self._named(lost)} died or closed the link before the end of {self._call_text()}",
                 self._members(lost),
@@ -141,16 +150,16 @@ class RankSync:
         return [rank for rank, control in enumerate(self.controls) if self._words[control + ARRIVED] < target]
 
     def raise_mismatch(self) -> NoReturn:
-        """All ranks come here, for each sees that not all call the same: one more sync, and each can tell where it called."""
+        """Raise Mismatch. Every rank detects it, so one more sync lets them exchange their call sites."""
         parity, callers = self.calls & 1, dict[tuple[int, str], list[int]]()
         self.say(f" at {call_site()}")
         self._deadline = min(self._deadline, time.perf_counter() + TELL_S)
-        with contextlib.suppress(CommError):  # who cannot come any more has said what it called, if not where
+        with contextlib.suppress(CommError):  # a lost rank has still published its call, without the call site
             self.sync()
         for rank, control in enumerate(self.controls):
             text = self._region.read_text(rank, TEXT + parity * TEXT_BYTES, TEXT_BYTES)
             callers.setdefault((self._words[control + SIGNATURE + parity], text), []).append(rank)
-        most = max(callers.values(), key=len)  # the first of equals
+        most = max(callers.values(), key=len)  # ties go to the first
         said = "; ".join(f"{self._named(ranks)} called {text}" for (_, text), ranks in callers.items())
         raise Mismatch(
             f"call {self.calls + 1} is not the same on all ranks: {said}. Each rank must make the same calls in the "
@@ -162,7 +171,7 @@ class RankSync:
         self._words[self.mine + CLOSED] = 1
 
     def give_up(self, error: BaseException) -> CommError:
-        """Tell the others, who would else wait for their deadline. Returns what later calls raise."""
+        """Publish ``error``, so that other ranks need not wait for their timeout. Return the error for later calls."""
         if not isinstance(error, CommError):
             cause = f"{type(error).__name__}: {error}".rstrip(": ")
             error = PeerLost(
@@ -176,9 +185,9 @@ class RankSync:
         return error
 
     def heed_who_gave_up(self) -> None:
-        """Raise what the rank raised that left: its memory is its own again.
+        """Raise the error of the rank that failed, whose buffers may no longer be used.
 
-        Unless it left in a later sync than the one we are in: then all came to ours, and we shall hear of it soon.
+        Do nothing if it failed in a later sync. All ranks reached the current one, and the next will raise.
         """
         first = self._words[BROKEN] - 1
         if self._words[self.controls[first] + GAVE_UP] > self.passed + 1:
@@ -198,14 +207,14 @@ class RankSync:
 
 
 def _has_ended(pid: int) -> bool:
-    """Also while nobody has reaped it; False of pid 0, a rank that has not come yet."""
+    """Return True if the process has exited, even if not yet reaped. PID 0 is a rank that has not started yet."""
     if not pid:
         return False
     try:
         process = os.pidfd_open(pid)
     except ProcessLookupError:
         return True
-    except OSError:  # no pidfd here: the supervisor's word and the deadline remain
+    except OSError:  # without pidfd, rely on the supervisor's flag and the timeout
         return False
     try:
         poll = select.poll()

@@ -1,4 +1,4 @@
-"""What a rank copies into the shared map and out of it in each collective, and when it waits for the others in between."""
+"""The copies and syncs that each shared-memory collective performs."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class Transfers:
             sync = self._ranks.sync
 
     def reduce_scatter(self, plan: Plan, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """In rank order, as an all-reduce adds up."""
+        """Reduce-scatter, summing in rank order to match an all-reduce."""
         arrays, memory, size = arrays_of(mine.dtype), self._region.memory, mine.element_size()
         rows, result = [flat_of(row) for row in given], flat_of(mine)
         area, room, second_sync = self._area(given.nbytes)
@@ -116,7 +116,7 @@ class Transfers:
             sync = self._ranks.sync
 
     def _area(self, nbytes: int) -> tuple[Callable[[int], int], int, bool]:
-        """Where each rank leaves what others take, how many bytes at a time, and whether it is to be left alone until all have it."""
+        """Return the staging area for ``nbytes``, its size, and whether a second sync must precede its reuse."""
         if nbytes <= SLOT:
             return functools.partial(self._region.slot, parity=self._ranks.calls & 1), SLOT, False
         return self._region.scratch, SCRATCH, True

@@ -1,10 +1,12 @@
-"""A Link on torch.distributed: Gloo moves CPU tensors, NCCL those of GPUs. The user's own default group is left alone.
+"""A link on torch.distributed, with Gloo for CPU tensors and NCCL for GPU tensors. The default group is not used.
 
-torch returns a silently wrong sum when ranks call with different shapes. So every call begins with an all-gather of a
-slot of fixed size on Gloo, which holds a digest of the call; a call whose data fit into the slot ends there. This
-finds *every* difference in operation, root, number of tensors, shapes and dtypes before data are touched, at the cost
-of one small all-gather (about 0.1-0.2 ms) for each large call. torch names a dead rank by its port, and a stalled one
-not at all: we look at the processes on this host, and at what each rank wrote into the store as it failed.
+Torch silently returns a wrong sum if ranks pass different shapes. Every call therefore starts by all-gathering a
+fixed-size slot with a digest of the call on Gloo. This detects any difference in operation, root, number of tensors,
+shapes or dtypes before data is modified. Small payloads are sent in the slot itself, and large calls pay about 0.1-0.2
+ms for it.
+
+Torch identifies a dead rank only by its port, and a stalled rank not at all. To name the rank at fault, the link
+inspects the processes on this host and the errors that ranks write to the store.
 """
 
 from __future__ import annotations
@@ -33,17 +35,21 @@ if TYPE_CHECKING:
     import torch
     from torch._C._distributed_c10d import Store
 
-_SLOT_HEAD = struct.Struct("=16sq")  # digest of the call, bytes of this rank's data
+_SLOT_HEAD = struct.Struct("=16sq")  # digest of the call, and this rank's number of rows
 INLINE_BYTES = SLOT_BYTES - _SLOT_HEAD.size
 
 
 class TorchDistLink(Link):
-    """Rank ``rank`` of ``world``. ``store`` is a torch store that all ranks reach, or the path of a file on this host.
+    """A link that runs collectives on Gloo or NCCL. An error closes it, and every later call raises that error.
 
-    ``host`` is the address that Gloo binds to (None: the one of this machine's name, or GLOO_SOCKET_IFNAME). The
-    deadline (of calls ``call_s``, if it is given) holds for each of the two exchanges of a call. After an error the link is closed, and every later call
-    raises the same. On other hosts than ours a dead rank is named if it said why, or if all others are heard within
-    a second; else ``ranks`` of the error is empty.
+    A dead rank on another host is named only if it reported an error, or if all other ranks respond within a second.
+    Otherwise the error's ``ranks`` is empty.
+
+    Args:
+        store: Torch store that all ranks can reach, or the path of a file on this host.
+        deadline_s: Timeout for connecting, and the default for ``call_s``.
+        host: Address that Gloo binds to. If None, Gloo uses GLOO_SOCKET_IFNAME or the hostname.
+        call_s: Timeout for each of a call's two exchanges.
     """
 
     def __init__(
@@ -71,7 +77,7 @@ class TorchDistLink(Link):
             rank, world, backend, store=store, host=host, join_s=deadline_s, call_s=self.deadline_s
         )
 
-    # The collectives
+    # Collectives
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         import torch
@@ -104,7 +110,7 @@ class TorchDistLink(Link):
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         if self.world == 1:
             return [tensor.detach().clone()]
-        row_shape = tensor.shape[1:]  # a tensor without dims counts as one row
+        row_shape = tensor.shape[1:]  # a 0-dim tensor counts as one row
         row_bytes = math.prod(row_shape) * tensor.element_size()
         num_rows = len(tensor) if tensor.dim() else 1
         mine = byte_view(tensor.detach().contiguous())
@@ -124,7 +130,7 @@ class TorchDistLink(Link):
         ]
 
     def _gather_bytes(self, mine: torch.Tensor, num_bytes: int) -> list[torch.Tensor]:
-        """Every rank's bytes, of which each has ``num_bytes``."""
+        """All-gather ``num_bytes`` bytes from every rank."""
         import torch
 
         gathered = mine.new_empty(self.world * num_bytes)
@@ -133,8 +139,10 @@ class TorchDistLink(Link):
         return list(torch.split(gathered, num_bytes))
 
     def _gather_uneven(self, mine: torch.Tensor, lengths: Sequence[int]) -> list[torch.Tensor]:
-        """The same where each has as many as ``lengths`` says. torch's gather would pad all to the longest, and who sends nothing would send as much as
-        it gets: so each sends what it has to all."""
+        """All-gather ``lengths[r]`` bytes from each rank r, using one broadcast per rank.
+
+        Torch's all-gather would pad every tensor to the longest, so even an empty one would cost full bandwidth.
+        """
         parts, works = [], []
         for root, length in enumerate(lengths):
             part = mine if root == self.rank else mine.new_empty(length)
@@ -162,7 +170,7 @@ class TorchDistLink(Link):
                 return
             self._meet(call)
             works = [self._groups.broadcast(part, root) for part in data]
-            if self.rank == root:  # the tree's root is charged with what all of its branches send
+            if self.rank == root:  # count the whole tree's traffic on the root
                 self._count((self.world - 1) * num_bytes)
             self._wait(works)
 
@@ -170,7 +178,7 @@ class TorchDistLink(Link):
         return all_reduce_bytes(self.transport, nbytes, self.world)
 
     def _ring_bytes(self, num_bytes: int) -> int:
-        """Gloo and NCCL go round a ring; torch does not count, so this is the formula."""
+        """Return the bytes that a ring all-reduce sends. Gloo and NCCL use a ring, but torch does not count bytes."""
         return ring_all_reduce_bytes(num_bytes, self.world)
 
     def _count(self, num_bytes: int) -> None:
@@ -186,7 +194,7 @@ class TorchDistLink(Link):
     # The slot that begins every call
 
     def _meet(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
-        """Wait for all, compare what they call, and exchange up to INLINE_BYTES. Same size whatever is called."""
+        """All-gather the fixed-size slots, which carry up to INLINE_BYTES of data, and check that the calls match."""
         import torch
 
         begin = time.monotonic()
@@ -213,7 +221,7 @@ class TorchDistLink(Link):
         return torch.split(gathered, SLOT_BYTES)
 
     def _mismatch(self, call: Meta, digests: list[bytes]) -> Mismatch:
-        """All ranks see that digests differ, and all come here: one more slot tells what each has called."""
+        """Build the Mismatch error. Every rank detects it, so they can exchange call descriptions in one more slot."""
         site = f" at {call_site()} (its call {self._seq})".encode()
         text = f"{call}".encode()[: SLOT_BYTES - len(site)] + site
         slots = self._exchange_slots(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
@@ -225,7 +233,7 @@ class TorchDistLink(Link):
 
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[Meta]:
-        """Name the call, keep the time; find out who is to blame if it fails."""
+        """Number, describe and time a call. If it fails, close the link and report the error to the other ranks."""
         if self._error is not None:
             raise self._error
         if self._closed:
@@ -273,13 +281,14 @@ def has_nccl() -> bool:
 
 
 def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve: bool = False) -> Store:
-    """The TCPStore at host:port, or one that this process keeps there (``serve``). DeadlineExceeded if nobody answers.
+    """Connect to the TCPStore at ``host:port``, or host it if ``serve``. Raise DeadlineExceeded on failure.
 
-    Torch's own listens on every address of the machine; one that is kept at 127.0.0.1 listens there only. It is neither encrypted nor authenticated: whoever reaches the port can read and write.
+    A store hosted at 127.0.0.1 listens only on loopback, but any other listens on all interfaces. The store is neither
+    encrypted nor authenticated, so anyone who can reach the port can read and write it.
     """
     import torch.distributed
 
-    dist: Any = torch.distributed  # its type stubs leave out the stores
+    dist: Any = torch.distributed  # the type stubs omit the stores
     try:
         own = {"master_listen_fd": socket.create_server((host, port)).detach()} if serve and host == "127.0.0.1" else {}
         store = dist.TCPStore(
@@ -300,7 +309,7 @@ def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve
 
 
 def file_store(path: str, deadline_s: float) -> Store:
-    """In a file that the processes of one host open; it needs no port."""
+    """Return a file-based store for the processes of one host, which needs no port."""
     from torch._C._distributed_c10d import FileStore
 
     store = FileStore(path)
@@ -316,13 +325,13 @@ def part_of_store(store: Store, name: str) -> Store:
 
 class _Slot(NamedTuple):
     digest: bytes
-    num_rows: int  # of this rank's tensor (all_gather)
+    num_rows: int  # length of this rank's tensor in an all_gather
     data: torch.Tensor  # (INLINE_BYTES,) uint8
 
 
 @contextmanager
 def _flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """The buffers as one flat tensor for each dtype; the only one of its dtype is used where it lies."""
+    """Yield one flat tensor per dtype and device, and copy back on exit. A lone contiguous buffer is used in place."""
     import torch
 
     tensors = sorted((b.detach() for b in buffers if b.numel()), key=lambda t: (str(t.dtype), str(t.device)))
@@ -342,7 +351,7 @@ def _flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The bytes of all, one after the other, on the CPU."""
+    """Concatenate the bytes of ``flats`` on the CPU."""
     import torch
 
     if not flats:
@@ -351,7 +360,7 @@ def _joined(flats: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
-    """In rank order, into the first."""
+    """Reduce ``parts`` in rank order into the first one, and return it."""
     import torch
 
     total, *rest = parts
@@ -364,7 +373,7 @@ def _combined(parts: Sequence[torch.Tensor], op: Op) -> torch.Tensor:
 
 
 def _torch_reduces(flat: torch.Tensor) -> bool:
-    """Whether Gloo and NCCL know this dtype; the bytes of others are gathered and combined here."""
+    """Return True if Gloo and NCCL can reduce this dtype. Other dtypes are gathered and reduced locally."""
     import torch
 
     known = (torch.float32, torch.float64, torch.float16, torch.bfloat16)

@@ -1,6 +1,6 @@
-"""Which rank is to blame when a call of torch.distributed fails: torch names only a socket, or nobody.
+"""Identification of the rank at fault when a torch.distributed call fails. Torch names at most a socket.
 
-Each rank looks at the processes on its own host, and at what the others wrote into the store of their group as they failed.
+Each rank inspects the processes on its own host, and the errors that other ranks wrote to the group's store.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from weft.errors import CommError, DeadlineExceeded, PeerLost, from_wire, to_wir
 if TYPE_CHECKING:
     from torch._C._distributed_c10d import Store
 
-GRACE_S = 1.0  # how long a failing rank asks who else fails, and why
+GRACE_S = 1.0  # how long a failing rank waits for the other ranks' reports
 
 
 class Peers:
-    """The ranks of a group, as ``rank`` sees them."""
+    """The status of a group's other ranks, as observed by ``rank``."""
 
     def __init__(self, store: Store, rank: int, world: int) -> None:
         self._store, self._rank, self._world = store, rank, world
         self._others = [k for k in range(world) if k != rank]
-        self._pids: dict[int, int] = {}  # of those on this host
+        self._pids: dict[int, int] = {}  # ranks on this host only
 
     def meet(self) -> None:
-        """Tell the others which process this is, and wait for them. RuntimeError after the store's time limit."""
+        """Publish this process's host and PID, and wait for the other ranks'. Raise RuntimeError on a store timeout."""
         here = _host_id()
         self._store.set(f"process/{self._rank}", f"{here} {os.getpid()}")
         names = [self._store.get(f"process/{k}").decode().split() for k in range(self._world)]
@@ -40,31 +40,31 @@ class Peers:
 
     @property
     def absent(self) -> tuple[int, ...]:
-        """Who has not come to ``meet``."""
+        """The ranks that have not called ``meet``."""
         return tuple(k for k in range(self._world) if not self._store.check([f"process/{k}"]))
 
     def tell_error(self, error: CommError) -> None:
         self._note("error", msgspec.json.encode(to_wire(error)).decode())
 
     def tell_left(self) -> None:
-        """The link was closed, with nothing wrong."""
+        """Record that this rank closed its link without an error."""
         self._note("left", "")
 
     def find_lost(self, doing: str) -> CommError | None:
-        """What another has raised, or PeerLost if a process has ended; None: all go on, as far as one can see."""
-        dead = self._in_state("XZ")  # first: it says why before it ends
+        """Return another rank's reported error, PeerLost if a local process has exited, or else None."""
+        dead = self._in_state("XZ")  # checked first, because a rank reports its error before it exits
         for k in self._others:
             if text := self._noted("error", k):
                 return _error_in(text)
         return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has ended)", dead) if dead else None
 
     def blame(self, error: RuntimeError, doing: str, deadline_s: float) -> CommError:
-        """What ``error`` comes from: torch says what happened to a socket, this finds the rank. Takes at most GRACE_S."""
+        """Convert torch's ``error`` to a CommError that names the rank at fault. This takes at most GRACE_S."""
         late = "timed out" in str(error).lower()
         self._note("failing", "")
         until = time.monotonic() + GRACE_S
         while True:
-            dead, stopped = self._in_state("XZ"), self._in_state("T")  # first: a rank says why before it ends
+            dead, stopped = self._in_state("XZ"), self._in_state("T")  # first, as in find_lost
             if told := [text for k in self._others if (text := self._noted("error", k))]:
                 return _error_in(told[0])
             if left := tuple(k for k in self._others if self._noted("left", k) is not None):
@@ -108,7 +108,7 @@ def _error_in(note: bytes) -> CommError:
 
 
 def _host_id() -> str:
-    """Equal for two processes that see each other's process ids."""
+    """Return an ID that is equal for processes in the same PID namespace on the same host."""
     with suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
@@ -116,7 +116,7 @@ def _host_id() -> str:
 
 
 def _process_state(pid: int) -> str:
-    """The kernel's letter: R, S, D run or wait; T is stopped; Z and X have ended."""
+    """Return the process's state letter: R, S or D if it is alive, T if stopped, and Z or X if it has exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:

@@ -1,6 +1,6 @@
-"""The process groups of torch that a link sends through: they are connected, given work and waited for here.
+"""The torch process groups behind a ``TorchDistLink``.
 
-torch's errors name a socket or nobody; those raised here name the ranks to blame, as far as one can tell.
+Torch's errors name at most a socket. The errors raised here name the ranks at fault where possible.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     import torch
     from torch._C._distributed_c10d import Store
 
-SPIN_S, MAX_PAUSE_S = 1e-3, 1e-3  # looking at a GPU's work without a pause, and the longest pause after that
-LOOK_S = 0.03  # between two looks at those we wait for
-#: Groups with a call that never ended: to destroy one would wait for the call. They go with the process.
+SPIN_S, MAX_PAUSE_S = 1e-3, 1e-3  # how long to busy-poll GPU work, and the longest sleep after that
+LOOK_S = 0.03  # interval between checks for lost ranks
+#: Groups with a call that never finished. Destroying one would block on that call, so they are kept until exit.
 _ABANDONED: list[Any] = []
 
 
 class ProcessGroups:
-    """A Gloo group of ``world`` ranks and, for the backend "nccl", an NCCL group of the same ranks for tensors on GPUs.
+    """A Gloo group of ``world`` ranks and, for the "nccl" backend, an NCCL group of the same ranks for GPU tensors.
 
-    ``store`` and ``host`` are those of TorchDistLink. All ranks have to be there within ``join_s``; ``call_s`` is torch's
-    own time limit for a call. Methods that begin a call return torch's Work, to be passed to ``wait``.
+    See ``TorchDistLink`` for ``store`` and ``host``. All ranks must connect within ``join_s``, and ``call_s`` is
+    torch's own timeout per call. Each collective returns a Work to pass to ``wait``.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class ProcessGroups:
         return self._group_of(flat).allreduce([flat], options)
 
     def all_gather(self, gathered: torch.Tensor, mine: torch.Tensor) -> Any:
-        """``gathered`` becomes the ``mine`` of all ranks, one after the other; each has as many elements."""
+        """Start concatenating every rank's ``mine``, which must have equal sizes, into ``gathered``."""
         return self._group_of(mine)._allgather_base(gathered, mine)
 
     def broadcast(self, flat: torch.Tensor, root: int) -> Any:
@@ -93,11 +93,10 @@ class ProcessGroups:
         return self._group_of(flat).broadcast([flat], options)
 
     def wait(self, works: list[Any], deadline_s: float, describe_call: Callable[[], str]) -> None:
-        """With a time limit NCCL's wait ends when the work has; without one, when it has been queued.
+        """Wait for ``works`` to finish, removing each from the list, and clear the list on failure.
 
-        Works are let go one by one, and all if one fails: a work holds its group, which would keep its sockets open for as
-        long as somebody holds the error with its frames, and ranks that have no socket to the lost one hear of it only as
-        ours close.
+        A Work keeps its group's sockets open for as long as a traceback refers to it. They must close, because that is
+        how ranks without a socket to the lost rank learn of the failure.
         """
         try:
             while works:
@@ -111,8 +110,10 @@ class ProcessGroups:
             raise self._peers.blame(error, describe_call(), deadline_s) from error
 
     def _wait_for_gloo(self, works: list[Any], describe_call: Callable[[], str]) -> None:
-        """Gloo keeps the limit of its group. Of about a hundred deaths it misses one, and waits on for its limit: so we
-        look ourselves, and believe what we see if the work has not ended by the next look.
+        """Wait for the first work, while polling for lost ranks.
+
+        Gloo misses about one death in a hundred and then waits for its full timeout. A detected loss is raised only if
+        the work is still unfinished at the next poll.
         """
         lost: CommError | None = None
         while True:
@@ -121,7 +122,7 @@ class ProcessGroups:
                 works[0].wait(timedelta(seconds=LOOK_S))
                 return
             except RuntimeError:
-                if has_ended:  # else it may be the time limit of this look, even if the work has ended meanwhile
+                if has_ended:  # otherwise this may just be the poll timing out, even if the work is done by now
                     raise
             if lost is not None:
                 works.clear()
@@ -130,33 +131,37 @@ class ProcessGroups:
             lost = self._interruption or self._peers.find_lost(describe_call())
 
     def interrupt(self, error: CommError) -> None:
-        """From another thread: a ``wait`` on Gloo raises this soon."""
+        """Make a ``wait`` on Gloo raise ``error`` shortly. Call this from another thread."""
         self._interruption = error
 
     def close(self, error: CommError | None) -> None:
-        """Tell the other ranks that this one leaves, and with which ``error``, if any."""
+        """Notify the other ranks that this one is leaving, with ``error`` if any, and release the groups."""
         if error is not None:
             self._peers.tell_error(error)
         else:
             self._peers.tell_left()
         if self._nccl is not None:
             self._nccl.abort() if error is not None else self._nccl.shutdown()
-        self._gloo = self._nccl = None  # their threads and sockets end with them
+        self._gloo = self._nccl = None  # stops their threads and closes their sockets
 
 
 def wait_for_nccl(work: Any, deadline_s: float) -> None:
-    """Until a GPU has done it. torch's own wait with a time limit looks once a millisecond, which is longer than a small exchange takes; so it is called when
-    it has nothing to wait for, to raise what went wrong. We look all the time for as long as that, and then so often that a hundredth is lost."""
+    """Wait until the GPU has finished ``work``.
+
+    Torch's wait returns as soon as the work is queued if it has no timeout. With one, it polls once per millisecond,
+    which is longer than a small exchange takes. This function busy-polls for SPIN_S and then sleeps for 1% of the
+    elapsed time between polls. It calls torch's wait only at the end, to raise any error.
+    """
     begin = now = time.monotonic()
     while not work.is_completed() and now - begin < deadline_s:
         waited = now - begin
-        time.sleep(0 if waited < SPIN_S else min(MAX_PAUSE_S, waited / 100))  # 0: other threads may go on
+        time.sleep(0 if waited < SPIN_S else min(MAX_PAUSE_S, waited / 100))  # sleep(0) lets other threads run
         now = time.monotonic()
     work.wait(timedelta(seconds=deadline_s))
 
 
 def _torch_distributed() -> Any:
-    """Untyped: torch's stubs name only part of what this module holds."""
+    """Return torch.distributed without types, because its stubs are incomplete."""
     import torch.distributed
 
     return torch.distributed
