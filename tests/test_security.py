@@ -162,7 +162,12 @@ def test_a_study_url_reaches_sqlalchemy_whole_and_is_shown_without_password(
 
 @pytest.mark.parametrize(
     "text",
-    ["key='swarm.key' is no key file", "write -t key=VALUE", "pad_token=<pad>", "http://host:80/a, or ask me@host"],
+    [
+        "key='swarm.key' is not a valid key file",
+        "write -t key=VALUE",
+        "pad_token=<pad>",
+        "http://host:80/a, or ask me@host",
+    ],
 )
 def test_other_text_is_not_hidden(text: str) -> None:
     assert WeftError(text).message == text
@@ -291,5 +296,5 @@ def test_a_deep_message_only_closes_its_connection() -> None:
     ours, theirs = socket.socketpair()
     with closing(Pipe(ours)) as pipe, theirs:
         theirs.sendall((20_001).to_bytes(4, "little") + b"\x91" * 20_000 + b"\x00")
-        with pytest.raises(Closed, match="garbage"):
+        with pytest.raises(Closed, match="invalid data"):
             pipe.read()

@@ -95,7 +95,7 @@ def test_two_liars_among_nine_do_not_get_far(rule: str, far: float) -> None:
 
 
 def test_too_few_to_tell_liars() -> None:
-    with pytest.raises(ValueError, match="4 rows are too few to leave out"):
+    with pytest.raises(ValueError, match="4 rows are too few to trim"):
         trimmed_mean(drawn(0, 4), 2)
     with pytest.raises(ValueError, match="krum needs 7"):
         krum(drawn(0, 6), 2)

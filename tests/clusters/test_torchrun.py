@@ -65,7 +65,7 @@ def test_an_environment_half_set_names_what_is_missing(name: str, monkeypatch: p
     for key, value in WHOLE.items():
         monkeypatch.setenv(key, value)
     monkeypatch.delenv(name)
-    with pytest.raises(ConfigError, match=rf"not whole.*{name} is not") as caught:
+    with pytest.raises(ConfigError, match=rf"Incomplete torchrun environment.*{name} is not") as caught:
         weft.run("digits-mlp")
     assert "--cluster local" in str(caught.value)
 
@@ -103,7 +103,7 @@ def test_auto_means_torchrun_only_where_it_is_the_parent(monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     ("settings", "kind", "words"),
     [
-        ({"workers": 3}, ConfigError, "workers=3 contradicts torchrun, which started 4"),
+        ({"workers": 3}, ConfigError, "workers=3 conflicts with torchrun, which started 4"),
         ({"batch": 3}, ConfigError, "batch 3 is smaller than the world of 4"),
         ({"restarts": 2}, Incompatible, "--max-restarts 2"),
     ],
@@ -138,7 +138,7 @@ def test_several_hosts_with_several_workers_share_memory_by_default(
 def test_links_within_one_launcher_are_refused(link: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for key, value in WHOLE.items():
         monkeypatch.setenv(key, value)
-    with pytest.raises(Incompatible, match=rf"link '{link}'.*--link gloo"):
+    with pytest.raises(Incompatible, match=rf"Link '{link}'.*--link gloo"):
         pick_cluster("torchrun").check(link)
 
 
@@ -488,5 +488,5 @@ def test_rank_0_says_why_though_the_others_ended_before_it_had(tmp_path: Path) -
     script.write_text(SLOW_OF_SPEECH)
     code, _, err = finished(torchrun(str(script), "run", "digits-mlp", "--link", "shm", cwd=tmp_path))
     assert code != 0
-    assert "\nerror: link 'shm' joins processes of one launcher" in err
+    assert "\nerror: Link 'shm' is not supported for the processes that torchrun started" in err
     assert "During handling" not in err, err

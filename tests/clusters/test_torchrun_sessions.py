@@ -75,7 +75,7 @@ def test_the_leader_reports_a_lost_follower(pipes: tuple[Pipe, Pipe]) -> None:
     theirs.close()
     (event,) = session(Leader, _others={3: ours}, _alive={3})._hear(3, ours)
     assert (event.member, event.failed) == (3, True)
-    assert "the process of rank 3, which torchrun started, is gone" in event.error["message"]
+    assert "The process of rank 3, which torchrun started, is gone" in event.error["message"]
 
 
 def test_a_follower_fails_when_the_leader_is_lost(pipes: tuple[Pipe, Pipe]) -> None:
@@ -83,7 +83,7 @@ def test_a_follower_fails_when_the_leader_is_lost(pipes: tuple[Pipe, Pipe]) -> N
     theirs.close()
     fork_server, idle = socket.socketpair()
     follower = session(Follower, 1, _leader=ours, _pipe=Pipe(fork_server), _early=[])
-    with fork_server, idle, pytest.raises(MemberFailed, match="rank 0's process, which drives the run, is gone"):
+    with fork_server, idle, pytest.raises(MemberFailed, match="Rank 0's process, which drives the run, is gone"):
         follower.follow({}, lambda: False)
 
 
@@ -117,7 +117,7 @@ def test_the_leader_rejects_a_different_request(changed: dict[str, Any], message
     mine, theirs = request(tmp_path / "0"), request(tmp_path / "1", **changed)
     stubs = {"_publish": lambda *_: None, "_gather": lambda *_: {1: theirs}}
     leader = session(Leader, world=2, host="127.0.0.1", _token="secret", **stubs)
-    with pytest.raises(ConfigError, match=f"not started alike: {message}"):
+    with pytest.raises(ConfigError, match=f"started with different settings: {message}"):
         leader.join(mine, PATIENCE_S, insecure=False)
 
 

@@ -44,10 +44,14 @@ def named(found: list[Way]) -> list[Way]:
 
 def test_a_slow_link_takes_the_strongest_and_a_quick_one_none() -> None:
     at_100_mbit = choose(WHOLE, [BF16, TOPK], LinkSpeed(1e-3, 12.5e6), 25_000_000)
-    assert at_100_mbit == Choice("topk:0.01", "at 100 Mbit/s 25 MB take 2 s whole, 47 ms so: 43x")
+    assert at_100_mbit == Choice(
+        "topk:0.01", "at 100 Mbit/s, exchanging 25 MB takes 2 s uncompressed and 47 ms compressed, a 43x speedup"
+    )
     inside = choose(WHOLE, [BF16, TOPK], FAST, 25_000_000)
     assert inside.compress == "none"
-    assert inside.why == "at 160 Gbit/s 25 MB take 1.27 ms whole, and no codec makes that 1.2x quicker"
+    assert (
+        inside.why == "at 160 Gbit/s, exchanging 25 MB takes 1.27 ms uncompressed, and no codec makes that 1.2x faster"
+    )
 
 
 def test_what_computing_hides_pays_nothing() -> None:
@@ -55,7 +59,7 @@ def test_what_computing_hides_pays_nothing() -> None:
     assert choose(WHOLE, [TOPK], slow, 25_000_000, between_s=9.5).compress == "topk:0.01"
     hidden = choose(WHOLE, [TOPK], slow, 25_000_000, between_s=20.0)
     assert hidden.compress == "none"
-    assert "beside 20 s of computing" in hidden.why
+    assert "next to 20 s of compute" in hidden.why
 
 
 def test_a_stronger_codec_must_pay_for_itself() -> None:
@@ -106,13 +110,16 @@ def test_below_the_break_even_it_pays_and_above_it_does_not(whole: Way, way: Way
 def test_the_advice_is_a_sentence() -> None:
     slow = LinkSpeed(1e-3, 12.5e6)
     said = advice(probe_of(slow, choose(WHOLE, [BF16, TOPK], slow, 25_000_000)))
-    assert said == "--compress topk:0.01 pays here: at 100 Mbit/s 25 MB take 2 s whole, 47 ms so: 43x."
+    assert (
+        said
+        == "Use --compress topk:0.01: at 100 Mbit/s, exchanging 25 MB takes 2 s uncompressed and 47 ms compressed, a 43x speedup."
+    )
     assert advice(probe_of(FAST, choose(WHOLE, [BF16], FAST, 25_000_000))) == (
-        "Nothing pays at 160 Gbit/s: send gradients whole."
+        "No codec is faster at 160 Gbit/s. Send gradients uncompressed."
     )
     hidden = advice(probe_of(slow, choose(WHOLE, [TOPK], slow, 25_000_000, 20.0), 20.0))
-    assert hidden.startswith("Send gradients whole: at 100 Mbit/s")
-    assert "43x quicker by topk:0.01" in hidden
+    assert hidden.startswith("Send gradients uncompressed: at 100 Mbit/s")
+    assert "43x faster with topk:0.01" in hidden
 
 
 @pytest.mark.parametrize(

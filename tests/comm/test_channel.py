@@ -66,7 +66,7 @@ def test_a_sender_goes_on_and_the_receiver_asks_in_any_order(ends: tuple[Channel
 def test_what_never_comes_is_an_error_that_names_who_is_late(ends: tuple[Channel, Channel]) -> None:
     _, receiver = ends
     receiver.expect(1)
-    with pytest.raises(CommError, match="did not come within 2 s"):
+    with pytest.raises(CommError, match="Timed out after 2 s"):
         receiver.take((0,))
 
 
@@ -82,7 +82,7 @@ def test_a_wait_names_the_peer_by_its_number_in_the_run(ends: tuple[Channel, Cha
     sender, _ = ends
     sender.deadline_s = 0.1
     sender._under_way = 1  # that no thread carries
-    with pytest.raises(CommError, match="rank 7 did not come within 0.1 s to take what was sent") as raised:
+    with pytest.raises(CommError, match="after 0.1 s waiting for rank 7 in the delivery of queued messages") as raised:
         sender.flush()
     assert raised.value.ranks == (7,)
 

@@ -90,7 +90,7 @@ def test_auto_follows_size_and_speed() -> None:
     ]
     assert links[0].algorithm_for(10) == "direct"
     assert links[0].algorithm_for(10**8) == "halving"
-    with pytest.raises(ValueError, match="possible: auto, direct"):
+    with pytest.raises(ValueError, match="Use one of: auto, direct"):
         RingLink(inproc_endpoints(2)[0], 0, 2, collective="rings")
 
 
@@ -196,9 +196,9 @@ def test_a_call_site_is_quick_and_short() -> None:
 def test_bad_arguments_are_refused_before_anything_is_sent() -> None:
     endpoints = inproc_endpoints(2)
     link = RingLink(endpoints[0], 0, 2)
-    with pytest.raises(ValueError, match="possible: sum, max"):
+    with pytest.raises(ValueError, match="Use one of: sum, max"):
         link.all_reduce([torch.ones(1)], "mean")  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="root 2"):
+    with pytest.raises(ValueError, match="root=2"):
         link.broadcast([torch.ones(1)], 2)
     with pytest.raises(ValueError, match="rank 1 of 2"):
         RingLink(endpoints[0], 1, 2)

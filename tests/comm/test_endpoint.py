@@ -120,7 +120,7 @@ def test_nothing_is_a_deadline(three: list[Endpoint]) -> None:
     with pytest.raises(DeadlineExceeded):
         three[0].recv_any(0.05)
     receiving = three[0].irecv(1, lambda head: [])
-    words = rf"rank 1 did not come within {three[0].deadline_s:g} s to an exchange: stopped, .* allow a longer deadline"
+    words = rf"after {three[0].deadline_s:g} s waiting for rank 1 in an exchange \(stopped, .* use a longer deadline"
     with pytest.raises(DeadlineExceeded, match=words) as caught:
         three[0].wait([receiving], time.monotonic() + 0.05)
     assert caught.value.ranks == (1,)
@@ -235,7 +235,7 @@ def test_a_full_queue_is_a_deadline(three: list[Endpoint], monkeypatch: pytest.M
         for k in range(100):
             three[0].isend(1, k, b"", [payload])
 
-    with pytest.raises(DeadlineExceeded, match="has not taken 4 frames"):
+    with pytest.raises(DeadlineExceeded, match="has not received 4 queued frames"):
         flood()
 
 
@@ -458,20 +458,28 @@ def data(
 @pytest.mark.parametrize(
     ("sent", "ends", "why"),
     [
-        (b"x" * HEADER_BYTES, False, "it sent garbage: not a Weft frame"),
+        (b"x" * HEADER_BYTES, False, "it sent invalid data: Not a Weft frame"),
         (
             data(version=framing.VERSION + 1),
             False,
-            f"wire version {framing.VERSION + 1}, this side speaks {framing.VERSION}",
+            f"wire version {framing.VERSION + 1}, but this process uses {framing.VERSION}",
         ),
-        (data(payload=2**60), False, "a frame of 0 [+] 1152921504606846976 bytes is refused"),
-        (data(payload=framing.MAX_PAYLOAD), True, "connection closed within a frame|no memory for the"),
-        (data(meta=2**31), False, "a frame of 2147483648 [+] 0 bytes is refused"),
-        (data(incarnation=7), False, "of member 1, incarnation 7, came on the connection of member 1, incarnation 0"),
-        (data(sender=2), False, "of member 2, incarnation 0, came on the connection of member 1, incarnation 0"),
+        (data(payload=2**60), False, "A frame of 0 [+] 1152921504606846976 bytes .* exceeds"),
+        (data(payload=framing.MAX_PAYLOAD), True, "connection closed within a frame|Cannot allocate the"),
+        (data(meta=2**31), False, "A frame of 2147483648 [+] 0 bytes .* exceeds"),
+        (
+            data(incarnation=7),
+            False,
+            "from process 1, incarnation 7, arrived on the connection of process 1, incarnation 0",
+        ),
+        (data(sender=2), False, "from process 2, incarnation 0, arrived on the connection of process 1, incarnation 0"),
         (data(payload=1000) + b"x" * 999, True, "connection closed within a frame"),
         (data()[:-1], True, "connection closed within a frame"),
-        (framing.encode_head(Head(Kind.GOODBYE, 1, 0, 0, b"\xc1", 0)), False, "it sent garbage: metadata"),
+        (
+            framing.encode_head(Head(Kind.GOODBYE, 1, 0, 0, b"\xc1", 0)),
+            False,
+            "it sent invalid data: The frame's metadata",
+        ),
         (framing.encode_head(Head(Kind.HELLO, 1, 5, 0, b"", 0)), False, "unexpected HELLO"),
         (framing.encode_head(Head(Kind.PING, 1, 0, 0, b"", 9)), False, "unexpected PING of 9 bytes"),
     ],
@@ -507,7 +515,7 @@ def test_a_frame_that_the_server_refuses_ends_its_connection_alone() -> None:
         second.isend(0, 1, b"", [b"x" * 11])
         event = first.recv_any(place=place)
         assert isinstance(event, Lost)
-        assert "refused: at most 10 bytes, not 11" in event.reason
+        assert "rejected: at most 10 bytes, not 11" in event.reason
         third.isend(0, 1, b"", [b"x" * 10])
         assert isinstance(first.recv_any(place=place), Arrival)
 
@@ -516,7 +524,7 @@ def test_a_frame_that_the_server_refuses_ends_its_connection_alone() -> None:
 def test_a_member_that_never_comes_is_named() -> None:
     with closing(listen()) as silent:
         addresses = {0: ("127.0.0.1", 1), 1: silent.getsockname()}
-        with pytest.raises(DeadlineExceeded, match="member 1") as caught:
+        with pytest.raises(DeadlineExceeded, match="process 1") as caught:
             TcpEndpoint(0, listen(), addresses, deadline_s=0.3)
         assert caught.value.ranks == (1,)
 
@@ -534,7 +542,7 @@ def test_closing_leaves_no_socket_open() -> None:
 def test_a_port_in_use_is_named() -> None:
     with closing(listen()) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(AddressInUse, match=f"port {port}.*port 0"):
+        with pytest.raises(AddressInUse, match=f"Port {port}.*port 0"):
             listen(port=port)
 
 

@@ -122,9 +122,9 @@ def header(magic: bytes = b"WEFT", version: int = 1, kind: int = 2, meta: int = 
     [
         (header(magic=b"HTTP"), "HTTP"),
         (header(version=9), "version 9"),
-        (header(kind=77), "kind of frame 77"),
-        (header(meta=framing.MAX_META + 1), "refused"),
-        (header(payload=framing.MAX_PAYLOAD + 1), "refused"),
+        (header(kind=77), "frame kind 77"),
+        (header(meta=framing.MAX_META + 1), "exceeds the limits"),
+        (header(payload=framing.MAX_PAYLOAD + 1), "exceeds the limits"),
     ],
 )
 def test_errors_say_what_came(data: bytes, says: str) -> None:

@@ -137,7 +137,7 @@ def test_a_lost_peer_is_named_from_within_torch() -> None:
 
 def test_what_it_cannot_do_is_said() -> None:
     def each(link: Link) -> str:
-        with pytest.raises(Incompatible, match="sum, avg, max and min"):
+        with pytest.raises(Incompatible, match="sum, avg, max or min"):
             dist.all_reduce(torch.ones(2), dist.ReduceOp.PRODUCT)
         with pytest.raises(CommError, match="no link of their own"):
             dist.new_group([0, 1])

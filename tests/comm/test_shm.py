@@ -305,7 +305,7 @@ def test_a_mismatch_reads_well_and_changes_nothing() -> None:
         with pytest.raises(Mismatch) as caught:
             link.all_reduce([heap[begin : begin + 50_000]])
         assert (heap == link.rank).all()
-        with pytest.raises(Mismatch, match="of no more use"):
+        with pytest.raises(Mismatch, match="no longer usable"):
             link.barrier()
         return str(caught.value), caught.value.ranks
 
@@ -336,7 +336,7 @@ def test_a_known_call_that_others_do_not_make(numel: int) -> None:
             link.all_reduce([buffer], "max" if link.rank == 1 else "sum")
         assert caught.value.ranks == (1,)
         assert torch.equal(buffer, before)
-        with pytest.raises(Mismatch, match="of no more use"):
+        with pytest.raises(Mismatch, match="no longer usable"):
             link.all_reduce([buffer])
 
     values(ranks(3, fn))
@@ -352,7 +352,7 @@ def test_a_rank_lost_before_a_known_call_is_named_at_once(numel: int) -> None:
         if link.rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         begin = time.monotonic()
-        with pytest.raises(PeerLost, match="rank 1 ") as caught:
+        with pytest.raises(PeerLost, match="[Rr]ank 1 ") as caught:
             link.all_reduce([buffer])
         assert caught.value.ranks == (1,)
         return time.monotonic() - begin
@@ -376,7 +376,7 @@ def test_a_lost_rank_is_named_at_once(marked: bool) -> None:
                 link.region.mark_dead(1)
             os.kill(os.getpid(), signal.SIGSTOP if marked else signal.SIGKILL)
         begin = time.monotonic()
-        with pytest.raises(PeerLost, match="rank 1 ") as caught:
+        with pytest.raises(PeerLost, match="[Rr]ank 1 ") as caught:
             link.all_reduce([heap, torch.ones(3)])
         assert caught.value.ranks == (1,)
         return time.monotonic() - begin
@@ -418,7 +418,7 @@ def test_a_stopped_rank_leaves_the_memory_alone_when_it_goes_on() -> None:
 
     for message, blamed in values(forked_ranks(3, fn, deadline_s=1.0)):
         assert blamed == (2,)
-        assert "rank 2 did not come within 1 s to call 2, all_reduce(sum) of float32[100000]" in message
+        assert "after 1 s waiting for rank 2 in call 2, all_reduce(sum) of float32[100000]" in message
 
 
 @pytest.mark.multiprocess
@@ -432,12 +432,12 @@ def test_an_interrupted_rank_is_named(pipe: tuple[int, int]) -> None:
             signal.setitimer(signal.ITIMER_REAL, 0.1)
             with pytest.raises(KeyboardInterrupt):
                 link.barrier()
-            with pytest.raises(PeerLost, match="of no more use"):
+            with pytest.raises(PeerLost, match="no longer usable"):
                 link.barrier()
             return
         if link.rank == 2:
             os.read(ear, 1)
-        with pytest.raises(PeerLost, match=r"rank 1 gave up: rank 1 broke off call 1, barrier.*KeyboardInterrupt"):
+        with pytest.raises(PeerLost, match=r"Error on rank 1: Rank 1 aborted call 1, barrier.*KeyboardInterrupt"):
             link.barrier()
         os.write(mouth, b"!")
 
@@ -464,12 +464,12 @@ def test_a_rank_that_closed_its_link_and_lives_is_named(pipe: tuple[int, int]) -
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda link: link.all_reduce([torch.ones(3)], "mean"), "op 'mean' is not known: use 'sum' or 'max'"),
-        (lambda link: link.all_reduce([torch.ones(3, device="meta")]), "CPU tensors, this one is on meta"),
-        (lambda link: link.all_gather(torch.ones(3, device="meta")), "CPU tensors, this one is on meta"),
-        (lambda link: link.all_reduce([torch.ones(3, dtype=torch.complex64)], "max"), "complex64 .* use op 'sum'"),
-        (lambda link: link.all_reduce([torch.ones(3).to(torch.float8_e5m2)]), "float8_e5m2 cannot be combined"),
-        (lambda link: link.broadcast([torch.ones(3)], 2), "root 2 is not a rank: use 0 to 1"),
+        (lambda link: link.all_reduce([torch.ones(3)], "mean"), "Unknown op 'mean'. Use one of: sum, max"),
+        (lambda link: link.all_reduce([torch.ones(3, device="meta")]), "CPU tensors, but this one is on meta"),
+        (lambda link: link.all_gather(torch.ones(3, device="meta")), "CPU tensors, but this one is on meta"),
+        (lambda link: link.all_reduce([torch.ones(3, dtype=torch.complex64)], "max"), "complex64 .* Use op 'sum'"),
+        (lambda link: link.all_reduce([torch.ones(3).to(torch.float8_e5m2)]), "float8_e5m2 cannot be reduced"),
+        (lambda link: link.broadcast([torch.ones(3)], 2), "root=2 is invalid. Use a rank from 0 to 1"),
     ],
 )
 def test_a_refused_call_costs_nothing(call: Callable[[Link], Any], message: str) -> None:
@@ -488,15 +488,15 @@ def test_what_cannot_be_mapped_is_refused(monkeypatch: pytest.MonkeyPatch) -> No
         with pytest.raises(ConfigError, match="world >= 1"):
             Region.create(world, nbytes)
     for nbytes in (1 << 60, 1 << 70):
-        with pytest.raises(ConfigError, match=r"cannot map .* --link tcp"):
+        with pytest.raises(ConfigError, match=r"Cannot map .* --link tcp"):
             Region.create(2, nbytes)
     monkeypatch.setattr("weft.comm.shm.region.memory_left", lambda: 10_000_000)
     Region.create(2, 1_000_000).close()
-    with pytest.raises(ConfigError, match=r"cannot map .* for 2 ranks \(10,000,000 bytes are left\).* --link tcp"):
+    with pytest.raises(ConfigError, match=r"Cannot map .* for 2 ranks \(10,000,000 bytes are left\).* --link tcp"):
         Region.create(2, 5_000_000)
     monkeypatch.setattr(platform, "machine", lambda: "aarch64")
     assert "aarch64" in str(supported())
-    with pytest.raises(ConfigError, match="store order of x86-64, this is aarch64"):
+    with pytest.raises(ConfigError, match="store order of x86-64, but this is aarch64"):
         Region.create(2, 10)
     monkeypatch.setattr(sys, "platform", "darwin")
     assert "darwin" in str(supported())

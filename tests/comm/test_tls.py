@@ -50,7 +50,7 @@ def test_nobody_else_gets_in(tmp_path: Path, key: str, holds: str) -> None:
     keys = {0: key, 1: str(other) if holds == "another key" else ""}
     waits = [in_thread(lambda k=k: TcpEndpoint(k, listeners[k], addresses, 1.0, key=keys[k])) for k in (0, 1)]
     for wait in waits:
-        with pytest.raises(DeadlineExceeded, match="no connection with member"):
+        with pytest.raises(DeadlineExceeded, match="could not connect to process"):
             wait()
 
 
@@ -139,14 +139,14 @@ def test_a_key_file_is_its_owners_and_is_not_overwritten(tmp_path: Path) -> None
     make_key(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match="is there already"):
+    with pytest.raises(ConfigError, match="already exists"):
         make_key(path)
     assert path.read_bytes() == before
-    with pytest.raises(ConfigError, match="cannot be written"):
+    with pytest.raises(ConfigError, match="Cannot write"):
         make_key(tmp_path / "nowhere" / "swarm.key")
 
 
-@pytest.mark.parametrize(("text", "cause"), [("no key", "is no key file"), (None, "cannot be read")])
+@pytest.mark.parametrize(("text", "cause"), [("no key", "is not a valid key file"), (None, "cannot be read")])
 def test_files_that_are_no_key(tmp_path: Path, text: str | None, cause: str) -> None:
     path = tmp_path / "swarm.key"
     if text is not None:

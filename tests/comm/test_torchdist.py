@@ -64,13 +64,13 @@ def test_an_uneven_gather_moves_what_there_is() -> None:
 
 @pytest.mark.full
 def test_a_rank_that_never_comes_is_named(tmp_path: Path) -> None:
-    with pytest.raises(DeadlineExceeded, match="rank 1 is not there") as caught:
+    with pytest.raises(DeadlineExceeded, match="rank 1 is missing") as caught:
         TorchDistLink(0, 2, store=tmp_path / "store", deadline_s=0.5)
     assert caught.value.ranks == (1,)
 
 
 def test_bad_backends_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="possible: gloo, nccl"):
+    with pytest.raises(ConfigError, match="Use one of: gloo, nccl"):
         TorchDistLink(0, 1, "mpi", store=tmp_path / "store")  # type: ignore[arg-type]
     if not dist.is_nccl_available():
         with pytest.raises(ConfigError, match="no NCCL"):
@@ -87,7 +87,7 @@ def test_what_torch_cannot_combine_is_not_blamed_on_a_rank() -> None:
         return str(caught.value)
 
     for outcome in TRANSPORTS["gloo"](2)(fn):
-        assert "broken off" in outcome.get()
+        assert "was aborted" in outcome.get()
 
 
 class OnAGpu:

@@ -70,17 +70,20 @@ def test_faults_travel_as_json(fault: Fault) -> None:
 
 
 def test_an_unknown_fault_is_refused() -> None:
-    with pytest.raises(ConfigError, match="possible: kill"):
+    with pytest.raises(ConfigError, match="Use one of: kill"):
         Fault.from_dict({"kind": "kil", "rank": 1})
 
 
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: slow(rank=0, factor=0.5), "factor=0.5: give 1"),
+        (lambda: slow(rank=0, factor=0.5), "factor=0.5 is invalid for the fault slow. Use 1"),
         (lambda: slow(rank=0, factor=float("inf")), "factor=inf"),
-        (lambda: slow_loading(rank=0, seconds=-1), "seconds=-1: give a number of 0 or more"),
-        (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0: give a whole number"),
+        (
+            lambda: slow_loading(rank=0, seconds=-1),
+            "seconds=-1 is invalid for the fault slow_loading. Use a number of 0 or more",
+        ),
+        (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0 is invalid for the fault throttle. Use an integer"),
     ],
 )
 def test_a_fault_that_cannot_be_is_refused(make: Callable[[], Fault], words: str) -> None:
@@ -155,9 +158,9 @@ def test_throttle_sets_the_pace_of_every_socket_of_its_rank() -> None:
 
 
 def test_throttle_needs_sockets() -> None:
-    with pytest.raises(Incompatible, match="use --link tcp"):
+    with pytest.raises(Incompatible, match="Use --link tcp"):
         run("inproc", [throttle(rank=r, bytes_per_s=1000) for r in range(3)])[0].get()
-    with pytest.raises(Incompatible, match="'none'.*use --link tcp"):
+    with pytest.raises(Incompatible, match="'none'.*Use --link tcp"):
         FaultyLink(SoloLink(), [throttle(rank=0, bytes_per_s=1000)], lambda: 0)
 
 
@@ -176,6 +179,6 @@ def test_a_delay_adds_to_the_waiting_of_all() -> None:
 
 
 def test_in_a_smaller_group_a_fault_is_of_the_rank_in_the_world() -> None:
-    with pytest.raises(RuntimeError, match="raised as"):
+    with pytest.raises(RuntimeError, match="Raised by the injected"):
         FaultyLink(SoloLink(), [raise_error(rank=3, step=1)], lambda: 1, rank=3).barrier()
     FaultyLink(SoloLink(), [raise_error(rank=0, step=1)], lambda: 1, rank=3).barrier()

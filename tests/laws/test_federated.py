@@ -295,7 +295,7 @@ def test_trains_on_those_that_report(tmp_path: Path, workers: int, buffer: int, 
     assert any(k > begin for k, each in enumerate(rounds) for begin in each.begins) == (buffer > 0)
     truth = by_the_papers(Regression("plain"), drawn=rounds)
     assert distance(whole, truth) <= EQUAL
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, workers, save_every=3, faults=[raise_error(r, step=5) for r in range(workers)])
     weft.resume(tmp_path / "run", task=Regression("plain"), workers=3 - workers)
     assert distance(final_parameters(tmp_path / "run"), whole) <= EQUAL
@@ -348,7 +348,7 @@ def test_what_is_left_out_comes_later(tmp_path: Path, how: dict[str, Any]) -> No
     loss, other = (metrics_of(tmp_path / name)["loss"] for name in ("one", "whole"))
     assert loss < 1.2 * other + 0.01
     faults = [raise_error(rank, step=35) for rank in range(3)]
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, 3, task=Wide("plain"), save_every=30, faults=faults)
     weft.resume(tmp_path / "run", task=Wide("plain"), workers=2)
     assert distance(final_parameters(tmp_path / "run"), found) <= EQUAL
@@ -511,7 +511,7 @@ def test_judging_clients_changes_nothing_and_their_models_go_on(tmp_path: Path, 
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, personal=Personal.presets[rule])
     whole = federated(tmp_path / "whole", pattern, task=Normed("plain"))
     faults = [raise_error(rank, step=5) for rank in range(2)]
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, 2, Normed("plain"), save_every=3, eval_every=1, faults=faults)
     weft.resume(tmp_path / "run", task=Normed("plain"), workers=3)
     assert distance(final_parameters(tmp_path / "run"), whole) <= EQUAL
@@ -593,7 +593,7 @@ def test_resume_with_fewer_workers_equals_the_uninterrupted_run(tmp_path: Path) 
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, sample=4, control=True, server=Server.presets["adam"])
     whole = federated(tmp_path / "whole", pattern)
     faults = [raise_error(rank, step=5) for rank in range(3)]
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, 3, save_every=3, faults=faults)
     weft.resume(tmp_path / "run", task=Regression("plain"), workers=2)
     assert distance(final_parameters(tmp_path / "run"), whole) <= EQUAL
@@ -602,7 +602,7 @@ def test_resume_with_fewer_workers_equals_the_uninterrupted_run(tmp_path: Path) 
 @pytest.mark.full
 def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, server=Server.presets["adam"])
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
     saved = final_parameters(tmp_path / "run")
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"server": {"lr": "1e-12"}})
@@ -612,7 +612,7 @@ def test_another_rate_of_the_server_holds_from_there_on(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, control=True)
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"clients": 5})
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
@@ -623,7 +623,7 @@ def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
 def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
     """Ditto keeps a whole model, FedPer a head."""
     pattern = Federated(clients=CLIENTS, rounds=ROUNDS, personal=Personal("ditto"))
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"personal": "head"})
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
@@ -633,7 +633,7 @@ def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
     faults = [raise_error(0, step=5)]
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=faults)
     with pytest.raises(ConfigError, match="has made 3 steps, and would have ended after 2"):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 2})
@@ -643,7 +643,7 @@ def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_what_is_told_of_rounds_is_of_all_of_them(tmp_path: Path) -> None:
     """Also of those before a resume that draws other numbers of clients."""
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"sample": 2})
     told = [e.values for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "rounds"][-1]

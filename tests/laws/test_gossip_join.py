@@ -158,7 +158,7 @@ def test_where_one_that_joined_listens() -> None:
     assert "weft join 127.0.0.2:" in printed_by_signpost("127.0.0.2")
     assert f"weft join {platform.node()}:" in printed_by_signpost("0.0.0.0", insecure=True)
     assert not printed_by_signpost("", "ps")
-    with pytest.raises(ConfigError, match="refusing to listen on '0.0.0.0'"):
+    with pytest.raises(ConfigError, match="Refusing to listen on '0.0.0.0'"):
         printed_by_signpost("0.0.0.0")
     with pytest.raises(Incompatible, match="the run's pattern is 'ps'"):
         printed_by_signpost("127.0.0.1", "ps")

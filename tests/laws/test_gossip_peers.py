@@ -117,7 +117,7 @@ def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(("graph", "rule"), [("ring", "push-sum"), ("exponential", "tracking")])
 def test_one_that_is_killed_comes_back(tmp_path: Path, graph: str, rule: Any) -> None:
     """The first, who evaluates and saves for all; and while it is away another. A mistake of the task's ends the run, which goes on with fewer."""
-    with pytest.raises(weft.MemberFailed, match="raised as"):
+    with pytest.raises(weft.MemberFailed, match="Raised by the injected"):
         weft.run(
             "digits-mlp",
             Gossip(graph=graph, rule=rule),

@@ -333,7 +333,7 @@ def test_an_address_where_no_run_is(unused_address: str) -> None:
         weft.join("127.0.0.1")
     with pytest.raises(ConfigError, match="'127.0.0.1:x' is no address"):
         weft.join("127.0.0.1:x")
-    with pytest.raises(CommError, match=f"nobody answers at {unused_address} "):
+    with pytest.raises(CommError, match=f"Cannot connect to {unused_address} "):
         weft.join(unused_address)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -356,7 +356,7 @@ def test_an_address_where_no_run_is(unused_address: str) -> None:
             "ps",
             {"max_workers": 2, "join_at": "0.0.0.0"},
             ConfigError,
-            "refusing to listen on '0.0.0.0'",
+            "Refusing to listen on '0.0.0.0'",
             marks=[pytest.mark.multiprocess, pytest.mark.smoke],
         ),
         ("ps", {"max_workers": -1}, ConfigError, "max-workers=-1"),

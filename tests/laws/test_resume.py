@@ -119,7 +119,7 @@ class SplitNet(nn.Module):
 
 def stop(run_dir: Path, pattern: Pattern, workers: int, task: weft.Task, at: int = SAVED + 2, **settings: Any) -> None:
     faults = [raise_error(rank, step=at) for rank in range(workers)]  # of a server's, who does not would go on
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         weft.run(task, pattern, workers=workers, run_dir=run_dir, faults=faults, **JOB | settings)
     assert len(list((run_dir / "checkpoints").iterdir())) == 1
 
@@ -345,7 +345,7 @@ def test_momentum_survives_two_changes_and_another_resume(tmp_path: Path) -> Non
     run_dir, task = tmp_path / "run", Regression("adamw")
     stop(run_dir, AllReduce(), 2, task, **INPROCESS | {"save_every": 2}, at=4)
     for pattern, at in [(ALL_SENT, 6), (None, 7), (AllReduce(), 8)]:
-        with pytest.raises(MemberFailed, match="raised as"):
+        with pytest.raises(MemberFailed, match="Raised by the injected"):
             weft.resume(run_dir, task=task, pattern=pattern, save_every=1, faults=[raise_error(rank=0, step=at)])
     weft.resume(run_dir, task=task)
     assert [e.values["step"] for e in read_events(run_dir / "events.jsonl") if e.kind == "resumed"] == [2, 4, 5, 6]
@@ -401,7 +401,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
         (
             (AllReduce(compress="topk:0.05"), 2),
             (AllReduce(compress="int8"), 2),
-            ["goes on from step 4 of allreduce with 2 workers; what topk held back of gradients is dropped"],
+            ["goes on from step 4 of allreduce with 2 workers; the topk error-feedback residual of gradients is dropped"],
         ),
         (
             (LocalSGD(every=2, outer=SLOWMO, compress="int8"), 3),
@@ -409,11 +409,11 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
             [
                 "the optimizers of the 3 workers are joined: all begin with the mean of their states",
                 "the momentum of the outer optimizer is dropped",
-                "what int8 held back of parameter deltas is dropped",
+                "the int8 error-feedback residual of parameter deltas is dropped",
             ],
         ),
         ((AllReduce(), 1), (LocalSGD(every=2), 2), ["goes on from step 4 of allreduce with 1 worker\n"]),
-        ((AllReduce(compress="topk:0.05"), 2), (AllReduce(compress="topk:0.05"), 1), ["held back of gradients is dropped"]),
+        ((AllReduce(compress="topk:0.05"), 2), (AllReduce(compress="topk:0.05"), 1), ["residual of gradients is dropped"]),
         ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
     ], keep=2),
 )  # fmt: skip
@@ -446,13 +446,13 @@ def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path
     pattern = LocalSGD(every=2, outer=SLOWMO, within=AllReduce(accumulate=2))
     stop(run_dir, pattern, 2, Regression(), **INPROCESS | {"save_every": 2}, at=4)
     options = {"outer": {"lr": "0.5"}, "within": {"clip_norm": "3"}}
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         weft.resume(run_dir, task=Regression(), pattern_options=options, faults=[raise_error(rank=0, step=6)])
     config = RunFolder(run_dir).config()
     assert registry.build(config.pattern, config.pattern_options) == LocalSGD(
         every=2, outer=Outer(lr=0.5, momentum=0.6), within=AllReduce(accumulate=2, clip_norm=3.0)
     )
-    with pytest.raises(MemberFailed, match="raised as"):
+    with pytest.raises(MemberFailed, match="Raised by the injected"):
         weft.resume(run_dir, task=Regression(), pattern="allreduce", faults=[raise_error(rank=0, step=5)])
     weft.resume(run_dir, task=Regression())
     config, plan = RunFolder(run_dir).config(), json.loads((run_dir / "plan.json").read_text())

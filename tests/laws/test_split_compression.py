@@ -77,7 +77,7 @@ def test_another_layout_goes_on_without_what_waited_and_says_so(
     shutil.copytree(killed, tmp_path / "run")
     assert weft.resume(tmp_path / "run", task=Broad(), pattern=pattern, workers=workers).steps == 10
     notes = json.loads((tmp_path / "run" / "plan.json").read_text())["notes"]
-    assert any("what topk held back of gradients is dropped" in note for note in notes)
+    assert any("the topk error-feedback residual of gradients is dropped" in note for note in notes)
 
 
 @pytest.mark.multiprocess

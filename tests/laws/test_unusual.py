@@ -261,7 +261,7 @@ def test_parts_of_a_model_draw_the_same_after_workers_that_did_not(tmp_path: Pat
     """Two workers with a share each leave two states; those that have one share go on as one worker does."""
     ends = []
     for k, pattern in enumerate([AllReduce(), weft.Tensor()]):
-        with pytest.raises(MemberFailed, match="raised as"):
+        with pytest.raises(MemberFailed, match="Raised by the injected"):
             train(tmp_path / f"{k}", Drawing(), AllReduce(), 2, save_every=3, faults=[raise_error(rank=0, step=5)])
         weft.resume(tmp_path / f"{k}", task=Drawing(), pattern=pattern, workers=k + 1)
         ends.append(final_parameters(tmp_path / f"{k}"))

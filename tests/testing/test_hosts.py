@@ -142,7 +142,9 @@ def test_sweeping_spares_the_living() -> None:
         assert process.poll() is None
 
 
-@pytest.mark.parametrize(("number", "rate", "words"), [(0, None, "0 hosts"), (2, "fast", "'fast'"), (251, None, "251")])
+@pytest.mark.parametrize(
+    ("number", "rate", "words"), [(0, None, "number=0"), (2, "fast", "'fast'"), (251, None, "251")]
+)
 def test_what_is_not_possible_is_refused(number: int, rate: str | None, words: str) -> None:
     with pytest.raises(ConfigError, match=words), hosts(number, rate=rate):
         pass
@@ -166,7 +168,7 @@ def test_where_the_kernel_allows_none_it_says_so(monkeypatch: pytest.MonkeyPatch
     (tmp_path / "unshare").write_text("#!/bin/sh\necho unshare failed: Operation not permitted >&2\nexit 1\n")
     (tmp_path / "unshare").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    with pytest.raises(ConfigError, match="no network namespaces here: unshare failed: Operation"), hosts(1):
+    with pytest.raises(ConfigError, match="network namespaces are unavailable: unshare failed: Operation"), hosts(1):
         pass
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(ConfigError, match="need root here: unshare failed: Operation"), hosts(1):

@@ -43,30 +43,37 @@ class Combine:
     presets: ClassVar[Mapping[str, Combine]]
 
     rule: Literal["mean", "median", "trimmed", "krum", "geometric", "clip"] = field(
-        default="mean", metadata={"doc": "the mean, or one that liars cannot move far"}
+        default="mean", metadata={"doc": "aggregation rule: the mean, or a Byzantine-robust rule"}
     )
-    f: int = field(default=0, metadata={"doc": "how many may lie: of trimmed and krum, and of all with nearest"})
+    f: int = field(
+        default=0,
+        metadata={"doc": ("number of Byzantine updates to tolerate (for trimmed, krum, and any rule with nearest)")},
+    )
     nearest: bool = field(
         default=False,
-        metadata={"doc": "take the mean of each one's nearest in its place first: better where data differ"},
+        metadata={
+            "doc": ("first replace each update with the mean of its nearest neighbors; helps on heterogeneous data")
+        },
     )
-    chosen: int = field(default=1, metadata={"doc": "of krum: of how many the mean is taken (more than 1: Multi-Krum)"})
-    radius: float = field(default=1.0, metadata={"doc": "of clip: longest way, in lengths of the median one"})
+    chosen: int = field(
+        default=1, metadata={"doc": ("for krum: number of updates to average (more than 1 gives Multi-Krum)")}
+    )
+    radius: float = field(
+        default=1.0, metadata={"doc": ("for clip: clipping radius, as a multiple of the median distance")}
+    )
 
     def __post_init__(self) -> None:
         if self.nearest and not self.robust:
-            raise Incompatible(
-                "combine.nearest=True prepares for a rule that bears liars, and mean does not: use combine=median."
-            )
+            raise Incompatible("combine.nearest=True requires a robust rule, but the rule is mean. Use combine=median.")
         by_number = ("median", "geometric", "clip") if self.nearest else ()
         for name, rules in (("f", ("trimmed", "krum", *by_number)), ("chosen", ("krum",)), ("radius", ("clip",))):
             value, default = getattr(self, name), type(self).__dataclass_fields__[name].default
             if self.rule not in rules and value != default:
-                raise Incompatible(f"combine.{name}={value} is of {' and '.join(rules)}, and not of {self.rule}.")
+                raise Incompatible(f"combine.{name}={value} applies only to {' and '.join(rules)}, not to {self.rule}.")
         if self.f < (self.nearest or self.rule in ("trimmed", "krum")):
-            raise ConfigError(f"combine.f={self.f} is not possible: give 1 or more that may lie.")
+            raise ConfigError(f"combine.f={self.f} is invalid. Use an integer of 1 or more.")
         if self.chosen < 1 or not (self.radius > 0 and math.isfinite(self.radius)):
-            raise ConfigError(f"combine.chosen={self.chosen}, radius={self.radius}: give positive numbers.")
+            raise ConfigError(f"combine.chosen={self.chosen}, radius={self.radius} is invalid. Use positive numbers.")
 
     @property
     def robust(self) -> bool:
@@ -113,7 +120,8 @@ class Combine:
         return rules[self.rule](robust.means_of_nearest(rows, liars) if self.nearest else rows)
 
     def __str__(self) -> str:
-        return self.rule + " of the nearest" * self.nearest + (f" (up to {self.f} may lie)" if self.f else "")
+        mixing = " with nearest-neighbor mixing" * self.nearest
+        return self.rule + mixing + (f" (up to {self.f} Byzantine)" if self.f else "")
 
 
 Combine.presets = {

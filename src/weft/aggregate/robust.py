@@ -27,7 +27,7 @@ def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
     Requires more than ``2 * liars`` rows.
     """
     if len(rows) <= 2 * liars:
-        raise ValueError(f"{len(rows)} rows are too few to leave out the {liars} greatest and {liars} least")
+        raise ValueError(f"{len(rows)} rows are too few to trim the {liars} largest and {liars} smallest values.")
     return rows.sort(0).values[liars : len(rows) - liars].mean(0)
 
 
@@ -39,7 +39,7 @@ def krum(rows: Tensor, liars: int, chosen: int = 1) -> Tensor:
     """
     near = len(rows) - liars - 2
     if len(rows) < 2 * liars + 3:
-        raise ValueError(f"{len(rows)} rows are too few for {liars} liars: krum needs {2 * liars + 3}")
+        raise ValueError(f"{len(rows)} rows are too few for {liars} Byzantine updates: krum needs {2 * liars + 3}.")
     between = distances(rows, rows).square().sort(1).values  # column 0 is each row's distance to itself
     best = between[:, 1 : near + 1].sum(1).argsort(stable=True)[:chosen]
     return rows[best.sort().values].mean(0)

@@ -36,7 +36,8 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
         return InProcess()
     if cluster == SCRIPT:
         raise ConfigError(
-            "the run of a script goes on in that script, which calls run.load(): start it again by `weft launch --run-dir RUN SCRIPT`."
+            "This run was created by a script, so the script must resume it with run.load(). Start it again with "
+            "`weft launch --run-dir RUN SCRIPT`."
         )
     raise UnknownName.of("cluster", cluster, CLUSTERS)
 
@@ -48,8 +49,8 @@ def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool
     """
     place = pick_cluster(cluster)
     if apart and link == "auto" and world > 1:
-        return "gloo", "a network between the workers"
-    transport, why = (link, "asked for") if link != "auto" else place.default_transport(world, device)
+        return "gloo", "workers communicate over a network"
+    transport, why = (link, "requested") if link != "auto" else place.default_transport(world, device)
     place.check(transport)
     return transport, why
 
@@ -63,9 +64,9 @@ def under_torchrun() -> bool:
         return True
     if "RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1":
         raise ConfigError(
-            f"the environment says that this is process {os.environ['RANK']} of {os.environ['WORLD_SIZE']} (RANK, WORLD_SIZE), "
-            "and TORCHELASTIC_RUN_ID, by which torchrun is known, is not set: start by torchrun, or use --cluster local to "
-            "train in this process's own workers alone."
+            f"RANK and WORLD_SIZE indicate that this is process {os.environ['RANK']} of {os.environ['WORLD_SIZE']}, "
+            "but torchrun did not start it (TORCHELASTIC_RUN_ID is not set). Launch with torchrun, or use --cluster "
+            "local to train in each process independently."
         )
     return False
 

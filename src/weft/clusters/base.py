@@ -90,7 +90,7 @@ class MemberSpec:
 
     @property
     def device(self) -> str:
-        """The device type that the preflight chose, or before that the one that the config asks for."""
+        """The device type that the preflight chose or, before the preflight, the one in the config."""
         source = self.payload.get("facts") or self.payload.get("config") or {}
         return str(source.get("device", "auto"))
 
@@ -322,7 +322,7 @@ class Call:
                     self.on_output(event)
                 elif isinstance(event, StopAsked):
                     raise Interrupted(
-                        f"stopped before training began (by a signal to rank {event.rank}): nothing was lost."
+                        f"Stopped by a signal to rank {event.rank} before training began. Nothing was lost."
                     )
                 elif isinstance(event, Exited):
                     return event

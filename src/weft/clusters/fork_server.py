@@ -233,7 +233,7 @@ class ForkedSeat(ProcessHandle):
             rank = transport.spec.rank_of(self.spec.member)
             if transport.spec.group == group and rank is not None:
                 return transport, rank
-        raise LookupError(f"member {self.spec.member} stands in no group {group!r}")
+        raise LookupError(f"Process {self.spec.member} is not in a group named {group!r}.")
 
 
 @dataclass
@@ -359,7 +359,7 @@ class ForkServer:
         except OSError as error:
             for fd in (out_read, out_write, answers_read, answers_write, ours.detach(), theirs.detach()):
                 os.close(fd)
-            raise WeftError(f"member {spec.member} cannot be started: {error.strerror}") from error
+            raise WeftError(f"Cannot start process {spec.member}: {error.strerror}.") from error
         if pid == 0:
             die_with_parent(parent)
             os.dup2(out_write, 1)

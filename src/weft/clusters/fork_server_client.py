@@ -67,7 +67,12 @@ class ProcessSession(Session):
         self._send(path_now(self._preload, wanted.folder if is_here else ""))
         if is_here or not wanted.folder:
             return []
-        return [f"the run began in {wanted.folder}, which is not here: the task's relative paths begin in {here()}"]
+        return [
+            (
+                f"The run was started in {wanted.folder}, which does not exist here. The task's relative paths are "
+                f"resolved against {here()}."
+            )
+        ]
 
     def spread(self, standings: Sequence[Standing]) -> None:
         """Place processes started from now on in these network namespaces, round-robin. Empty means no namespaces."""
@@ -161,7 +166,7 @@ class ProcessSession(Session):
             time.sleep(0.01)
         code = self._process.returncode
         cause = f"killed by {signal.Signals(-code).name}" if code is not None and code < 0 else f"exit status {code}"
-        return MemberFailed(f"the supervisor of the workers (pid {self._process.pid}) died: {cause}", cause=cause)
+        return MemberFailed(f"The supervisor of the workers (pid {self._process.pid}) died: {cause}.", cause=cause)
 
 
 def path_now(preload: Sequence[str], folder: str = "") -> dict[str, Any]:

@@ -170,7 +170,8 @@ class InProcessSession(Session):
         if not wanted.folder or os.path.realpath(wanted.folder) == os.path.realpath("."):
             return []
         return [
-            f"the run began in {wanted.folder}, and this program is in {os.getcwd()}: the task's relative paths begin here"
+            f"The run was started in {wanted.folder}, but the task's relative paths are resolved against this "
+            f"program's working directory, {os.getcwd()}."
         ]
 
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
@@ -241,7 +242,7 @@ class InProcessSession(Session):
         for own in self._links:
             for link in own.values():
                 if isinstance(link, Endpoint):
-                    link.interrupt(CommError("this member was told to end"))
+                    link.interrupt(CommError("This worker was told to stop."))
                 link.close()
         self._give_up_at = time.monotonic() + GIVE_UP_S
 
@@ -262,7 +263,7 @@ class InProcessSession(Session):
             if self._running.pop(thread, None) is not None:
                 self._threads.remove(thread)
                 error = CommError(
-                    f"worker {member} was told to end and does not: its thread stays until this program ends"
+                    f"Worker {member} did not stop when told to. Its thread stays alive until this program exits."
                 )
                 self.events.put(Exited(member, 1, 0, to_wire(error)))
 
@@ -295,8 +296,9 @@ class InProcess(Cluster):
     def check(self, transport: str) -> None:
         if transport not in TRANSPORTS:
             raise Incompatible(
-                f"link {transport!r} joins processes, and the cluster 'inprocess' runs threads: use --link inproc, or --cluster local."
+                f"Link {transport!r} connects processes, but the cluster 'inprocess' runs threads. Use --link inproc "
+                "or --cluster local."
             )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
-        return ("inproc", "threads of one process") if world > 1 else ("none", "one worker has nobody to talk to")
+        return ("inproc", "threads of one process") if world > 1 else ("none", "a single worker needs no communication")

@@ -25,7 +25,7 @@ MPI = (
 )
 BY_HAND = 2**32 - 16  # Slurm step IDs from here up are implicit steps, such as a batch script or salloc's shell
 PORTS = range(20000, 32000)  # below the kernel's ephemeral port range
-ALONE = "To train in each process apart, add --cluster local."
+ALONE = "To train in each process independently, add --cluster local."
 
 
 def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
@@ -46,8 +46,8 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
         return _of_srun(environ)
     if _number(environ, "PMIX_RANK"):
         raise ConfigError(
-            f"this is process {environ['PMIX_RANK']} of several (PMIX_RANK), and nothing tells of how many: start them by "
-            f"torchrun, srun or mpirun. {ALONE}"
+            f"PMIX_RANK indicates that this is process {environ['PMIX_RANK']} of several, but their number is "
+            f"unknown. Launch with torchrun, srun or mpirun. {ALONE}"
         )
     return {}
 
@@ -61,9 +61,9 @@ def _of_mpi(
         return _variables(environ, "mpirun", job, rank, [size], 0, "127.0.0.1")
     if not local_size or size % local_size or rank % local_size != local_rank or "MASTER_ADDR" not in environ:
         raise ConfigError(
-            f"this is process {rank} of {size} that an MPI launcher started, on several hosts or without saying on which: give it the same "
-            "number on each, host by host, and the first host's address (mpirun --map-by ppr:N:node -x MASTER_ADDR=HOST), or start by "
-            f"torchrun. {ALONE}"
+            f"An MPI launcher started this as process {rank} of {size}, but Weft cannot determine the host layout. "
+            "Start the same number of consecutive ranks on each host and pass the first host's address (mpirun "
+            f"--map-by ppr:N:node -x MASTER_ADDR=HOST), or launch with torchrun. {ALONE}"
         )
     hosts = [local_size] * (size // local_size)
     return _variables(environ, "mpirun", job, rank, hosts, rank // local_size, environ["MASTER_ADDR"])
@@ -86,8 +86,8 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
     local_rank = _number(environ, "SLURM_LOCALID", rank)
     if node >= len(hosts) or sum(hosts[:node]) + local_rank != rank:
         raise ConfigError(
-            f"srun started process {rank} of {size} as number {local_rank} on host {node}: Weft counts host by host, so start with "
-            f"srun --distribution=block. {ALONE}"
+            f"srun started process {rank} of {size} as local rank {local_rank} on host {node}, but Weft needs "
+            f"consecutive ranks on each host. Launch with srun --distribution=block. {ALONE}"
         )
     job = f"{batch_job(environ)}.{environ.get('SLURM_STEP_ID', '0')}"
     names = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_JOB_NODELIST", "")

@@ -31,25 +31,25 @@ class Local(Cluster):
 
     def check(self, transport: str) -> None:
         if transport == "inproc":
-            raise Incompatible("link 'inproc' joins threads, not processes: use --cluster inprocess, or --link shm.")
+            raise Incompatible("Link 'inproc' connects threads, not processes. Use --cluster inprocess or --link shm.")
         if transport == HIERARCHICAL:
-            raise Incompatible("link 'hierarchical' joins several hosts, and there is one: use --link shm.")
+            raise Incompatible("Link 'hierarchical' connects several hosts, but there is only one. Use --link shm.")
         if transport == "shm":
             from weft.comm.shm import supported
 
             if why := supported():
-                raise Incompatible(f"link 'shm' does not work here ({why}): use --link tcp.")
+                raise Incompatible(f"Link 'shm' is not supported on this machine ({why}). Use --link tcp.")
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         from weft.comm.shm import supported
 
         if world == 1:
-            return "none", "one worker has nobody to talk to"
+            return "none", "a single worker needs no communication"
         if device == "cuda":
             return "nccl", "gradients on GPUs"
         if why := supported():
             return "tcp", f"no shared memory: {why}"
-        return "shm", "all workers on one host: gradients live in shared memory"
+        return "shm", "all workers on one host: gradients are kept in shared memory"
 
 
 # Reusing fork servers across runs
@@ -78,10 +78,10 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
         ...     results = [weft.run("digits-mlp", seed=seed) for seed in range(10)]
     """
     if isinstance(preload, str):
-        raise ConfigError(f"preload={preload!r}: a list of modules is wanted: preload=[{preload!r}].")
+        raise ConfigError(f"preload={preload!r} is invalid. Use a list of module names: preload=[{preload!r}].")
     for module in preload:
         if not is_there(module):
-            raise ConfigError(f"preload: there is no module {module!r} to import here: check its name, or install it.")
+            raise ConfigError(f"Cannot find the module {module!r} listed in preload. Check its name, or install it.")
     POOLS.append(pool := ForkServerPool(preload))
     try:
         yield

@@ -53,13 +53,13 @@ class Pipe:
         while len(self._buffer) >= 4:
             (length,) = _LENGTH.unpack_from(self._buffer)
             if length > self.limit:
-                raise Closed(f"a message of {length} bytes is no message of ours")
+                raise Closed(f"a message of {length} bytes exceeds the size limit")
             if len(self._buffer) < 4 + length:
                 break
             try:
                 messages.append(self._decode(bytes(self._buffer[4 : 4 + length])))
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-                raise Closed(f"it sent garbage: {error}") from error
+                raise Closed(f"it sent invalid data: {error}") from error
             del self._buffer[: 4 + length]
         return messages
 

@@ -23,7 +23,8 @@ def address_of(wanted: str) -> str:
     if found := matching(wanted, sorted(have, key=lambda name: name not in outward)):
         return have[found[0]]
     raise ConfigError(
-        f"GLOO_SOCKET_IFNAME={wanted!r} has no IPv4 address here. Interfaces that have: {', '.join(sorted(have))}."
+        f"GLOO_SOCKET_IFNAME={wanted!r} matches no interface with an IPv4 address. Use one of: "
+        f"{', '.join(sorted(have))}."
     )
 
 
@@ -50,8 +51,8 @@ def outward_address() -> str:
         (name,) = have
     if name is None:
         raise ConfigError(
-            f"this host knows the first one, itself, only by a loopback address, and other hosts must reach it: name its interface by "
-            f"GLOO_SOCKET_IFNAME ({', '.join(sorted(have)) or 'there is none but lo'})."
+            "The master address resolves to loopback on this host, so other hosts cannot reach it. Choose an "
+            f"interface with GLOO_SOCKET_IFNAME ({', '.join(sorted(have)) or 'only lo is available'})."
         )
     return have[name]
 

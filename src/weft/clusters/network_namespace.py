@@ -31,7 +31,9 @@ class Standing:
             namespace = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 if _libc.setns(namespace, 0):
-                    raise CommError(f"cannot enter the network of {self.address}: {os.strerror(ctypes.get_errno())}")
+                    raise CommError(
+                        f"Cannot enter the network namespace of {self.address}: {os.strerror(ctypes.get_errno())}."
+                    )
             finally:
                 os.close(namespace)
 
@@ -53,7 +55,7 @@ class Standing:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(pid, 0)
         if not sockets:
-            raise from_wire(msgspec.json.decode(said)) if said else CommError(f"nobody could listen on {self.address}")
+            raise from_wire(msgspec.json.decode(said)) if said else CommError(f"Cannot listen on {self.address}.")
         listener = socket.socket(fileno=sockets[0])
         listener.setblocking(False)
         return listener

@@ -92,26 +92,27 @@ class Place:
         """Parse torchrun's variables. Raise ConfigError if they are missing or inconsistent."""
         if MARK not in environ:
             raise ConfigError(
-                f"the cluster 'torchrun' needs torchrun ({MARK} is not set): start with "
-                "`torchrun --nproc-per-node 2 -m weft run TASK`, or use --cluster local."
+                f"The cluster 'torchrun' requires torchrun, but {MARK} is not set. Launch with `torchrun "
+                "--nproc-per-node 2 -m weft run TASK`, or use --cluster local."
             )
         if missing := [name for name in NEEDED if not environ.get(name)]:
             raise ConfigError(
-                f"torchrun's environment is not whole: {MARK} is set, {', '.join(missing)} "
-                f"{'is' if len(missing) == 1 else 'are'} not. Start by torchrun itself, or unset {MARK} and use --cluster local."
+                f"Incomplete torchrun environment: {MARK} is set but {', '.join(missing)} "
+                f"{'is' if len(missing) == 1 else 'are'} not. Launch with torchrun, or unset {MARK} and use --cluster "
+                "local."
             )
         numbers = {}
         for name in NUMBERS:
             if not environ[name].isdecimal():
                 raise ConfigError(
-                    f"{name}={environ[name]!r} in the environment is not a number: start by torchrun itself."
+                    f"The environment variable {name}={environ[name]!r} is not a number. Launch with torchrun."
                 )
             numbers[name] = int(environ[name])
         rank, world, local_rank, local_world, port, restart = numbers.values()
         if not (rank < world and local_rank < local_world <= world):
             raise ConfigError(
-                f"the environment says rank {rank} of {world}, {local_rank} of {local_world} on this host, which cannot be: "
-                "start by torchrun itself."
+                f"Inconsistent torchrun environment: rank {rank} of {world}, local rank {local_rank} of "
+                f"{local_world}. Launch with torchrun."
             )
         run_id = environ[MARK]
         if run_id == "none":  # without --rdzv-id, use the torchrun process, which outlives restarts
@@ -160,8 +161,8 @@ class Place:
                 found = str(probe.getsockname()[0])
         except OSError as error:
             raise ConfigError(
-                f"this host cannot reach MASTER_ADDR={self.master_addr!r} ({error}): give torchrun --rdzv-endpoint, and "
-                "--local-addr on the first host, as an address that all hosts know."
+                f"This host cannot reach MASTER_ADDR={self.master_addr!r} ({error}). Pass torchrun an address that "
+                "all hosts can reach in --rdzv-endpoint, and in --local-addr on the first host."
             ) from error
         return network_interfaces.outward_address() if _is_loopback(found) else found
 
@@ -212,12 +213,15 @@ class TorchrunSession(ProcessSession):
             return
         if not insecure:
             raise ConfigError(
-                f"the {self.place.world} processes stand on several hosts (this one is {self.host}), and what travels between "
-                "them (the rendezvous, Gloo or NCCL, our own messages) is neither encrypted nor authenticated: add "
-                "--insecure if you trust the network between them."
+                f"The {self.place.world} processes run on several hosts (this one is {self.host}), and traffic "
+                "between them (the rendezvous, Gloo or NCCL, and Weft's own messages) is neither encrypted nor "
+                "authenticated. If you trust the network, add --insecure."
             )
         self.notes = (
-            "between hosts nothing is encrypted or authenticated: torchrun's rendezvous, gradients, our messages (--insecure)",
+            (
+                "Traffic between hosts is neither encrypted nor authenticated (--insecure). This includes torchrun's "
+                "rendezvous, gradients and Weft's own messages."
+            ),
         )
 
 
@@ -274,8 +278,8 @@ class Leader(TorchrunSession):
                 left = until - time.monotonic()
                 if left <= 0:
                     raise DeadlineExceeded(
-                        f"of {self.place.world} processes, rank {', '.join(map(str, missing))} did not come within "
-                        f"{deadline_s:g} s: see what {self.place.launcher} tells of them, or give a longer --deadline.",
+                        f"Rank {', '.join(map(str, missing))} of {self.place.world} processes did not join within "
+                        f"{deadline_s:g} s. Check the output of {self.place.launcher}, or use a longer --deadline.",
                         tuple(missing),
                     )
                 waiting: list[socket.socket | Pipe] = [listener, *strangers]
@@ -311,10 +315,10 @@ class Leader(TorchrunSession):
         try:
             hello = msgspec.convert(messages[0], Hello)
         except msgspec.ValidationError as error:
-            raise Closed(f"no hello: {error}") from error
+            raise Closed(f"invalid hello: {error}") from error
         known = hmac.compare_digest(hello.token.encode(), self._token.encode())
         if not known or not 0 < hello.rank < self.place.world or hello.rank in self._others:
-            raise Closed(f"a stranger said hello as rank {hello.rank}")
+            raise Closed(f"rejected a hello from an unknown peer claiming rank {hello.rank}")
         stranger.limit = LIMIT
         return hello
 
@@ -324,8 +328,8 @@ class Leader(TorchrunSession):
             return
         if len(members) != self.place.world:
             raise ConfigError(
-                f"the pattern needs {len(members)} members, and {self.place.launcher} started {self.place.world} processes, each for one: "
-                f"start {len(members)}{self.place.how_many}."
+                f"The pattern needs {len(members)} processes, but {self.place.launcher} started {self.place.world}. "
+                f"Start {len(members)}{self.place.how_many}."
             )
         prefix = f"weft/{self._token}/{next(self._starts)}"
         links = [
@@ -382,7 +386,7 @@ class Leader(TorchrunSession):
         except Closed:
             self._others.pop(rank).close()
             lost = MemberFailed(
-                f"the process of rank {rank}, which {self.place.launcher} started, is gone", member=rank
+                f"The process of rank {rank}, which {self.place.launcher} started, is gone.", member=rank
             )
             if rank not in self._alive:
                 raise lost from None
@@ -447,7 +451,7 @@ class Follower(TorchrunSession):
             except (OSError, Closed, CommError) as error:
                 if time.monotonic() >= until:
                     raise DeadlineExceeded(
-                        f"rank {self.place.rank} cannot reach rank 0 within {deadline_s:g} s ({error})", (0,)
+                        f"Rank {self.place.rank} cannot reach rank 0 within {deadline_s:g} s ({error}).", (0,)
                     ) from error
                 time.sleep(0.1)
 
@@ -460,13 +464,13 @@ class Follower(TorchrunSession):
             raise _unreachable(ended, self.place)
         where = msgspec.json.decode(ask.reply["where"], type=Where)
         if _is_loopback(self.host) and not _is_loopback(where.host):
-            raise Closed(f"the store names {where.host}, and this run stays on the loopback address")
+            raise Closed(f"the store lists {where.host}, but this run is restricted to loopback")
         pipe = Pipe(_ready(socket.create_connection((where.host, where.port), timeout=HELLO_S), deadline_s))
         try:
             hello = Hello(where.token, self.place.rank, self.place.group, self.agents, dict(request))
             pipe.send(msgspec.to_builtins(hello))
             if not pipe.ready(HELLO_S) or not (said := pipe.read()) or said[0] != {"answer": where.answer}:
-                raise Closed("who listens there is not rank 0")
+                raise Closed("the listener at that address is not rank 0")
             self._early = said[1:]
             return pipe
         except BaseException:
@@ -492,7 +496,7 @@ class Follower(TorchrunSession):
                 commands = self._leader.read() if self._leader in ready else []
             except Closed as error:
                 raise MemberFailed(
-                    f"rank 0's process, which drives the run, is gone: rank {self.place.rank} ends", member=0
+                    f"Rank 0's process, which drives the run, is gone. Rank {self.place.rank} is exiting.", member=0
                 ) from error
 
     def _heard(self) -> list[dict[str, Any]]:
@@ -541,14 +545,15 @@ def _without_task(spec: MemberSpec) -> MemberSpec:
 
 
 def _unreachable(ended: Exited, place: Place) -> CommError:
-    cause = ended.error["message"] if ended.error else f"its process ended with {ended.signal or ended.code}"
+    cause = ended.error["message"] if ended.error else f"its process exited with {ended.signal or ended.code}"
     whose, hint = "torchrun's store", ""
     if place.launcher != "torchrun":
         whose, hint = (
             "rank 0's store",
-            ". If another program has this port, set MASTER_PORT, the same for all processes",
+            ". If another program uses this port, set MASTER_PORT to the same free port for all processes",
         )
-    return DeadlineExceeded(f"{whose} at {place.master_addr}:{place.master_port} cannot be used: {cause}{hint}")
+    address = f"{place.master_addr}:{place.master_port}"
+    return DeadlineExceeded(f"Cannot use {whose} at {address}: {cause.rstrip('.')}{hint}.")
 
 
 def _ready(sock: socket.socket, deadline_s: float) -> socket.socket:
@@ -584,8 +589,8 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
         return ""
     said = "; ".join(f"rank {', '.join(map(str, ranks))} has {what}" for what, ranks in found.items())
     return (
-        f"the processes were not started alike: {said}. Start all with the same command and the same code, or with --cluster local if "
-        "each is to train alone."
+        f"The processes were started with different settings: {said}. Start all of them with the same command and the "
+        "same code, or use --cluster local to train in each independently."
     )
 
 
@@ -611,8 +616,8 @@ class Torchrun(Cluster):
     def world(self, workers: int | None) -> int:
         if workers not in (None, self.place.world):
             raise ConfigError(
-                f"workers={workers} contradicts {self.place.launcher}, which started {self.place.world} processes: leave --workers "
-                f"out, or start {workers}{self.place.how_many}."
+                f"workers={workers} conflicts with {self.place.launcher}, which started {self.place.world} processes. "
+                f"Omit --workers, or start {workers}{self.place.how_many}."
             )
         return self.place.world
 
@@ -624,13 +629,13 @@ class Torchrun(Cluster):
             return
         if transport not in ("gloo", "nccl", "none"):
             raise Incompatible(
-                f"link {transport!r} joins processes of one launcher, and {self.place.launcher} started these apart: use --link gloo, nccl on "
-                "GPUs, hierarchical where there are several hosts, or leave it out."
+                f"Link {transport!r} is not supported for the processes that {self.place.launcher} started. Use "
+                "--link gloo, nccl on GPUs, or hierarchical on several hosts, or omit the option."
             )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         if world == 1:
-            return "none", "one worker has nobody to talk to"
+            return "none", "a single worker needs no communication"
         from weft.comm.shm import supported
 
         if device == "cuda":
@@ -640,4 +645,4 @@ class Torchrun(Cluster):
                 HIERARCHICAL,
                 "several hosts with several workers each: shared memory within a host, tcp between them",
             )
-        return "gloo", f"processes that {self.place.launcher} started, found by a rendezvous"
+        return "gloo", f"processes started by {self.place.launcher}"

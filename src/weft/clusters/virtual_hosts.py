@@ -30,9 +30,8 @@ from weft.clusters.network_namespace import Standing
 from weft.errors import ConfigError
 
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
-#: The burst of a rate-limited link (what may be sent at once after a pause): in seconds at that rate, and its minimum
-#: in bytes. It must be small, or short messages would cost nothing, but hold a few packets, or the kernel cannot keep
-#: up.
+#: The burst size of a rate-limited link, in seconds at that rate, and its minimum in bytes. A large burst would make
+#: short messages free, and one below a few packets would keep the kernel from reaching the rate.
 BURST_S, LEAST_BURST = 1e-4, 3200
 NETWORK = ipaddress.ip_network("10.213.0.0/24")  # not visible outside the namespaces
 MARK = "WEFT_TESTING_HOSTS"  # set in every process on a virtual host, and identifies the host's creator
@@ -44,11 +43,11 @@ _prctl = ctypes.CDLL(None, use_errno=True).prctl  # loaded at import, because lo
 def why_not() -> str:
     """Return the reason why this machine cannot create virtual hosts, or "" if it can."""
     if missing := [tool for tool in ("ip", "tc", "unshare", "nsenter") if shutil.which(tool) is None]:
-        return f"{', '.join(missing)} not found: install Debian's packages iproute2 and util-linux"
+        return f"{', '.join(missing)} not found (install the Debian packages iproute2 and util-linux)"
     tried = subprocess.run([*_new_namespace(), "true"], capture_output=True, text=True, timeout=10)
     if tried.returncode == 0:
         return ""
-    needs = "no network namespaces here" if os.geteuid() == 0 else "network namespaces need root here"
+    needs = "network namespaces are unavailable" if os.geteuid() == 0 else "network namespaces need root here"
     return f"{needs}: {tried.stderr.strip()}"
 
 
@@ -56,7 +55,7 @@ def bits_per_s(rate: str) -> float:
     """Parse a rate such as "100mbit" or "2.5gbit" into bits per second."""
     found = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([kmg]?bit)", rate)
     if found is None or (bits := float(found[1]) * UNITS[found[2]]) < 1000:
-        raise ConfigError(f"rate {rate!r} is not one: write it as tc does, 100mbit or 1gbit.")
+        raise ConfigError(f"rate={rate!r} is invalid. Use the notation of tc, such as 100mbit or 1gbit.")
     return bits
 
 
@@ -152,10 +151,10 @@ def hosts(number: int, rate: str | None = None) -> Iterator[list[Host]]:
         ...     a.run(["ping", "-c", "1", b.address])
     """
     if not 1 <= number <= 250:
-        raise ConfigError(f"{number} hosts are not possible: 1 to 250.")
+        raise ConfigError(f"number={number} is invalid. Use 1 to 250 hosts.")
     burst = 0 if rate is None else max(LEAST_BURST, round(bits_per_s(rate) / 8 * BURST_S))
     if reason := why_not():
-        raise ConfigError(f"cannot make hosts: {reason}.")
+        raise ConfigError(f"Cannot create virtual hosts: {reason}.")
     sweep()
     keepers: list[subprocess.Popen[bytes]] = []
     made: list[Host] = []
@@ -237,7 +236,7 @@ def _keep_namespace(others: Sequence[subprocess.Popen[bytes]]) -> subprocess.Pop
     assert keeper.stdout is not None
     with keeper.stdout as said:
         if not said.readline():  # the line is printed once the namespace exists
-            raise ConfigError(f"cannot make hosts: unshare ended with exit status {keeper.wait()}.")
+            raise ConfigError(f"Cannot create virtual hosts: unshare exited with status {keeper.wait()}.")
     return keeper
 
 
@@ -246,7 +245,7 @@ def _in(keeper: subprocess.Popen[bytes], *commands: str) -> None:
         inside = [*_enter(keeper.pid), *command.split()]
         done = subprocess.run(inside, capture_output=True, text=True, timeout=10)
         if done.returncode:
-            raise ConfigError(f"cannot make hosts: `{command}` says: {done.stderr.strip()}")
+            raise ConfigError(f"Cannot create virtual hosts: `{command}` failed: {done.stderr.strip()}")
 
 
 def _in_namespace_of(pid: int) -> list[psutil.Process]:

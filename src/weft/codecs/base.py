@@ -131,7 +131,7 @@ class Codec(ABC):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if state:
-            raise ValueError(f"codec {self.name} keeps no state, but the checkpoint holds {sorted(state)}")
+            raise ValueError(f"Codec {self.name} has no state, but the checkpoint holds {sorted(state)}.")
 
 
 class Scratch:

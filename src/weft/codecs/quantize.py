@@ -46,7 +46,9 @@ class Blocks(Codec):
         """Return views of the payload's float32 scales (num_blocks,) and uint8 codes."""
         at = 4 * self.num_blocks(numel)
         if len(payload) != self.nbytes(numel):
-            raise ValueError(f"{self.name}: {len(payload)} bytes for {numel} values, not {self.nbytes(numel)}")
+            raise ValueError(
+                f"{self.name}: expected {self.nbytes(numel)} bytes for {numel} elements, but got {len(payload)}."
+            )
         return payload[:at].view(torch.float32), payload[at:]
 
     def pieces(self, numel: int) -> Iterator[tuple[slice, slice, int]]:
@@ -276,12 +278,14 @@ class Sign(Codec):
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         if numel != self.numel:
-            raise ValueError(f"sign was made for {self.numel} values, not {numel}")
+            raise ValueError(f"sign was built for {self.numel} elements, but got {numel}.")
         return sum(2 * (t.row_factors + t.column_factors) + -(-t.numel // 8) for t in self.tables)
 
     def _parts(self, x: Tensor, payload: Tensor) -> Iterator[Part]:
         if len(payload) != self.nbytes(len(x)):
-            raise ValueError(f"sign: {len(payload)} bytes for {len(x)} values, not {self.nbytes(len(x))}")
+            raise ValueError(
+                f"sign: expected {self.nbytes(len(x))} bytes for {len(x)} elements, but got {len(payload)}."
+            )
         at, end = 0, 2 * sum(t.row_factors + t.column_factors for t in self.tables)
         factors, codes = payload[:end].view(torch.bfloat16), payload[end:]
         at = begin = 0

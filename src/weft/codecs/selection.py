@@ -87,12 +87,15 @@ def choose(whole: Way, ways: Sequence[Way], speed: LinkSpeed, nbytes: int, betwe
     for way in ways:
         if between_s + best.seconds(speed) >= MIN_GAIN * (between_s + way.seconds(speed)):
             best = way
-    begin = f"at {format_rate(speed.bytes_per_s)} {format_size(nbytes)} take {format_time(whole.seconds(speed))} whole"
+    begin = (
+        f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "
+        f"{format_time(whole.seconds(speed))} uncompressed"
+    )
     if best is whole:
-        beside = f" beside {format_time(between_s)} of computing" if between_s else ""
-        return Choice(whole.compress, f"{begin}{beside}, and no codec makes that {MIN_GAIN:g}x quicker")
+        beside = f" next to {format_time(between_s)} of compute" if between_s else ""
+        return Choice(whole.compress, f"{begin}{beside}, and no codec makes that {MIN_GAIN:g}x faster")
     gain = whole.seconds(speed) / best.seconds(speed)
-    return Choice(best.compress, f"{begin}, {format_time(best.seconds(speed))} so: {gain:.2g}x")
+    return Choice(best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup")
 
 
 def break_even(whole: Way, way: Way, latency_s: float) -> float:
@@ -111,13 +114,16 @@ def advice(probe: Probe) -> str:
     """Return a recommendation for the user on whether to compress."""
     whole, choice = probe.ways[0], probe.choice
     if choice.compress != whole.compress:
-        return f"--compress {choice.compress} pays here: {choice.why}."
+        return f"Use --compress {choice.compress}: {choice.why}."
     best = min(probe.ways[1:], key=lambda way: way.seconds(probe.speed), default=whole)
     rate = format_rate(probe.speed.bytes_per_s)
     if best.seconds(probe.speed) >= whole.seconds(probe.speed):
-        return f"Nothing pays at {rate}: send gradients whole."
+        return f"No codec is faster at {rate}. Send gradients uncompressed."
     gain = whole.seconds(probe.speed) / best.seconds(probe.speed)
-    return f"Send gradients whole: {choice.why} (the exchange alone would be {gain:.2g}x quicker by {best.compress})."
+    return (
+        f"Send gradients uncompressed: {choice.why} (the exchange alone would be {gain:.2g}x faster with "
+        f"{best.compress})."
+    )
 
 
 def format_rate(bytes_per_s: float) -> str:

@@ -68,10 +68,10 @@ class TopK(Sparsifier):
         ]
 
     def _parts(self, payload: Tensor, out: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Return views of the values (k,), int32 counts (blocks,), float32 scale (1,) or (0,), and int16 offsets (k,)."""
+        """Return views of the values (k,), counts (blocks,), scale (1,) or (0,), and offsets (k,)."""
         lengths = self._lengths(len(out), out.element_size())
         if len(payload) != sum(lengths):
-            raise ValueError(f"topk: {len(payload)} bytes for {len(out)} values, not {sum(lengths)}")
+            raise ValueError(f"topk: expected {sum(lengths)} bytes for {len(out)} elements, but got {len(payload)}.")
         values, counts, scale, offsets = payload.split(lengths)
         k = num_kept(self.ratio, len(out))
         dtype = out.dtype if self.full else torch.float16
@@ -110,13 +110,13 @@ class TopK(Sparsifier):
     def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
         values, counts, scale, offsets = self._parts(payload, out)
         if int(counts.sum()) != len(offsets):
-            raise ValueError(f"topk: {int(counts.sum())} entries are announced, and {len(offsets)} are here")
+            raise ValueError(f"topk: the payload declares {int(counts.sum())} entries, but holds {len(offsets)}.")
         starts = torch.arange(len(counts), device=out.device) * BLOCK
         chosen = torch.repeat_interleave(starts, counts.long(), output_size=len(offsets)) + (
             offsets.long() & (BLOCK - 1)
         )
         if len(chosen) and int(chosen[-1]) >= len(out):
-            raise ValueError(f"topk: an entry at {int(chosen[-1])} of {len(out)} values")
+            raise ValueError(f"topk: an entry at index {int(chosen[-1])} is out of range for {len(out)} elements.")
         out.index_add_(0, chosen, scaled(values, scale, out.dtype), alpha=alpha)
 
 

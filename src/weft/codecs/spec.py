@@ -51,39 +51,39 @@ def number(text: str) -> float:
     return float(text)
 
 
-RATIO = Argument("ratio", "more than 0 and at most 1", number, lambda r: 0 < r <= 1)
+RATIO = Argument("ratio", "a number above 0 and at most 1", number, lambda r: 0 < r <= 1)
 CODECS: dict[str, CodecInfo] = {
-    "bf16": CodecInfo("bfloat16 on the wire: half the bytes", biased=False),
+    "bf16": CodecInfo("send bfloat16, which halves the bytes", biased=False),
     "fp16": CodecInfo(
-        "float16 on the wire: half the bytes; overflows beyond 65504, loses values under 6e-8",
+        "send float16, which halves the bytes; overflows above 65504 and underflows below 6e-8",
         biased=False,
         narrow=True,
     ),
-    "int8": CodecInfo("8 bits a value, scaled in blocks of 1024"),
+    "int8": CodecInfo("8 bits per element, scaled in blocks of 1024"),
     "qsgd": CodecInfo(
-        "rounded at random to LEVELS (127), without bias; 4 bits a value for 7 levels and fewer",
-        (Argument("levels", "a whole number from 1 to 127", whole_number, lambda n: 1 <= n <= 127, 127),),
+        "unbiased stochastic rounding to LEVELS (default 127); 4 bits per element for 7 levels or fewer",
+        (Argument("levels", "an integer from 1 to 127", whole_number, lambda n: 1 <= n <= 127, 127),),
         biased=False,
     ),
-    "sign": CodecInfo("1 bit a value, times the mean magnitudes of its row and column"),
+    "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column"),
     "topk": CodecInfo(
-        "the RATIO of values that are largest, as scaled fp16 (or full) and an offset of 2 bytes",
+        "the largest RATIO of the elements, as scaled fp16 (or full) values with 2-byte offsets",
         (RATIO, Argument("values", "fp16 or full", str, lambda v: v in ("fp16", "full"), "fp16")),
         wants_momentum=True,
     ),
     "dgc": CodecInfo(
-        "topk, but refused where no momentum can be taken before it (Deep Gradient Compression)",
+        "topk that requires momentum correction (Deep Gradient Compression)",
         (RATIO,),
         wants_momentum=True,
         needs_momentum=True,
     ),
-    "randomk": CodecInfo("a RATIO of values at random, the same on all workers", (RATIO,), wants_momentum=True),
-    "blocks": CodecInfo("a RATIO of blocks of 256 values at random", (RATIO,), wants_momentum=True),
+    "randomk": CodecInfo("a random RATIO of the elements, the same on all workers", (RATIO,), wants_momentum=True),
+    "blocks": CodecInfo("a random RATIO of the blocks of 256 elements", (RATIO,), wants_momentum=True),
     "powersgd": CodecInfo(
-        "each matrix as a product of two of rank RANK, to which it falls in the first WARMUP (0.8) of a run",
+        "low-rank approximation of each matrix; reaches RANK after the first WARMUP (default 0.8) of the run",
         (
-            Argument("rank", "a whole number of 1 or more", whole_number, lambda n: n >= 1),
-            Argument("warmup", "0 to 1", number, lambda share: 0 <= share <= 1, 0.8),
+            Argument("rank", "an integer of 1 or more", whole_number, lambda n: n >= 1),
+            Argument("warmup", "a number from 0 to 1", number, lambda share: 0 <= share <= 1, 0.8),
         ),
     ),
 }
@@ -104,7 +104,7 @@ class Spec:
 
     def dropped(self, of: str) -> str:
         """Return the plan note for a resume that discards the residual of ``of``, or "" if the codec has none."""
-        return f"what {self.name} held back of {of} is dropped" if self.choice.biased else ""
+        return f"the {self.name} error-feedback residual of {of} is dropped" if self.choice.biased else ""
 
     @property
     def takes_momentum(self) -> bool:
@@ -156,17 +156,17 @@ def parse(text: str) -> Spec:
     """Parse a codec spec. Raise UnknownName for an unknown codec, and ConfigError for invalid arguments."""
     name, *given = text.split(":")
     if name in (NONE, AUTO) and given:
-        raise ConfigError(f"compress={text!r} has too many arguments: write {name}.")
+        raise ConfigError(f"compress={text!r} has too many arguments. Use {name}.")
     if name not in CODECS:
         raise UnknownName.of("codec", name, (NONE, AUTO, *CODECS), shown=(NONE, AUTO, *usages()))
     choice = CODECS[name]
     if len(given) > len(choice.arguments):
-        raise ConfigError(f"compress={text!r} has too many arguments: write {choice.usage(name)}.")
+        raise ConfigError(f"compress={text!r} has too many arguments. Use {choice.usage(name)}.")
     arguments = {}
     for k, argument in enumerate(choice.arguments):
         if k >= len(given):
             if argument.default is None:
-                raise ConfigError(f"compress={text!r} needs its {argument.name}: write {choice.usage(name)}.")
+                raise ConfigError(f"compress={text!r} is missing its {argument.name}. Use {choice.usage(name)}.")
             arguments[argument.name] = argument.default
             continue
         try:
@@ -174,8 +174,6 @@ def parse(text: str) -> Spec:
         except ValueError:
             value = math.nan
         if not argument.fits(value):
-            raise ConfigError(
-                f"compress={text!r}: {argument.name} {given[k]!r} is not possible, give {argument.wanted}."
-            )
+            raise ConfigError(f"compress={text!r}: {argument.name} {given[k]!r} is invalid. Use {argument.wanted}.")
         arguments[argument.name] = value
     return Spec(name, arguments)

@@ -62,12 +62,12 @@ class Channel:
 
     def take(self, tag: Tag) -> Message:
         """Wait for the message with ``tag`` and return it. It must have been announced with ``expect``."""
-        found: Message = self._wait(lambda: self._arrived.pop(tag, None), f"send {tag}")
+        found: Message = self._wait(lambda: self._arrived.pop(tag, None), f"the transfer of message {tag}")
         return found
 
     def flush(self) -> None:
         """Wait until all queued messages have been sent."""
-        self._wait(lambda: True if not self._under_way else None, "take what was sent")
+        self._wait(lambda: True if not self._under_way else None, "the delivery of queued messages")
 
     def fail(self, error: BaseException) -> None:
         """Make current and future waits on this channel raise ``error``."""
@@ -77,7 +77,7 @@ class Channel:
 
     def stop(self, why: CommError) -> None:
         """Drop all pending messages. A peer that is waiting for this end raises ``why``."""
-        self.fail(CommError("this channel is closed"))
+        self.fail(CommError("This channel is closed."))
         self._why = why if self._under_way else None
         self.link.interrupt(why)
 
@@ -100,7 +100,7 @@ class Channel:
         try:
             self._queue.put(work, timeout=self.deadline_s)
         except queue.Full:
-            raise late_error([self.peer], self.deadline_s, "take what was sent") from None
+            raise late_error([self.peer], self.deadline_s, "the delivery of queued messages") from None
 
     def _wait(self, ready: Any, what: str) -> Any:
         begin = since = time.monotonic()  # ``since`` is the time of the last progress

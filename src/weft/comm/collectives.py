@@ -70,11 +70,11 @@ class RingLink(Link):
         others = tuple(k for k in ids if k != ids[rank])
         if endpoint.member != ids[rank] or not set(others) <= set(endpoint.peers):
             raise ValueError(
-                f"rank {rank} of {world} needs the endpoint of member {ids[rank]} with peers {others}, "
-                f"not member {endpoint.member} with peers {endpoint.peers}"
+                f"Expected rank {rank} of {world} to have the endpoint of process {ids[rank]} with peers {others}, "
+                f"but got that of process {endpoint.member} with peers {endpoint.peers}."
             )
         if collective not in (AUTO, *COLLECTIVES):
-            raise ValueError(f"collective {collective!r} is not known, possible: {AUTO}, {', '.join(COLLECTIVES)}")
+            raise ValueError(f"Unknown collective {collective!r}. Use one of: {AUTO}, {', '.join(COLLECTIVES)}.")
         self.rank, self.world, self.transport, self.deadline_s = rank, world, transport, deadline_s
         self.traffic = Traffic()
         self._endpoint = endpoint
@@ -92,7 +92,7 @@ class RingLink(Link):
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         if op not in _COMBINE:
-            raise ValueError(f"op {op!r} is not known, possible: {', '.join(_COMBINE)}")
+            raise ValueError(f"Unknown op {op!r}. Use one of: {', '.join(_COMBINE)}.")
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, self._staging.staged(buffers) as (stream, runs):
@@ -239,7 +239,7 @@ class RingLink(Link):
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         """Broadcast directly or along a binomial tree. All other pairs exchange empty frames to detect mismatches."""
         if not 0 <= root < self.world:
-            raise ValueError(f"root {root} is not a rank, possible: 0 to {self.world - 1}")
+            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
             parent, children = root, [k for k in range(self.world) if k != root] if self.rank == root else []
             if self._broadcast_by(len(stream)) == "tree":
@@ -299,7 +299,7 @@ class RingLink(Link):
         except BaseException as error:
             # Any exception may leave frames half sent, so the link cannot be used again.
             self.fail(
-                error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}", (self._now.rank,))
+                error if isinstance(error, CommError) else CommError(f"{op} failed: {error!r}.", (self._now.rank,))
             )
             raise
         finally:
@@ -367,12 +367,16 @@ class _Call:
         def place(head: Head) -> list[memoryview]:
             shape = self.check(head).shapes[0]
             if math.prod(shape) * dtype.itemsize != head.payload_bytes:
-                raise CommError(f"rank {head.sender} sent {head.payload_bytes} bytes as {list(shape)}", (head.sender,))
+                raise CommError(
+                    f"Rank {head.sender} sent {head.payload_bytes} bytes, which does not match its shape "
+                    f"{list(shape)}.",
+                    (head.sender,),
+                )
             try:
                 into[head.sender] = torch.empty(shape, dtype=dtype)
             except RuntimeError as error:  # out of memory
                 raise CommError(
-                    f"rank {head.sender} sent a tensor of shape {shape}: {error}", (head.sender,)
+                    f"Cannot allocate the tensor of shape {shape} that rank {head.sender} sent: {error}", (head.sender,)
                 ) from error
             return [as_bytes(into[head.sender])]
 
@@ -385,7 +389,7 @@ class _Call:
         their = decode_meta(head.meta)
         if head.seq != self.seq or self._compared(their) != self._compared(self.meta):
             raise Mismatch(
-                f"ranks disagree: {_said(self.rank, self.meta, self.seq)}, {_said(head.sender, their, head.seq)}",
+                f"Ranks disagree: {_said(self.rank, self.meta, self.seq)}, {_said(head.sender, their, head.seq)}.",
                 tuple(sorted((self.rank, head.sender))),
             )
         return their

@@ -106,7 +106,7 @@ class Receiving:
         expected = sum(len(v) for v in self.views)
         if expected != head.payload_bytes:
             raise CommError(
-                f"member {self.peer} sent {head.payload_bytes} bytes where {expected} were expected", (self.peer,)
+                f"Process {self.peer} sent {head.payload_bytes} bytes, but {expected} were expected.", (self.peer,)
             )
 
     def finish(self) -> None:
@@ -134,7 +134,9 @@ def allocate(head: Head) -> Sequence[memoryview]:
     try:
         return [np.empty(head.payload_bytes, np.uint8).data]
     except MemoryError as error:
-        raise CommError(f"no memory for the {head.payload_bytes:,} bytes that member {head.sender} promises") from error
+        raise CommError(
+            f"Cannot allocate the {head.payload_bytes:,} bytes that process {head.sender} announced."
+        ) from error
 
 
 class Endpoint(ABC):
@@ -211,7 +213,7 @@ class Endpoint(ABC):
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each connected peer."""
-        raise Incompatible(f"a {type(self).__name__} has no sockets whose pace could be set: use --link tcp.")
+        raise Incompatible(f"{type(self).__name__} has no sockets to rate-limit. Use --link tcp.")
 
     # Messages
 
@@ -257,7 +259,7 @@ class Endpoint(ABC):
                 self._progress(max(0.0, min(left, self._look_every_s)))
                 self._look_for_silent()
                 if left <= 0 and not self._events:
-                    raise DeadlineExceeded(f"member {self.member} heard nothing within its deadline")
+                    raise DeadlineExceeded(f"Process {self.member} received nothing before its timeout.")
             return self._events.popleft()
         finally:
             self._place_any = None
@@ -399,7 +401,7 @@ class Endpoint(ABC):
         not_ahead = {p for p in silent if not self._is_ahead(p)}  # their heartbeats may be behind an unclaimed frame
         ranks = tuple(sorted(not_ahead or silent or needed))
         if watch and not silent:
-            return late_error(ranks, self.deadline_s, f"the end of {doing}", "there, but too slow to end")
+            return late_error(ranks, self.deadline_s, doing, "responsive, but too slow to finish")
         return late_error(ranks, self.deadline_s, doing)
 
     def _wait_until(self, ready: Callable[[], bool], peer: int) -> None:
@@ -408,7 +410,7 @@ class Endpoint(ABC):
             left = until - time.monotonic()
             if left <= 0:
                 raise DeadlineExceeded(
-                    f"member {peer} has not taken {MAX_QUEUED} frames within {self.deadline_s:g} s", (peer,)
+                    f"Process {peer} has not received {MAX_QUEUED} queued frames within {self.deadline_s:g} s.", (peer,)
                 )
             self._progress(left)
 
@@ -465,9 +467,9 @@ def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> N
             raise lost.error
     if dead := [lost for lost in gone if not lost.left]:
         ranks = tuple(lost.peer for lost in dead)
-        raise PeerLost(f"{doing}: {ranks_are(ranks)} gone ({dead[0].reason})", ranks)
+        raise PeerLost(f"{doing}: {ranks_are(ranks)} gone ({dead[0].reason}).", ranks)
     if left := tuple(lost.peer for lost in gone if lost.peer in needed):
-        raise PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed)", left)
+        raise PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed).", left)
 
 
 def ask_after_s(patience_s: float) -> float:
@@ -482,7 +484,7 @@ def error_in(goodbye: Head) -> CommError | None:
         data = decode_json(framing.decode_meta(goodbye.meta).tag.encode())
         error = from_wire(data)
     except (msgspec.MsgspecError, KeyError, TypeError, AttributeError) as reason:
-        raise CommError(f"a goodbye that cannot be read: {reason}") from reason
+        raise CommError(f"Received a malformed goodbye frame: {reason}.") from reason
     return error if isinstance(error, CommError) else CommError(str(error))
 
 

@@ -57,14 +57,18 @@ class Fault:
 
     def __post_init__(self) -> None:
         if self.kind not in get_args(FaultKind):
-            raise ConfigError(f"unknown fault {self.kind!r}, possible: {', '.join(get_args(FaultKind))}")
+            raise ConfigError(f"Unknown fault {self.kind!r}. Use one of: {', '.join(get_args(FaultKind))}.")
         if not (self.seconds >= 0 and math.isfinite(self.seconds)):
-            raise ConfigError(f"fault {self.kind} of seconds={self.seconds}: give a number of 0 or more.")
+            raise ConfigError(
+                f"seconds={self.seconds} is invalid for the fault {self.kind}. Use a number of 0 or more."
+            )
         if not (self.factor >= 1 and math.isfinite(self.factor)):
-            raise ConfigError(f"fault {self.kind} of factor={self.factor}: give 1 (nothing changes) or more.")
+            raise ConfigError(
+                f"factor={self.factor} is invalid for the fault {self.kind}. Use 1 (no slowdown) or more."
+            )
         if self.kind == "throttle" and not 0 < self.bytes_per_s < 2**31:
             raise ConfigError(
-                f"fault throttle of bytes_per_s={self.bytes_per_s}: give a whole number from 1 to 2**31 - 1."
+                f"bytes_per_s={self.bytes_per_s} is invalid for the fault throttle. Use an integer from 1 to 2**31 - 1."
             )
 
     def to_dict(self) -> dict[str, Any]:
@@ -259,11 +263,11 @@ class FaultyLink(WrappedLink):
                 self.traffic.wait_s += fault.seconds  # counted as network time, because the other ranks wait too
             elif fault.kind == "drop":
                 self._link.close()
-                raise PeerLost(f"the link of rank {self.rank} broke, as {fault} asks", (self.rank,))
+                raise PeerLost(f"The link of rank {self.rank} was broken by the injected {fault}.", (self.rank,))
             elif fault.kind == "corrupt":
                 _flip_one_byte(tensors)
             elif fault.kind == "raise_error":
-                raise RuntimeError(f"raised as {fault} asks")
+                raise RuntimeError(f"Raised by the injected {fault}.")
         return all(fault.kind != "skip" for fault in due)
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
@@ -336,9 +340,11 @@ def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int])
             elif fault.kind == "delay":
                 time.sleep(fault.seconds)
             elif fault.kind == "drop":
-                raise PeerLost(f"the link of member {endpoint.member} broke, as {fault} asks", (endpoint.member,))
+                raise PeerLost(
+                    f"The link of process {endpoint.member} was broken by the injected {fault}.", (endpoint.member,)
+                )
             elif fault.kind == "raise_error":
-                raise RuntimeError(f"raised as {fault} asks")
+                raise RuntimeError(f"Raised by the injected {fault}.")
         return send(peer, seq, meta, payload)
 
     endpoint.isend = isend  # type: ignore[method-assign]

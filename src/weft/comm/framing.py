@@ -47,8 +47,8 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         data = _meta_encoder.encode(self)
         if len(data) > MAX_META:
             raise CommError(
-                f"the metadata of {self.op!r} takes {len(data)} bytes, at most {MAX_META} can be sent: "
-                "pass fewer tensors in one call, or one flat tensor"
+                f"The metadata of {self.op!r} takes {len(data)} bytes, but at most {MAX_META} can be sent. Pass fewer "
+                "tensors in one call, or one flat tensor."
             )
         return data
 
@@ -66,7 +66,7 @@ def decode_meta(data: bytes) -> Meta:
     try:
         return _meta_decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CommError(f"metadata that does not fit the schema: {error}") from error
+        raise CommError(f"The frame's metadata does not match the schema: {error}.") from error
 
 
 class Head(NamedTuple):
@@ -98,14 +98,18 @@ def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
     """Return the ``Head``, still without its metadata, and the length of the metadata."""
     magic, version, kind, sender, incarnation, meta_bytes, seq, payload_bytes = _HEADER.unpack(data)
     if magic != MAGIC:
-        raise CommError(f"not a Weft frame: it begins with {bytes(magic)!r}, not {MAGIC!r}")
+        raise CommError(f"Not a Weft frame: it begins with {bytes(magic)!r}, not {MAGIC!r}.")
     if version != VERSION:
-        raise CommError(f"wire version {version}, this side speaks {VERSION}: install the same weft on all members")
+        raise CommError(
+            f"The peer uses wire version {version}, but this process uses {VERSION}. Install the same version of Weft "
+            "everywhere."
+        )
     if kind not in Kind._value2member_map_:
-        raise CommError(f"unknown kind of frame {kind}, possible: {', '.join(k.name for k in Kind)}")
+        raise CommError(f"Unknown frame kind {kind}. Expected one of: {', '.join(k.name for k in Kind)}.")
     if meta_bytes > MAX_META or payload_bytes > MAX_PAYLOAD:
         raise CommError(
-            f"a frame of {meta_bytes} + {payload_bytes} bytes is refused, limits are {MAX_META} + {MAX_PAYLOAD}"
+            f"A frame of {meta_bytes} + {payload_bytes} bytes (metadata + payload) exceeds the limits of {MAX_META} + "
+            f"{MAX_PAYLOAD}."
         )
     return Head(Kind(kind), sender, incarnation, seq, b"", payload_bytes), meta_bytes
 

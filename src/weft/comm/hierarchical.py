@@ -62,7 +62,7 @@ class HierarchicalLink(Link):
 
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         if op not in ("sum", "max"):
-            raise ValueError(f"op {op!r} is not known, possible: sum, max")
+            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
         with self._call(f"all_reduce {op}"):
             self._inner.all_reduce(buffers, op)
             if leaders := self._leaders():
@@ -71,7 +71,7 @@ class HierarchicalLink(Link):
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         if not 0 <= root < self.world:
-            raise ValueError(f"root {root} is not a rank, possible: 0 to {self.world - 1}")
+            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         home = next(k for k, ranks in enumerate(self.hosts) if root in ranks)
         with self._call(f"broadcast from {root}"):
             if self._host == home:
@@ -125,8 +125,8 @@ class HierarchicalLink(Link):
     def pace(self, bytes_per_s: float) -> None:
         if self._outer is None:
             raise Incompatible(
-                f"rank {self.rank} sends within its host only, in shared memory: pace rank {self.hosts[self._host][0]}, "
-                "which leads it."
+                f"Cannot rate-limit rank {self.rank}, which only uses shared memory within its host. Limit the host's "
+                f"leader, rank {self.hosts[self._host][0]}, instead."
             )
         self._outer.pace(bytes_per_s)
 
@@ -157,7 +157,7 @@ class HierarchicalLink(Link):
             yield
         except BaseException as error:
             self.fail(
-                error if isinstance(error, CommError) else CommError(f"{purpose} failed: {error!r}", (self.rank,))
+                error if isinstance(error, CommError) else CommError(f"{purpose} failed: {error!r}.", (self.rank,))
             )
             raise
 
@@ -265,5 +265,5 @@ def _said_by(rank: int, key: str, store: Store, deadline_s: float, names: Sequen
         return store.get(key).decode()
     except RuntimeError as error:
         raise DeadlineExceeded(
-            f"rank {names[rank]} did not come within {deadline_s:g} s ({str(error).splitlines()[0]})", (names[rank],)
+            f"Rank {names[rank]} did not join within {deadline_s:g} s ({str(error).splitlines()[0]}).", (names[rank],)
         ) from error

@@ -63,7 +63,7 @@ class InprocEndpoint(Endpoint):
     def _other(self, peer: int) -> InprocEndpoint:
         other = self._others.get(peer)
         if other is None or peer in self._lost or self._closed:
-            raise PeerLost(f"member {peer} is not connected to member {self.member}", (peer,))
+            raise PeerLost(f"Process {peer} is not connected to process {self.member}.", (peer,))
         return other
 
     def _send(self, peer: int, head: Head, payload: Sequence[memoryview]) -> Sending:
@@ -112,10 +112,10 @@ class InprocEndpoint(Endpoint):
         finally:
             if not self._baton.acquire(timeout=self.deadline_s * (1 + len(self._others))):  # the threads take turns
                 holder = getattr(self._baton, "holder", None)
-                who = "another member" if holder is None else f"member {holder}"
+                who = "Another worker" if holder is None else f"Worker {holder}"
                 raise DeadlineExceeded(
-                    f"{who} has computed for longer than all members' deadlines of {self.deadline_s:g} s together, and here "
-                    "one computes at a time",
+                    f"{who} has been computing for longer than the combined timeouts of all workers "
+                    f"({self.deadline_s:g} s each). In-process workers compute one at a time.",
                     () if holder is None else (holder,),
                 )
 
@@ -139,7 +139,7 @@ class InprocEndpoint(Endpoint):
                 raise
             inbox.clear()
             self._others[peer]._put(self._goodbye(refusal), b"")
-            self._has_lost(Lost(peer, head.incarnation, f"its frame was refused: {refusal}"))
+            self._has_lost(Lost(peer, head.incarnation, f"its frame was rejected: {refusal}"))
             return True
         if receiving is None:
             return False

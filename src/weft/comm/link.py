@@ -36,7 +36,8 @@ def late_error(
 ) -> DeadlineExceeded:
     """Return the timeout error that all transports raise for ``ranks`` that keep the others waiting."""
     return DeadlineExceeded(
-        f"{name_ranks(ranks)} did not come within {deadline_s:g} s to {doing}: {why}. See what it does, or allow a longer deadline",
+        f"Timed out after {deadline_s:g} s waiting for {name_ranks(ranks)} in {doing} ({why}). Check what it is "
+        "doing, or use a longer deadline.",
         tuple(ranks),
     )
 
@@ -79,7 +80,7 @@ class Link(ABC):
     deadline_s: float
     traffic: Traffic
     transport: str  # the value of --link
-    purpose: str = ""  # the enclosing operation of a sub-link
+    purpose: str = ""  # in a sub-link, the enclosing operation, which must match across ranks and appears in errors
 
     @property
     def error(self) -> CommError | None:
@@ -166,7 +167,9 @@ class Link(ABC):
         """Send flat bytes to the other rank of a two-rank link. Return when the tensor's memory may be reused."""
         self._check_two()
         if self.all_gather(tensor)[1 - self.rank].numel():
-            raise Mismatch("ranks disagree: both ends of a link of two send, and neither receives", (0, 1))
+            raise Mismatch(
+                "Ranks disagree: both ends of a two-rank link are sending, and neither is receiving.", (0, 1)
+            )
 
     def receive(self) -> torch.Tensor:
         """Receive flat bytes of any length from the other rank of a two-rank link."""
@@ -180,18 +183,18 @@ class Link(ABC):
 
         Do not modify the tensors afterward. The receiver must ``fetch`` the message before the next collective.
         """
-        raise Incompatible(f"link {self.transport!r} carries collectives alone.")
+        raise Incompatible(f"Link {self.transport!r} supports only collectives.")
 
     def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
         """Return the posted messages that have arrived, waiting at most ``wait_s`` if there are none.
 
         Each sender's messages stay in order. A message has either no tensors or tensors shaped as in ``like``.
         """
-        raise Incompatible(f"link {self.transport!r} carries collectives alone.")
+        raise Incompatible(f"Link {self.transport!r} supports only collectives.")
 
     def _check_two(self) -> None:
         if self.world != 2:
-            raise CommError(f"only a link of two passes messages one way, and this one has {self.world} members.")
+            raise CommError(f"send and receive require a link of two ranks, but this one has {self.world}.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
         """Yield slices that split ``mine``, which has the same size on every rank, into chunks.
@@ -213,7 +216,7 @@ class Link(ABC):
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each peer, to simulate a slower network."""
-        raise Incompatible(f"link {self.transport!r} has no sockets whose pace could be set: use --link tcp.")
+        raise Incompatible(f"Link {self.transport!r} has no sockets to rate-limit. Use --link tcp.")
 
     def interrupt(self, error: CommError) -> None:
         """Make a blocked call raise ``error`` within half a second and close the link. Call from another thread."""

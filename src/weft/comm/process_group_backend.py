@@ -45,7 +45,7 @@ class LinkGroup(dist.ProcessGroup):
         if len(ranks) == 1:
             return LinkGroup({tuple(ranks): SoloLink()}, tuple(ranks))
         if tuple(ranks) not in self.links:
-            raise CommError(f"workers {list(ranks)} have no link of their own: Pattern.groups must ask for it.")
+            raise CommError(f"Workers {list(ranks)} have no link of their own. Request one in Pattern.groups.")
         return LinkGroup(self.links, tuple(ranks))
 
     def getBackendName(self) -> str:
@@ -79,7 +79,7 @@ class LinkGroup(dist.ProcessGroup):
             if op == dist.ReduceOp.AVG:
                 torch._foreach_div_(list(tensors), self.link.world)
         else:
-            raise Incompatible(f"reduction {op} over Weft's links is not possible: sum, avg, max and min are.")
+            raise Incompatible(f"Reduction {op} is not supported on Weft's links. Use sum, avg, max or min.")
 
     def all_gather_single(self, output: Tensor, mine: Tensor, opts: Any = None) -> Any:
         self.link.all_gather_into(output.view(self.link.world, -1), mine.reshape(-1))
@@ -157,7 +157,9 @@ def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = 
         yield
         return
     if dist.is_initialized():
-        raise CommError("this process has a default process group of torch.distributed already: leave that to Weft.")
+        raise CommError(
+            "torch.distributed already has a default process group in this process. Let Weft initialize it instead."
+        )
     if BACKEND.upper() not in dist.Backend._plugins:
         dist.Backend.register_backend(BACKEND, _make, devices=["cpu"])
     _LINKS.update(groups or {})

@@ -67,7 +67,7 @@ class GroupLink(RingLink):
     def fetch(self, like: Sequence[Tensor], wait_s: float = 0.0) -> list[Posted]:
         with self._exchanging():
             self._fetches = like
-            self._endpoint.look(self._others, "a look for messages")
+            self._endpoint.look(self._others, "a check for messages")
             if wait_s and not any(receiving.done for receiving, _ in self._arriving):
                 begin = time.monotonic()
                 self._endpoint.serve(wait_s)
@@ -120,7 +120,7 @@ class GroupLink(RingLink):
             self._take_posted(peer, head, self._fetches)
 
     def _called(self, peer: int) -> PeerLost:
-        return PeerLost(f"member {peer} calls all together", (peer,))
+        return PeerLost(f"Process {peer} requested a new group.", (peer,))
 
 
 def number_of(head: Head) -> int:
@@ -178,7 +178,7 @@ class _Gathering:
             endpoint.serve(LOOK_S)
             if time.monotonic() > give_up:
                 raise DeadlineExceeded(
-                    f"members {sorted(self.heard)} did not agree within {5 * self.patience_s:g} s who goes on together",
+                    f"Processes {sorted(self.heard)} did not agree on a new group within {5 * self.patience_s:g} s.",
                     (),
                 )
         endpoint.on_unclaimed = None

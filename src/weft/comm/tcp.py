@@ -25,7 +25,7 @@ from weft.comm.tcp_connection import Connection, Queued, flush, garbage_is_a_bro
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
 
-GLANCE_S = 0.25  # interval for reading slow connections
+GLANCE_S = 0.25  # interval for reading slow connections below their wake-up threshold; any data counts as a heartbeat
 MAX_STRANGERS = 64  # maximum number of connections that have not sent HELLO yet
 SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
@@ -41,8 +41,9 @@ def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) ->
     """
     if not insecure and not _is_loopback(host):
         raise ConfigError(
-            f"refusing to listen on {host!r}: connections are neither encrypted nor authenticated. "
-            "Use a loopback address (127.0.0.1), a key file (--key, from `weft key FILE`), or insecure=True on a network you trust"
+            f"Refusing to listen on {host!r}, because connections are neither encrypted nor authenticated. Use a "
+            "loopback address (127.0.0.1), a key file (--key, from `weft key FILE`), or insecure=True on a network "
+            "you trust."
         )
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
@@ -54,10 +55,10 @@ def listen(host: str = "127.0.0.1", port: int = 0, *, insecure: bool = False) ->
         sock.close()
         if error.errno == errno.EADDRINUSE:
             raise AddressInUse(
-                f"port {port} on {host} is in use: stop what listens there (`ss -ltnp 'sport = :{port}'` names it), "
-                "or use port 0 for a free one"
+                f"Port {port} on {host} is in use. Stop the program that listens there (`ss -ltnp 'sport = :{port}'` "
+                "shows it), or use port 0 to pick a free one."
             ) from error
-        raise ConfigError(f"cannot listen on {host}:{port}: {error.strerror}") from error
+        raise ConfigError(f"Cannot listen on {host}:{port}: {error.strerror}.") from error
     sock.setblocking(False)
     return sock
 
@@ -67,7 +68,7 @@ def dial(address: Address, timeout_s: float) -> socket.socket:
     try:
         return socket.create_connection(address, timeout_s)
     except OSError as error:
-        raise CommError(f"nobody answers at {address[0]}:{address[1]} ({error.strerror or error})") from error
+        raise CommError(f"Cannot connect to {address[0]}:{address[1]} ({error.strerror or error})") from error
 
 
 def keep_alive(sock: socket.socket) -> socket.socket:
@@ -147,8 +148,8 @@ class TcpEndpoint(Endpoint):
             left = until - time.monotonic()
             if left <= 0:
                 raise DeadlineExceeded(
-                    f"member {self.member}: no connection with member {', '.join(map(str, missing))} "
-                    f"within {self.deadline_s:g} s",
+                    f"Process {self.member} could not connect to process {', '.join(map(str, missing))} within "
+                    f"{self.deadline_s:g} s.",
                     tuple(missing),
                 )
             self._progress(left)
@@ -187,7 +188,7 @@ class TcpEndpoint(Endpoint):
                     return False
                 if time.monotonic() + 0.05 > until:
                     raise DeadlineExceeded(
-                        f"member {self.member} cannot reach member {peer} at {address[0]}:{address[1]}: {error}",
+                        f"Process {self.member} cannot reach process {peer} at {address[0]}:{address[1]}: {error}.",
                         (peer,),
                     ) from error
                 time.sleep(0.05)
@@ -198,7 +199,7 @@ class TcpEndpoint(Endpoint):
     def _welcome(self, sock: socket.socket, expected: int | None) -> None:
         """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
         if len(self._strangers) == MAX_STRANGERS:
-            self._drop(next(iter(self._strangers)), "too many connections that do not say who they are")
+            self._drop(next(iter(self._strangers)), "too many unidentified connections")
         connection = Connection(secured(sock, self._key, server_side=expected is None), expected)
         self._strangers[connection] = None
         self._selector.register(connection.sock, READ, connection)
@@ -212,8 +213,8 @@ class TcpEndpoint(Endpoint):
 
     def _connection(self, peer: int) -> Connection:
         if peer not in self._connected:
-            reason = self._lost[peer].reason if peer in self._lost else "it never was"
-            raise PeerLost(f"member {peer} is not connected to member {self.member} ({reason})", (peer,))
+            reason = self._lost[peer].reason if peer in self._lost else "it never connected"
+            raise PeerLost(f"Process {peer} is not connected to process {self.member} ({reason}).", (peer,))
         return self._connected[peer]
 
     def _num_queued(self, peer: int) -> int:
@@ -320,8 +321,8 @@ class TcpEndpoint(Endpoint):
             return True
         if head.kind is Kind.DATA and peer is not None:
             raise ConnectionResetError(
-                f"a frame of member {head.sender}, incarnation {head.incarnation}, came on the connection of member {peer}, "
-                f"incarnation {connection.incarnation}"
+                f"a frame from process {head.sender}, incarnation {head.incarnation}, arrived on the connection of "
+                f"process {peer}, incarnation {connection.incarnation}"
             )
         if head.payload_bytes:
             raise ConnectionResetError(f"unexpected {head.kind.name} of {head.payload_bytes} bytes")
@@ -346,16 +347,18 @@ class TcpEndpoint(Endpoint):
         except CommError as refusal:
             if by_name or self._place_any is None:  # the error belongs to the current call
                 raise
-            raise ConnectionResetError(f"its frame was refused: {refusal}") from refusal
+            raise ConnectionResetError(f"its frame was rejected: {refusal}") from refusal
 
     def _meet(self, connection: Connection, hello: Head) -> None:
         """Identify a new connection by its HELLO. Reject unknown peers and stale incarnations."""
         peer = hello.sender
         known = peer in self._members or (self._open_from < math.inf and peer != self.member)
         if hello.kind is not Kind.HELLO or not known or connection.expected not in (None, peer):
-            raise ConnectionResetError(f"a stranger said {hello.kind.name} as member {peer}")
+            raise ConnectionResetError(
+                f"unexpected {hello.kind.name} from an unidentified peer claiming to be process {peer}"
+            )
         if hello.incarnation <= self._newest.get(peer, -1):
-            raise ConnectionResetError(f"member {peer} with old incarnation {hello.incarnation}")
+            raise ConnectionResetError(f"process {peer} connected with stale incarnation {hello.incarnation}")
         if peer in self._connected:
             self._drop(self._connected[peer], f"replaced by its incarnation {hello.incarnation}")
         del self._strangers[connection]

@@ -192,4 +192,4 @@ def garbage_is_a_broken_connection() -> Iterator[None]:
     try:
         yield
     except CommError as error:
-        raise ConnectionResetError(f"it sent garbage: {error}") from error
+        raise ConnectionResetError(f"it sent invalid data: {error}") from error

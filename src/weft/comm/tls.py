@@ -53,10 +53,11 @@ def make_key(path: Path) -> None:
             file.write(secret + certificate.public_bytes(serialization.Encoding.PEM))
     except FileExistsError:
         raise ConfigError(
-            f"{path} is there already, and whoever holds it could no longer join: give another name, or remove it."
+            f"{path} already exists, and replacing it would lock out everyone who has the old key. Use another name, "
+            "or remove the file."
         ) from None
     except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}.") from error
+        raise ConfigError(f"Cannot write {path}: {error.strerror}.") from error
 
 
 class _PinnedContext(ssl.SSLContext):
@@ -91,8 +92,12 @@ def context_of(path: str, server_side: bool) -> ssl.SSLContext:
         context.certificate = ssl.PEM_cert_to_DER_cert(own)
         context.load_verify_locations(cadata=context.certificate)
     except (OSError, ValueError) as error:
-        why = "is no key file" if isinstance(error, ssl.SSLError | ValueError) else f"cannot be read: {error.strerror}"
-        raise ConfigError(f"key={path!r} {why}. `weft key FILE` makes one.") from error
+        why = (
+            "is not a valid key file"
+            if isinstance(error, ssl.SSLError | ValueError)
+            else f"cannot be read: {error.strerror}"
+        )
+        raise ConfigError(f"key={path!r} {why}. Create one with `weft key FILE`.") from error
     return context
 
 
@@ -175,7 +180,7 @@ class SecureSocket:
             except BlockingIOError:
                 wait_s = until - time.monotonic()
                 if wait_s <= 0:
-                    raise TimeoutError("the other side takes nothing") from None
+                    raise TimeoutError("the peer is not reading") from None
                 wait_ready([self], wait_s, write=not self.awaits_read)
 
 

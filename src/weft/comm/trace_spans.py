@@ -70,7 +70,9 @@ def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[floa
     the intersection empty, the midpoint and half width of the gap are used.
     """
     if not own or len(own) != len(theirs):
-        raise ValueError(f"{len(own)} own rounds and {len(theirs)} of the other: give as many of each, one or more")
+        raise ValueError(
+            f"Got {len(own)} own rounds and {len(theirs)} from the other side. Pass the same nonzero number of each."
+        )
     low = max(mine[0] - other[1] for mine, other in zip(own, theirs))
     high = min(mine[1] - other[0] for mine, other in zip(own, theirs))
     return (low + high) / 2, abs(high - low) / 2
@@ -128,7 +130,10 @@ class Spans:
             self._written += len(batch)
         except OSError as error:  # a full disk stops the trace, but not training
             self._number = -2
-            self._on_error(f"the trace of {self._role} {self._member} ends here: cannot write it ({error.strerror})")
+            self._on_error(
+                f"Tracing of {self._role} {self._member} stopped because the trace cannot be written "
+                f"({error.strerror})."
+            )
 
     def _next_segment(self) -> None:
         if self._file is not None:

@@ -157,7 +157,7 @@ def test_the_table_has_a_row_for_each_link_and_codec() -> None:
     [
         (None, {}, 1, {}, "one worker has no link to measure"),
         (None, {"size": "2"}, 2, {}, "no task: write weft probe TASK"),
-        (None, {}, 2, {"link": "shm"}, "use --link inproc"),
+        (None, {}, 2, {"link": "shm"}, "Use --link inproc"),
         (None, {}, 2, {"link": "tpc"}, "unknown link 'tpc'"),
     ],
 )
@@ -181,7 +181,7 @@ def probe_two_hosts() -> Probe:
         (code, out, err), (other_code, other_out, other_err) = finished(here), finished(there)
         assert (code, other_code) == (0, 0), err + other_err
     told = json.loads((out.strip() or other_out.strip()).splitlines()[-1])
-    assert "pays here" in told.pop("advice")
+    assert "Use --compress" in told.pop("advice")
     return msgspec.convert(told, Probe)
 
 
@@ -325,7 +325,7 @@ def test_between_hosts_probe_recommends_compression_and_auto_uses_it(tmp_path: P
         (code, out, err), (other_code, other_out, other_err) = finished(here), finished(there)
         assert (code, other_code) == (0, 0), err + other_err
     (report,) = (json.loads(line) for line in (out + other_out).splitlines() if line.startswith("{"))
-    assert "pays here" in report.pop("advice")
+    assert "Use --compress" in report.pop("advice")
     assert_whole(msgspec.convert(report, Probe), 2)
     config = RunFolder(tmp_path / "run").config()
     assert config.measured is not None

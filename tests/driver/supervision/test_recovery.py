@@ -90,7 +90,7 @@ def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match=r"worker 2 failed.*RuntimeError: raised as") as caught:
+    with pytest.raises(MemberFailed, match=r"worker 2 failed.*RuntimeError: Raised by the injected") as caught:
         weft.run(**JOB, run_dir=tmp_path / "run", faults=[raise_error(rank=2, step=10)])
     assert "Traceback" in caught.value.traceback
     assert caught.value.member == 2

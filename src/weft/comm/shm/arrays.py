@@ -59,7 +59,7 @@ def _numpy_arrays(dtype: torch.dtype) -> Arrays:
     @functools.cache
     def combine(op: str) -> Combine:
         if op == "max" and dtype.is_complex:
-            raise ValueError(f"{name_of(dtype)} numbers have no order, so no maximum: use op 'sum'")
+            raise ValueError(f"{name_of(dtype)} values have no order, so op 'max' is not supported. Use op 'sum'.")
         plus = np.add if op == "sum" else np.maximum
         held = _Scratch(lambda: np.empty(BLOCK // dtype.itemsize, kind))
 
@@ -87,7 +87,7 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
     @functools.cache
     def combine(op: str) -> Combine:
         if dtype not in (torch.bfloat16, torch.float16):
-            raise ValueError(f"{name_of(dtype)} cannot be combined: use float16, bfloat16, or a wider dtype")
+            raise ValueError(f"{name_of(dtype)} cannot be reduced. Use float16, bfloat16, or a wider dtype.")
         plus = torch.add if op == "sum" else torch.maximum
         # Accumulate in float32, so that a sum is rounded only once for any number of ranks.
         held = _Scratch(lambda: torch.empty(BLOCK // dtype.itemsize, dtype=torch.float32))
@@ -116,7 +116,7 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
 def flat_of(tensor: torch.Tensor) -> Array:
     """Return a flat view of the tensor, or a flat copy if it is not contiguous."""
     if not tensor.is_cpu:
-        raise ValueError(f"shared memory exchanges CPU tensors, this one is on {tensor.device}: use --link nccl")
+        raise ValueError(f"Shared memory requires CPU tensors, but this one is on {tensor.device}. Use --link nccl.")
     return arrays_of(tensor.dtype).flat(tensor.detach() if tensor.requires_grad else tensor)
 
 

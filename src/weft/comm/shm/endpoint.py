@@ -25,7 +25,8 @@ from weft.comm.tcp_connection import Connection, is_from
 from weft.errors import CommError
 
 LEAST_LENT = 64 << 10  # smaller payloads are faster to copy than to lend and return
-_LOAN = struct.Struct("!QQQQ")  # loan number, offset, size, and 1 + the number of a returned loan (or 0)
+# loan number, offset in the sender's heap, size, and 1 + the number of a loan returned with this frame (or 0)
+_LOAN = struct.Struct("!QQQQ")
 _NUMBER = struct.Struct("!Q")
 
 
@@ -130,7 +131,7 @@ class ShmEndpoint(TcpEndpoint):
 
     def _has_back(self, peer: int, number: int) -> None:
         if (sending := self._lent.pop((peer, number), None)) is None:
-            raise ConnectionResetError("it gave back what it does not have")
+            raise ConnectionResetError("it returned a loan that it does not hold")
         sending.done = True
 
     def _take_loan(self, peer: int, connection: Connection, told: Head) -> bool:
@@ -168,11 +169,11 @@ class ShmEndpoint(TcpEndpoint):
         The loan is returned when the last reference to its memory is gone.
         """
         if len(told.meta) < _LOAN.size:
-            raise ConnectionResetError("it lent nothing")
+            raise ConnectionResetError("its LENT frame has no location")
         number, offset, nbytes, returned = _LOAN.unpack_from(told.meta)
         if not 0 < nbytes <= MAX_PAYLOAD or offset + nbytes > self._region.nbytes_per_rank:
             raise ConnectionResetError(
-                f"it lent bytes {offset} to {offset + nbytes} of a heap of {self._region.nbytes_per_rank}"
+                f"it lent bytes {offset} to {offset + nbytes} of a heap of {self._region.nbytes_per_rank} bytes"
             )
         if returned:
             self._has_back(peer, returned - 1)

@@ -91,14 +91,14 @@ class ShmLink(Link):
                 self._all_reduce_again(kept)
                 return
         if op not in ("sum", "max"):
-            raise ValueError(f"op {op!r} is not known: use 'sum' or 'max'")
+            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
         self.traffic.bytes_sent += self.all_reduce_bytes(self._exchange("all_reduce", op, buffers))
         if len(buffers) == 1 and self.world > 1 and not self.purpose:
             self._keep(buffers[0], op)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         if not 0 <= root < self.world:
-            raise ValueError(f"root {root} is not a rank: use 0 to {self.world - 1}")
+            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         nbytes = self._exchange("broadcast", root, buffers)
         if self.rank == root:
             self.traffic.bytes_sent += (self.world - 1) * nbytes
@@ -156,7 +156,7 @@ class ShmLink(Link):
     def close(self) -> None:
         if self._error is None:
             self._ranks.close()
-            self._error = CommError("it was closed")
+            self._error = CommError("It was closed.")
         self._plans.clear()
         self._kept.clear()
         self._again.clear()
@@ -268,7 +268,7 @@ class ShmLink(Link):
     def _run(self, plan: Plan, body: Callable[..., T], *args: Any) -> T:
         """Run ``body(plan, *args)`` as one timed and numbered call. A failure makes the link unusable."""
         if self._error is not None:
-            raise type(self._error)(f"{plan.text}: this link is of no more use: {self._error}", self._error.ranks)
+            raise type(self._error)(f"{plan.text}: this link is no longer usable. {self._error}", self._error.ranks)
         traffic, started = self.traffic, perf_counter()
         waited = traffic.wait_s
         self._ranks.now = plan

@@ -31,9 +31,9 @@ BROKEN = 0  # word in the global page: 1 + the rank that failed, or 0
 def supported() -> str | None:
     """Return the reason why ranks cannot share memory on this machine, or None if they can."""
     if not sys.platform.startswith("linux"):
-        return f"shared memory needs Linux, this is {sys.platform}"
+        return f"shared memory requires Linux, but this is {sys.platform}"
     if platform.machine().lower() not in ("x86_64", "amd64"):
-        return f"shared memory needs the store order of x86-64, this is {platform.machine()}"
+        return f"shared memory requires the store order of x86-64, but this is {platform.machine()}"
     return None
 
 
@@ -55,9 +55,11 @@ class Region:
         To share it with unrelated processes, pass a memfd as ``fd``. They must pass the creator's value of ``crowded``.
         """
         if reason := supported():
-            raise ConfigError(f"{reason}: use --link tcp")
+            raise ConfigError(f"Cannot create a shared memory region: {reason}. Use --link tcp.")
         if world < 1 or nbytes_per_rank < 0:
-            raise ConfigError(f"a region needs world >= 1 and nbytes_per_rank >= 0, not {world} and {nbytes_per_rank}")
+            raise ConfigError(
+                f"A region needs world >= 1 and nbytes_per_rank >= 0, but got {world} and {nbytes_per_rank}."
+            )
         nbytes_per_rank = align(nbytes_per_rank, PAGE)
         size = PAGE + world * (PAGE + 2 * SLOT + SCRATCH + nbytes_per_rank)
         try:
@@ -68,8 +70,8 @@ class Region:
             memory = mmap.mmap(fd, size, mmap.MAP_SHARED | (mmap.MAP_ANONYMOUS if fd < 0 else 0))
         except (OSError, OverflowError) as error:
             raise ConfigError(
-                f"cannot map {size:,} bytes of shared memory for {world} ranks ({error}): "
-                "use fewer workers, a smaller model, or --link tcp"
+                f"Cannot map {size:,} bytes of shared memory for {world} ranks ({error}). Use fewer workers, a "
+                "smaller model, or --link tcp."
             ) from error
         if crowded is None:
             crowded = world > usable_cores()

@@ -140,7 +140,7 @@ class RankSync:
                 gone.add(rank)
         if gone and (lost := tuple(r for r in self.missing(target) if r in gone)):  # it may have arrived, then left
             raise PeerLost(
-                f"{self._named(lost)} died or closed the link before the end of {self._call_text()}",
+                f"{self._named(lost).capitalize()} died or closed the link before the end of {self._call_text()}.",
                 self._members(lost),
             )
         if missing and late:
@@ -162,8 +162,8 @@ class RankSync:
         most = max(callers.values(), key=len)  # ties go to the first
         said = "; ".join(f"{self._named(ranks)} called {text}" for (_, text), ranks in callers.items())
         raise Mismatch(
-            f"call {self.calls + 1} is not the same on all ranks: {said}. Each rank must make the same calls in the "
-            "same order, with the same shapes and dtypes",
+            f"Call {self.calls + 1} is not the same on all ranks: {said}. Each rank must make the same calls in the "
+            "same order, with the same shapes and dtypes.",
             self._members([rank for ranks in callers.values() if ranks is not most for rank in ranks]),
         )
 
@@ -175,7 +175,8 @@ class RankSync:
         if not isinstance(error, CommError):
             cause = f"{type(error).__name__}: {error}".rstrip(": ")
             error = PeerLost(
-                f"{self._named([self._rank])} broke off {self._call_text()}: {cause}", (self._ids[self._rank],)
+                f"{self._named([self._rank]).capitalize()} aborted {self._call_text()}: {cause}",
+                (self._ids[self._rank],),
             )
         if not self._words[BROKEN]:
             wire = to_wire(error) | {"message": error.message[:600], "ranks": error.ranks[:64]}
@@ -194,7 +195,7 @@ class RankSync:
             return
         error = from_wire(msgspec.json.decode(self._region.read_text(first, LAST_WORDS, PAGE - LAST_WORDS)))
         assert isinstance(error, CommError)
-        raise type(error)(f"{self._named([first])} gave up: {error}", error.ranks)
+        raise type(error)(f"Error on {self._named([first])}: {error}", error.ranks)
 
     def _members(self, ranks: Sequence[int]) -> tuple[int, ...]:
         return tuple(self._ids[rank] for rank in ranks)

@@ -64,9 +64,9 @@ class TorchDistLink(Link):
         call_s: float | None = None,
     ) -> None:
         if backend not in ("gloo", "nccl"):
-            raise ConfigError(f"unknown backend {backend!r}, possible: gloo, nccl")
+            raise ConfigError(f"Unknown backend {backend!r}. Use one of: gloo, nccl.")
         if backend == "nccl" and not has_nccl():
-            raise ConfigError("this torch has no NCCL: use backend='gloo', or a CUDA build of torch")
+            raise ConfigError("This build of torch has no NCCL. Use backend='gloo', or install a CUDA build of torch.")
         self.rank, self.world, self.transport, self.deadline_s = rank, world, backend, call_s or deadline_s
         self.traffic = Traffic()
         self._error: CommError | None = None
@@ -83,7 +83,7 @@ class TorchDistLink(Link):
         import torch
 
         if op not in ("sum", "max"):
-            raise ValueError(f"op {op!r} is not known, possible: sum, max")
+            raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
         if self.world == 1:
             return
         with self._call(f"all_reduce {op}", buffers) as call, _flattened(buffers) as flats:
@@ -157,7 +157,7 @@ class TorchDistLink(Link):
         import torch
 
         if not 0 <= root < self.world:
-            raise ValueError(f"root {root} is not a rank, possible: 0 to {self.world - 1}")
+            raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         if self.world == 1:
             return
         with self._call(f"broadcast from {root}", buffers) as call, _flattened(buffers) as flats:
@@ -229,7 +229,8 @@ class TorchDistLink(Link):
         usual = max(digests, key=digests.count)
         odd = [k for k, digest in enumerate(digests) if digest != usual]
         ranks = tuple(range(self.world)) if 2 * len(odd) >= self.world else tuple(odd)
-        return Mismatch("ranks disagree: " + "; ".join(f"rank {k} called {t}" for k, t in enumerate(texts)), ranks)
+        calls = "; ".join(f"rank {k} called {t}" for k, t in enumerate(texts))
+        return Mismatch(f"Ranks disagree: {calls}.", ranks)
 
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[Meta]:
@@ -237,7 +238,7 @@ class TorchDistLink(Link):
         if self._error is not None:
             raise self._error
         if self._closed:
-            raise CommError("this link is closed")
+            raise CommError("This link is closed.")
         self._seq += 1
         begin, waited = time.monotonic(), self.traffic.wait_s
         shapes = [(-1, *t.shape[1:]) if ragged and t.dim() else tuple(t.shape) for t in tensors]
@@ -251,7 +252,7 @@ class TorchDistLink(Link):
             self._fail(error)
             raise
         except BaseException as error:
-            self._fail(CommError(f"{call} was broken off: {error!r}", (self.rank,)))
+            self._fail(CommError(f"{call} was aborted: {error!r}.", (self.rank,)))
             raise
         finally:
             self.traffic.busy_s += time.monotonic() - begin - (self.traffic.wait_s - waited)
@@ -302,8 +303,8 @@ def connect_store(host: str, port: int, *, prefix: str, deadline_s: float, serve
         )
     except (RuntimeError, OSError) as error:
         first = str(error).splitlines()[0]
-        doing = "cannot keep a store" if serve else "no store answers"
-        raise DeadlineExceeded(f"{doing} at {host}:{port} within {deadline_s:g} s ({first})") from error
+        doing = "Cannot host a store" if serve else "Cannot connect to a store"
+        raise DeadlineExceeded(f"{doing} at {host}:{port} within {deadline_s:g} s ({first}).") from error
     prefixed: Store = dist.PrefixStore(prefix, store)
     return prefixed
 

@@ -56,7 +56,7 @@ class Peers:
         for k in self._others:
             if text := self._noted("error", k):
                 return _error_in(text)
-        return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has ended)", dead) if dead else None
+        return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead) if dead else None
 
     def blame(self, error: RuntimeError, doing: str, deadline_s: float) -> CommError:
         """Convert torch's ``error`` to a CommError that names the rank at fault. This takes at most GRACE_S."""
@@ -68,9 +68,9 @@ class Peers:
             if told := [text for k in self._others if (text := self._noted("error", k))]:
                 return _error_in(told[0])
             if left := tuple(k for k in self._others if self._noted("left", k) is not None):
-                return PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed)", left)
+                return PeerLost(f"{doing}: {ranks_are(left)} gone (it closed its link while it was needed).", left)
             if dead:
-                return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has ended)", dead)
+                return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead)
             if stopped:
                 return late_error(stopped, deadline_s, doing, "the process is stopped")
             missing = tuple(k for k in self._others if self._noted("failing", k) is None)
@@ -81,11 +81,11 @@ class Peers:
             return late_error(missing, deadline_s, doing)
         if late:
             return DeadlineExceeded(
-                f"{doing}: no rank is missing, and it did not end within {deadline_s:g} s ({error}). Allow a longer deadline"
+                f"{doing} did not finish within {deadline_s:g} s, although no rank is missing ({error}). Use a longer "
+                "deadline."
             )
-        return PeerLost(
-            f"{doing}: {f'{ranks_are(missing)} missing' if missing else 'no rank is missing'} ({error})", missing
-        )
+        status = f"{ranks_are(missing)} missing" if missing else "no rank is missing"
+        return PeerLost(f"{doing}: {status} ({error}).", missing)
 
     def _in_state(self, letters: str) -> tuple[int, ...]:
         return tuple(k for k, pid in self._pids.items() if _process_state(pid) in letters)

@@ -58,8 +58,10 @@ class ProcessGroups:
             self._gloo = self._connect_gloo(rank, world, host, timeout)
         except RuntimeError as error:
             missing = self._peers.absent
-            who = f"{ranks_are(missing)} not there" if missing else str(error)
-            raise DeadlineExceeded(f"rank {rank} cannot join: {who} within {join_s:g} s", missing) from error
+            who = f"{ranks_are(missing)} missing" if missing else str(error)
+            raise DeadlineExceeded(
+                f"Rank {rank} could not join the group within {join_s:g} s: {who}.", missing
+            ) from error
         if backend == "nccl":
             options = dist.ProcessGroupNCCL.Options()
             options._timeout = timeout
