@@ -1,4 +1,4 @@
-"""The option `combine`: what takes the place of the mean where some members may lie. Without torch until there is something to combine."""
+"""The `combine` option, which replaces the mean with a Byzantine-robust rule. Torch is imported lazily."""
 
 from __future__ import annotations
 
@@ -14,41 +14,66 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 
-#: How members may be made to lie (`--attack`), to try a rule: attacks.py has what they send.
+#: The values of `--attack`. See attacks.py for the updates that attackers send.
 ATTACK_NAMES = ("none", "sign_flip", "ipm", "alie", "label_flip", "nan")
 
 
 @dataclass(frozen=True)
 class Combine:
-    """What is made of the updates of several members. A name, or a name and what differs: ``-o combine=krum -o combine.f=2``."""
+    """The rule that aggregates the updates of several workers, clients or peers.
+
+    On the command line, pick a rule by name and override its fields: ``-o combine=krum -o combine.f=2``.
+
+    Args:
+        rule: "mean", or a Byzantine-robust rule: "median", "trimmed" (trimmed mean), "krum", "geometric" (geometric
+            median) or "clip" (centered clipping).
+        f: Number of Byzantine updates to tolerate. Required by "trimmed", "krum" and ``nearest``.
+        nearest: Whether to first replace each update with the mean of its nearest neighbors. This helps on
+            heterogeneous data.
+        chosen: Number of updates that "krum" averages. A value above 1 gives Multi-Krum.
+        radius: Clipping radius of "clip", as a multiple of the median distance.
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> weft.AllReduce(combine=weft.Combine("krum", f=2))
+    """
 
     presets: ClassVar[Mapping[str, Combine]]
 
     rule: Literal["mean", "median", "trimmed", "krum", "geometric", "clip"] = field(
-        default="mean", metadata={"doc": "the mean, or one that liars cannot move far"}
+        default="mean", metadata={"doc": "aggregation rule: the mean, or a Byzantine-robust rule"}
     )
-    f: int = field(default=0, metadata={"doc": "how many may lie: of trimmed and krum, and of all with nearest"})
+    f: int = field(
+        default=0,
+        metadata={"doc": ("number of Byzantine updates to tolerate (for trimmed, krum, and any rule with nearest)")},
+    )
     nearest: bool = field(
         default=False,
-        metadata={"doc": "take the mean of each one's nearest in its place first: better where data differ"},
+        metadata={
+            "doc": ("first replace each update with the mean of its nearest neighbors; helps on heterogeneous data")
+        },
     )
-    chosen: int = field(default=1, metadata={"doc": "of krum: of how many the mean is taken (more than 1: Multi-Krum)"})
-    radius: float = field(default=1.0, metadata={"doc": "of clip: longest way, in lengths of the median one"})
+    chosen: int = field(
+        default=1, metadata={"doc": ("for krum: number of updates to average (more than 1 gives Multi-Krum)")}
+    )
+    radius: float = field(
+        default=1.0, metadata={"doc": ("for clip: clipping radius, as a multiple of the median distance")}
+    )
 
     def __post_init__(self) -> None:
         if self.nearest and not self.robust:
-            raise Incompatible(
-                "combine.nearest=True prepares for a rule that bears liars, and mean does not: use combine=median."
-            )
+            raise Incompatible("combine.nearest=True requires a robust rule, but the rule is mean. Use combine=median.")
         by_number = ("median", "geometric", "clip") if self.nearest else ()
         for name, rules in (("f", ("trimmed", "krum", *by_number)), ("chosen", ("krum",)), ("radius", ("clip",))):
             value, default = getattr(self, name), type(self).__dataclass_fields__[name].default
             if self.rule not in rules and value != default:
-                raise Incompatible(f"combine.{name}={value} is of {' and '.join(rules)}, and not of {self.rule}.")
+                raise Incompatible(f"combine.{name}={value} applies only to {' and '.join(rules)}, not to {self.rule}.")
         if self.f < (self.nearest or self.rule in ("trimmed", "krum")):
-            raise ConfigError(f"combine.f={self.f} is not possible: give 1 or more that may lie.")
+            raise ConfigError(f"combine.f={self.f} is invalid. Use an integer of 1 or more.")
         if self.chosen < 1 or not (self.radius > 0 and math.isfinite(self.radius)):
-            raise ConfigError(f"combine.chosen={self.chosen}, radius={self.radius}: give positive numbers.")
+            raise ConfigError(f"combine.chosen={self.chosen}, radius={self.radius} is invalid. Use positive numbers.")
 
     @property
     def robust(self) -> bool:
@@ -56,21 +81,31 @@ class Combine:
 
     @property
     def least(self) -> int:
-        """Members without whom it says nothing."""
+        """The minimum number of updates that the rule needs."""
         return self.least_without(0)
 
     def bears(self, members: int) -> int:
-        """How many of so many may lie: as many as it was told, or else less than half."""
+        """Return how many of ``members`` participants may be Byzantine.
+
+        This is ``f`` if it is set, otherwise the largest minority. It is 0 for the mean.
+        """
         return (self.f or (members - 1) // 2) if self.robust else 0
 
     def least_without(self, known: int) -> int:
-        """The same where so many liars were found out before."""
+        """Return the minimum number of updates needed after ``known`` Byzantine participants were excluded."""
         liars = max(0, self.f - known)
         return max(2 * liars + {"krum": 3}.get(self.rule, 1), self.chosen)
 
     def __call__(self, rows: Tensor, known: int = 0) -> Tensor:
-        """(K, N), a finite row for each of at least ``least`` members -> (N,). ``known``: liars that were found out and left out before, so that there are as many fewer
-        among these and fewer members will do."""
+        """Aggregate the updates.
+
+        Args:
+            rows: Finite updates of shape (K, N), where K is at least ``least_without(known)``.
+            known: Number of Byzantine participants that were already excluded. It is subtracted from ``f``.
+
+        Returns:
+            The aggregate, of shape (N,).
+        """
         liars = max(0, self.f - known)
         from weft.aggregate import robust
 
@@ -85,7 +120,8 @@ class Combine:
         return rules[self.rule](robust.means_of_nearest(rows, liars) if self.nearest else rows)
 
     def __str__(self) -> str:
-        return self.rule + " of the nearest" * self.nearest + (f" (up to {self.f} may lie)" if self.f else "")
+        mixing = " with nearest-neighbor mixing" * self.nearest
+        return self.rule + mixing + (f" (up to {self.f} Byzantine)" if self.f else "")
 
 
 Combine.presets = {

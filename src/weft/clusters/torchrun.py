@@ -1,9 +1,10 @@
-"""One member in each process that torchrun (or srun, or mpirun) started: rank 0's process drives the run, the others follow it.
+"""A cluster made of the processes that torchrun, srun or mpirun started. Rank 0 drives the run.
 
-Every process keeps its member as `local` does, by a fork server of its own. A follower passes commands from rank 0 to its fork server
-and brings back what the fork server says, over one TCP connection (a star round rank 0). Where rank 0 listens stands in
-torchrun's rendezvous store, which may also hold what an earlier attempt left there: so an address is tried until one
-answers to its secret, and fresh random names keep the attempts' other keys apart.
+Each process runs one worker through its own fork server, as the local cluster does. Each follower has one TCP
+connection to rank 0, over which it receives commands for its fork server and sends back events.
+
+Rank 0 publishes its address in torchrun's rendezvous store. The store may still hold values from an earlier attempt, so
+followers retry until the listener replies with the right secret. Other keys get a new random prefix per attempt.
 """
 
 from __future__ import annotations
@@ -54,22 +55,25 @@ from weft.utils.safe_text import escape_controls
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
 NEEDED = (*NUMBERS, "MASTER_ADDR", MARK)
 
-STORE_KEEPER = -2  # the member id of the process that publishes our address
+STORE_KEEPER = -2  # ID of the process that publishes rank 0's address
 WHERE = "weft/where"
-HELLO_S = 5.0  # for one attempt to reach an address that was found
-LINGER_S = 2.0  # for followers to take the outcome
-WAKE_S = 0.5  # how often a follower looks whether it was signalled
+HELLO_S = 5.0  # timeout of one attempt to connect to rank 0
+LINGER_S = 2.0  # how long rank 0 waits for followers to receive the outcome
+WAKE_S = 0.5  # interval at which a follower checks for a stop signal
 MAX_HELLO = 1 << 20
 MAX_STRANGERS = 64
 OTHER_FILES = 1024  # descriptors that rank 0 may need besides its connection to each rank
 
-_opened = itertools.count(1)  # a program may run several jobs; after a restart they come in the same order
+_opened = itertools.count(1)  # numbers this program's runs, which repeat in the same order after a restart
 
 
 @dataclass(frozen=True)
 class Place:
-    """What torchrun tells each of its processes. ``job``: the same after a restart, another in another job. ``group``: of those
-    on one host (``local_rank`` is always 0 under --virtual-local-rank)."""
+    """This process's position in the launch, as described by torchrun's variables.
+
+    ``job`` identifies the job and is stable across restarts. ``group`` identifies the host, which ``local_rank`` cannot
+    do because it is always 0 under --virtual-local-rank.
+    """
 
     rank: int
     world: int
@@ -78,39 +82,40 @@ class Place:
     master_addr: str
     master_port: int
     restart: int
-    agent_store: bool  # torchrun's own process keeps the store at the master's address; else rank 0 has to
+    agent_store: bool  # whether torchrun's agent hosts the store; otherwise rank 0 does
     job: str
     group: int = 0
     launcher: str = "torchrun"  # or srun, mpirun
 
     @classmethod
     def read(cls, environ: Mapping[str, str]) -> Place:
-        """Raises ConfigError if torchrun did not start this process, or its variables are not whole."""
+        """Parse torchrun's variables. Raise ConfigError if they are missing or inconsistent."""
         if MARK not in environ:
             raise ConfigError(
-                f"the cluster 'torchrun' needs torchrun ({MARK} is not set): start with "
-                "`torchrun --nproc-per-node 2 -m weft run TASK`, or use --cluster local."
+                f"The cluster 'torchrun' requires torchrun, but {MARK} is not set. Launch with `torchrun "
+                "--nproc-per-node 2 -m weft run TASK`, or use --cluster local."
             )
         if missing := [name for name in NEEDED if not environ.get(name)]:
             raise ConfigError(
-                f"torchrun's environment is not whole: {MARK} is set, {', '.join(missing)} "
-                f"{'is' if len(missing) == 1 else 'are'} not. Start by torchrun itself, or unset {MARK} and use --cluster local."
+                f"Incomplete torchrun environment: {MARK} is set but {', '.join(missing)} "
+                f"{'is' if len(missing) == 1 else 'are'} not. Launch with torchrun, or unset {MARK} and use --cluster "
+                "local."
             )
         numbers = {}
         for name in NUMBERS:
             if not environ[name].isdecimal():
                 raise ConfigError(
-                    f"{name}={environ[name]!r} in the environment is not a number: start by torchrun itself."
+                    f"The environment variable {name}={environ[name]!r} is not a number. Launch with torchrun."
                 )
             numbers[name] = int(environ[name])
         rank, world, local_rank, local_world, port, restart = numbers.values()
         if not (rank < world and local_rank < local_world <= world):
             raise ConfigError(
-                f"the environment says rank {rank} of {world}, {local_rank} of {local_world} on this host, which cannot be: "
-                "start by torchrun itself."
+                f"Inconsistent torchrun environment: rank {rank} of {world}, local rank {local_rank} of "
+                f"{local_world}. Launch with torchrun."
             )
         run_id = environ[MARK]
-        if run_id == "none":  # the user gave no --rdzv-id: what lasts over restarts is torchrun's own process
+        if run_id == "none":  # without --rdzv-id, use the torchrun process, which outlives restarts
             parent = psutil.Process(os.getppid())
             run_id = f"{datetime.fromtimestamp(parent.create_time()):%Y%m%d-%H%M%S}-{parent.pid}"
         job = "".join(c if c.isalnum() or c in "-_." else "_" for c in run_id)
@@ -122,7 +127,7 @@ class Place:
 
     @property
     def how_many(self) -> str:
-        """What to change for another number of processes."""
+        """A hint for error messages that names the launcher options that set the process count."""
         return " (--nnodes times --nproc-per-node)" if self.launcher == "torchrun" else f" ({self.launcher} -n)"
 
     @property
@@ -130,7 +135,7 @@ class Place:
         return self.local_world == self.world
 
     def store(self, deadline_s: float) -> dict[str, Any]:
-        """Where ``publish`` and ``look_up`` find it."""
+        """Return the store's connection settings, as the payload for ``publish`` and ``look_up``."""
         return {
             "host": self.master_addr,
             "port": self.master_port,
@@ -139,10 +144,10 @@ class Place:
         }
 
     def address(self, environ: Mapping[str, str]) -> str:
-        """The address at which the other hosts reach this one.
+        """Return the address at which the other hosts can reach this one.
 
-        It is that of the interface in GLOO_SOCKET_IFNAME, or else of the interface through which this host reaches the
-        master. On the master, its own name often resolves to loopback; the outward-facing interface is used then.
+        It belongs to the interface in GLOO_SOCKET_IFNAME, or else to the interface that routes to the master. The
+        master's own name often resolves to loopback there, in which case the outward-facing interface is used.
         """
         if self.on_one_host:
             return "127.0.0.1"
@@ -156,19 +161,19 @@ class Place:
                 found = str(probe.getsockname()[0])
         except OSError as error:
             raise ConfigError(
-                f"this host cannot reach MASTER_ADDR={self.master_addr!r} ({error}): give torchrun --rdzv-endpoint, and "
-                "--local-addr on the first host, as an address that all hosts know."
+                f"This host cannot reach MASTER_ADDR={self.master_addr!r} ({error}). Pass torchrun an address that "
+                "all hosts can reach in --rdzv-endpoint, and in --local-addr on the first host."
             ) from error
         return network_interfaces.outward_address() if _is_loopback(found) else found
 
 
 def agents() -> tuple[str, ...]:
-    """Torchrun's process on this host; none under srun or mpirun, which start nobody again."""
+    """Return the ID of this host's torchrun agent. There is none under srun or mpirun, which never restart us."""
     return (starter(MARK),) if MARK in os.environ else ()
 
 
 def publish(seat: ProcessHandle) -> None:
-    """Entry: tell the store where rank 0 listens. Where nobody keeps a store, keep it, for as long as the run lasts."""
+    """Write rank 0's address to the store (an entry point). If asked to host the store, do so until killed."""
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -182,7 +187,7 @@ def publish(seat: ProcessHandle) -> None:
 
 
 def look_up(seat: ProcessHandle) -> None:
-    """Entry: wait until the store tells where rank 0 listens."""
+    """Wait for rank 0's address in the store and send it to the driver (an entry point)."""
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -191,7 +196,7 @@ def look_up(seat: ProcessHandle) -> None:
 
 
 class TorchrunSession(ProcessSession):
-    """What leader and followers share: a fork server of their own, an address, torchrun's facts."""
+    """The base class of the leader's and the followers' sessions."""
 
     def __init__(self, place: Place, preload: Sequence[str]) -> None:
         # The parent may be a wrapper script that dies of the job's SIGTERM at once, so save before exiting.
@@ -208,23 +213,26 @@ class TorchrunSession(ProcessSession):
             return
         if not insecure:
             raise ConfigError(
-                f"the {self.place.world} processes stand on several hosts (this one is {self.host}), and what travels between "
-                "them (the rendezvous, Gloo or NCCL, our own messages) is neither encrypted nor authenticated: add "
-                "--insecure if you trust the network between them."
+                f"The {self.place.world} processes run on several hosts (this one is {self.host}), and traffic "
+                "between them (the rendezvous, Gloo or NCCL, and Weft's own messages) is neither encrypted nor "
+                "authenticated. If you trust the network, add --insecure."
             )
         self.notes = (
-            "between hosts nothing is encrypted or authenticated: torchrun's rendezvous, gradients, our messages (--insecure)",
+            (
+                "Traffic between hosts is neither encrypted nor authenticated (--insecure). This includes torchrun's "
+                "rendezvous, gradients and Weft's own messages."
+            ),
         )
 
 
 class Leader(TorchrunSession):
-    """Rank 0's process: to the driver a session like any other, whose members happen to stand elsewhere."""
+    """Rank 0's session. The driver uses it like a local session, and it forwards commands to the followers."""
 
     def __init__(self, place: Place, preload: Sequence[str]) -> None:
         super().__init__(place, preload)
         self._others: dict[int, Pipe] = {}
-        self._alive: set[int] = set()  # ranks whose member runs
-        self._groups: dict[int, int] = {0: place.group}  # by rank: those of one host have the same
+        self._alive: set[int] = set()  # ranks whose worker is running
+        self._groups: dict[int, int] = {0: place.group}  # host ID of each rank
         self._token = secrets.token_hex(16)
         self._starts = itertools.count()
 
@@ -262,7 +270,7 @@ class Leader(TorchrunSession):
     def _gather(
         self, listener: socket.socket, answer: str, until: float, deadline_s: float
     ) -> dict[int, dict[str, str]]:
-        """Wait for all others, and let them in who know the token. Returns what each was asked to run."""
+        """Accept connections until every follower has presented the token. Return each follower's request."""
         requests: dict[int, dict[str, str]] = {}
         strangers: list[Pipe] = []
         try:
@@ -270,8 +278,8 @@ class Leader(TorchrunSession):
                 left = until - time.monotonic()
                 if left <= 0:
                     raise DeadlineExceeded(
-                        f"of {self.place.world} processes, rank {', '.join(map(str, missing))} did not come within "
-                        f"{deadline_s:g} s: see what {self.place.launcher} tells of them, or give a longer --deadline.",
+                        f"Rank {', '.join(map(str, missing))} of {self.place.world} processes did not join within "
+                        f"{deadline_s:g} s. Check the output of {self.place.launcher}, or use a longer --deadline.",
                         tuple(missing),
                     )
                 waiting: list[socket.socket | Pipe] = [listener, *strangers]
@@ -287,7 +295,7 @@ class Leader(TorchrunSession):
                         strangers.remove(stranger)
                         self._others[hello.rank] = stranger
                         requests[hello.rank] = hello.request
-                        self._groups[hello.rank] = hello.group  # torchrun counts host by host
+                        self._groups[hello.rank] = hello.group  # torchrun assigns consecutive ranks to each host
                         self.agents = tuple({*self.agents, *hello.agents})
                         self._tell(stranger, {"answer": answer})
                 if listener in ready:
@@ -300,17 +308,17 @@ class Leader(TorchrunSession):
                 stranger.close()
 
     def _hello(self, stranger: Pipe) -> Hello | None:
-        """What it said; None: not all of it has come. Raises Closed if it is not one of ours."""
+        """Return the connection's hello, or None if it is still incomplete. Raise Closed if it is invalid."""
         messages = stranger.read()
         if not messages:
             return None
         try:
             hello = msgspec.convert(messages[0], Hello)
         except msgspec.ValidationError as error:
-            raise Closed(f"no hello: {error}") from error
+            raise Closed(f"invalid hello: {error}") from error
         known = hmac.compare_digest(hello.token.encode(), self._token.encode())
         if not known or not 0 < hello.rank < self.place.world or hello.rank in self._others:
-            raise Closed(f"a stranger said hello as rank {hello.rank}")
+            raise Closed(f"rejected a hello from an unknown peer claiming rank {hello.rank}")
         stranger.limit = LIMIT
         return hello
 
@@ -320,8 +328,8 @@ class Leader(TorchrunSession):
             return
         if len(members) != self.place.world:
             raise ConfigError(
-                f"the pattern needs {len(members)} members, and {self.place.launcher} started {self.place.world} processes, each for one: "
-                f"start {len(members)}{self.place.how_many}."
+                f"The pattern needs {len(members)} processes, but {self.place.launcher} started {self.place.world}. "
+                f"Start {len(members)}{self.place.how_many}."
             )
         prefix = f"weft/{self._token}/{next(self._starts)}"
         links = [
@@ -378,7 +386,7 @@ class Leader(TorchrunSession):
         except Closed:
             self._others.pop(rank).close()
             lost = MemberFailed(
-                f"the process of rank {rank}, which {self.place.launcher} started, is gone", member=rank
+                f"The process of rank {rank}, which {self.place.launcher} started, is gone.", member=rank
             )
             if rank not in self._alive:
                 raise lost from None
@@ -386,7 +394,7 @@ class Leader(TorchrunSession):
 
     def finish(self, outcome: dict[str, Any]) -> None:
         self._tell_all({"do": "end", "outcome": outcome})
-        until = time.monotonic() + LINGER_S  # a connection closed on unread bytes would take the outcome back
+        until = time.monotonic() + LINGER_S  # closing with unread data would reset the connection and lose the outcome
         while self._others and (left := until - time.monotonic()) > 0:
             for pipe in wait_ready(self._others.values(), left):
                 try:
@@ -407,12 +415,12 @@ class Leader(TorchrunSession):
 
     @staticmethod
     def _tell(pipe: Pipe, command: dict[str, Any]) -> None:
-        with contextlib.suppress(Closed):  # the next poll tells of it
+        with contextlib.suppress(Closed):  # the next poll reports the disconnect
             pipe.send(command)
 
 
 class Where(msgspec.Struct, frozen=True):
-    """What the store tells: rank 0's address, and the secrets by which the two sides know each other."""
+    """The store entry that holds rank 0's address and the secrets for mutual authentication."""
 
     host: str
     port: int
@@ -431,7 +439,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Follower(TorchrunSession):
-    """The process of another rank: between its fork server and rank 0."""
+    """The session of a rank other than 0, which relays between its fork server and rank 0."""
 
     def join(self, request: Mapping[str, str], deadline_s: float, insecure: bool) -> bool:
         self._check_network(insecure)
@@ -443,12 +451,12 @@ class Follower(TorchrunSession):
             except (OSError, Closed, CommError) as error:
                 if time.monotonic() >= until:
                     raise DeadlineExceeded(
-                        f"rank {self.place.rank} cannot reach rank 0 within {deadline_s:g} s ({error})", (0,)
+                        f"Rank {self.place.rank} cannot reach rank 0 within {deadline_s:g} s ({error}).", (0,)
                     ) from error
                 time.sleep(0.1)
 
     def _meet(self, request: Mapping[str, str], until: float, deadline_s: float) -> Pipe:
-        """One attempt. The address may be one that an earlier attempt left: then nobody gives the answer."""
+        """Try once to connect to rank 0. This fails if the store still holds the address of an earlier attempt."""
         left = max(0.1, until - time.monotonic())
         ask = Call(self, lambda output: print(output.text, end="", file=sys.stderr))
         ended = ask(f"{__name__}:look_up", self.place.store(left))
@@ -456,13 +464,13 @@ class Follower(TorchrunSession):
             raise _unreachable(ended, self.place)
         where = msgspec.json.decode(ask.reply["where"], type=Where)
         if _is_loopback(self.host) and not _is_loopback(where.host):
-            raise Closed(f"the store names {where.host}, and this run stays on the loopback address")
+            raise Closed(f"the store lists {where.host}, but this run is restricted to loopback")
         pipe = Pipe(_ready(socket.create_connection((where.host, where.port), timeout=HELLO_S), deadline_s))
         try:
             hello = Hello(where.token, self.place.rank, self.place.group, self.agents, dict(request))
             pipe.send(msgspec.to_builtins(hello))
             if not pipe.ready(HELLO_S) or not (said := pipe.read()) or said[0] != {"answer": where.answer}:
-                raise Closed("who listens there is not rank 0")
+                raise Closed("the listener at that address is not rank 0")
             self._early = said[1:]
             return pipe
         except BaseException:
@@ -471,7 +479,7 @@ class Follower(TorchrunSession):
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
         told = False
-        commands = self._early  # came with the answer
+        commands = self._early  # commands that arrived together with the handshake reply
         while True:
             for command in commands:
                 if command["do"] == "end":
@@ -488,7 +496,7 @@ class Follower(TorchrunSession):
                 commands = self._leader.read() if self._leader in ready else []
             except Closed as error:
                 raise MemberFailed(
-                    f"rank 0's process, which drives the run, is gone: rank {self.place.rank} ends", member=0
+                    f"Rank 0's process, which drives the run, is gone. Rank {self.place.rank} is exiting.", member=0
                 ) from error
 
     def _heard(self) -> list[dict[str, Any]]:
@@ -498,7 +506,7 @@ class Follower(TorchrunSession):
             raise self._gone() from None
 
     def _obey(self, command: dict[str, Any], task: dict[str, Any]) -> None:
-        """Start and signal; whatever differs from host to host is filled in here."""
+        """Pass a command from rank 0 to the fork server, after filling in host-specific values."""
         if command["do"] == "start":
             for link in command["links"]:
                 link["host"] = self.host
@@ -506,7 +514,7 @@ class Follower(TorchrunSession):
                 member["payload"]["config"]["task"] = task
         elif command["do"] == "surround":
             wanted = msgspec.convert(command["wanted"], Surroundings)
-            if command["here"] != here():  # its own place on this host: whoever chose it goes on doing so
+            if command["here"] != here():  # this host was started in a different directory, so keep it
                 wanted = msgspec.structs.replace(wanted, folder="")
             for note in self.surround(wanted):
                 print(f"rank {self.place.rank}: {escape_controls(note)}", file=sys.stderr)
@@ -531,24 +539,25 @@ def _outcome(outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_task(spec: MemberSpec) -> MemberSpec:
-    """The file of a task may lie elsewhere on another host, and a pickled one must not travel: each process has its own."""
+    """Remove the task from ``spec``. Each process supplies its own, since paths differ and pickles must not be sent."""
     config = {**spec.payload["config"], "task": None}
     return dataclasses.replace(spec, payload={**spec.payload, "config": config})
 
 
 def _unreachable(ended: Exited, place: Place) -> CommError:
-    cause = ended.error["message"] if ended.error else f"its process ended with {ended.signal or ended.code}"
+    cause = ended.error["message"] if ended.error else f"its process exited with {ended.signal or ended.code}"
     whose, hint = "torchrun's store", ""
     if place.launcher != "torchrun":
         whose, hint = (
             "rank 0's store",
-            ". If another program has this port, set MASTER_PORT, the same for all processes",
+            ". If another program uses this port, set MASTER_PORT to the same free port for all processes",
         )
-    return DeadlineExceeded(f"{whose} at {place.master_addr}:{place.master_port} cannot be used: {cause}{hint}")
+    address = f"{place.master_addr}:{place.master_port}"
+    return DeadlineExceeded(f"Cannot use {whose} at {address}: {cause.rstrip('.')}{hint}.")
 
 
 def _ready(sock: socket.socket, deadline_s: float) -> socket.socket:
-    """No send or receive blocks for longer than the deadline; a host that is gone shows, though nothing is sent."""
+    """Set the socket's timeout, disable Nagle's algorithm, and enable keepalive to detect a vanished host."""
     from weft.comm.tcp import keep_alive
 
     sock.settimeout(deadline_s)
@@ -561,7 +570,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _nccl_interface(host: str) -> dict[str, str]:
-    """NCCL knows interfaces only by name."""
+    """Return the variable that points NCCL to the interface of ``host``. NCCL accepts only interface names."""
     if _is_loopback(host) or "NCCL_SOCKET_IFNAME" in os.environ:
         return {}
     names = [name for name, of in psutil.net_if_addrs().items() if any(a.address == host for a in of)]
@@ -569,7 +578,7 @@ def _nccl_interface(host: str) -> dict[str, str]:
 
 
 def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]) -> str:
-    """In words, which ranks were asked for something else than rank 0, and in what; empty if all agree."""
+    """Return an error message that lists how the ranks' requests differ from rank 0's, or "" if all agree."""
     found: dict[str, list[int]] = {}
     for rank, request in sorted(theirs.items()):
         for name in sorted(mine.keys() | request.keys()):
@@ -580,13 +589,23 @@ def differences(mine: Mapping[str, str], theirs: Mapping[int, Mapping[str, str]]
         return ""
     said = "; ".join(f"rank {', '.join(map(str, ranks))} has {what}" for what, ranks in found.items())
     return (
-        f"the processes were not started alike: {said}. Start all with the same command and the same code, or with --cluster local if "
-        "each is to train alone."
+        f"The processes were started with different settings: {said}. Start all of them with the same command and the "
+        "same code, or use --cluster local to train in each independently."
     )
 
 
 class Torchrun(Cluster):
-    """The processes that torchrun started, one member in each; by default wherever torchrun is the parent."""
+    """A cluster that runs one worker in each process started by torchrun, srun or mpirun.
+
+    It is the default under those launchers, and the number of workers is their number of processes.
+
+    Raises:
+        ConfigError: If no such launcher started this process, or if its environment is incomplete.
+
+    Example:
+        >>> # Launched with: torchrun --nproc-per-node 2 train.py
+        >>> weft.run("digits-mlp", cluster=weft.Torchrun())
+    """
 
     name = "torchrun"
 
@@ -597,8 +616,8 @@ class Torchrun(Cluster):
     def world(self, workers: int | None) -> int:
         if workers not in (None, self.place.world):
             raise ConfigError(
-                f"workers={workers} contradicts {self.place.launcher}, which started {self.place.world} processes: leave --workers "
-                f"out, or start {workers}{self.place.how_many}."
+                f"workers={workers} conflicts with {self.place.launcher}, which started {self.place.world} processes. "
+                f"Omit --workers, or start {workers}{self.place.how_many}."
             )
         return self.place.world
 
@@ -610,13 +629,13 @@ class Torchrun(Cluster):
             return
         if transport not in ("gloo", "nccl", "none"):
             raise Incompatible(
-                f"link {transport!r} joins processes of one launcher, and {self.place.launcher} started these apart: use --link gloo, nccl on "
-                "GPUs, hierarchical where there are several hosts, or leave it out."
+                f"Link {transport!r} is not supported for the processes that {self.place.launcher} started. Use "
+                "--link gloo, nccl on GPUs, or hierarchical on several hosts, or omit the option."
             )
 
     def default_transport(self, world: int, device: str) -> tuple[str, str]:
         if world == 1:
-            return "none", "one worker has nobody to talk to"
+            return "none", "a single worker needs no communication"
         from weft.comm.shm import supported
 
         if device == "cuda":
@@ -626,4 +645,4 @@ class Torchrun(Cluster):
                 HIERARCHICAL,
                 "several hosts with several workers each: shared memory within a host, tcp between them",
             )
-        return "gloo", f"processes that {self.place.launcher} started, found by a rendezvous"
+        return "gloo", f"processes started by {self.place.launcher}"

@@ -1,4 +1,4 @@
-"""From what a user writes (``topk:0.01``) to a codec's name and arguments. Without torch: the launcher reads it, too."""
+"""Parsing of codec specs such as ``topk:0.01``. The launcher uses this module, so it must not import torch."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from weft.errors import ConfigError, UnknownName
 
 NONE = "none"
-AUTO = "auto"  # what pays on the link of the run: resolved before anything else reads it
+AUTO = "auto"  # replaced by the best codec for the measured link before other code reads it
 
 
 @dataclass(frozen=True)
@@ -20,19 +20,17 @@ class Argument:
     wanted: str
     read: Callable[[str], Any]
     fits: Callable[[Any], bool]
-    default: Any = None  # None: must be given
+    default: Any = None  # None means that the argument is required
 
 
 @dataclass(frozen=True)
 class CodecInfo:
     doc: str
     arguments: tuple[Argument, ...] = ()
-    wants_momentum: bool = (
-        False  # it does better on momentum than on gradients (codecs/error_feedback.MomentumCorrection)
-    )
-    needs_momentum: bool = False  # and is refused where none can be taken
-    biased: bool = True  # as the codec's own: it needs error feedback
-    narrow: bool = False  # gradients may be beyond what it can hold
+    wants_momentum: bool = False  # works better on momentum than on gradients (see MomentumCorrection)
+    needs_momentum: bool = False  # rejected if the optimizer has no momentum to take over
+    biased: bool = True  # needs error feedback; mirrors Codec.biased
+    narrow: bool = False  # gradients may exceed the codec's range
 
     def usage(self, name: str) -> str:
         return name + "".join(
@@ -41,7 +39,7 @@ class CodecInfo:
 
 
 def whole_number(text: str) -> int:
-    """In ASCII digits, with nothing around or between them: int() takes more than one would write."""
+    """Parse an integer strictly. Unlike ``int``, reject whitespace, underscores and non-ASCII digits."""
     if not re.fullmatch(r"-?[0-9]+", text):
         raise ValueError(text)
     return int(text)
@@ -53,49 +51,49 @@ def number(text: str) -> float:
     return float(text)
 
 
-RATIO = Argument("ratio", "more than 0 and at most 1", number, lambda r: 0 < r <= 1)
+RATIO = Argument("ratio", "a number above 0 and at most 1", number, lambda r: 0 < r <= 1)
 CODECS: dict[str, CodecInfo] = {
-    "bf16": CodecInfo("bfloat16 on the wire: half the bytes", biased=False),
+    "bf16": CodecInfo("send bfloat16, which halves the bytes", biased=False),
     "fp16": CodecInfo(
-        "float16 on the wire: half the bytes; overflows beyond 65504, loses values under 6e-8",
+        "send float16, which halves the bytes; overflows above 65504 and underflows below 6e-8",
         biased=False,
         narrow=True,
     ),
-    "int8": CodecInfo("8 bits a value, scaled in blocks of 1024"),
+    "int8": CodecInfo("8 bits per element, scaled in blocks of 1024"),
     "qsgd": CodecInfo(
-        "rounded at random to LEVELS (127), without bias; 4 bits a value for 7 levels and fewer",
-        (Argument("levels", "a whole number from 1 to 127", whole_number, lambda n: 1 <= n <= 127, 127),),
+        "unbiased stochastic rounding to LEVELS (default 127); 4 bits per element for 7 levels or fewer",
+        (Argument("levels", "an integer from 1 to 127", whole_number, lambda n: 1 <= n <= 127, 127),),
         biased=False,
     ),
-    "sign": CodecInfo("1 bit a value, times the mean magnitudes of its row and column"),
+    "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column"),
     "topk": CodecInfo(
-        "the RATIO of values that are largest, as scaled fp16 (or full) and an offset of 2 bytes",
+        "the largest RATIO of the elements, as scaled fp16 (or full) values with 2-byte offsets",
         (RATIO, Argument("values", "fp16 or full", str, lambda v: v in ("fp16", "full"), "fp16")),
         wants_momentum=True,
     ),
     "dgc": CodecInfo(
-        "topk, but refused where no momentum can be taken before it (Deep Gradient Compression)",
+        "topk that requires momentum correction (Deep Gradient Compression)",
         (RATIO,),
         wants_momentum=True,
         needs_momentum=True,
     ),
-    "randomk": CodecInfo("a RATIO of values at random, the same on all workers", (RATIO,), wants_momentum=True),
-    "blocks": CodecInfo("a RATIO of blocks of 256 values at random", (RATIO,), wants_momentum=True),
+    "randomk": CodecInfo("a random RATIO of the elements, the same on all workers", (RATIO,), wants_momentum=True),
+    "blocks": CodecInfo("a random RATIO of the blocks of 256 elements", (RATIO,), wants_momentum=True),
     "powersgd": CodecInfo(
-        "each matrix as a product of two of rank RANK, to which it falls in the first WARMUP (0.8) of a run",
+        "low-rank approximation of each matrix; reaches RANK after the first WARMUP (default 0.8) of the run",
         (
-            Argument("rank", "a whole number of 1 or more", whole_number, lambda n: n >= 1),
-            Argument("warmup", "0 to 1", number, lambda share: 0 <= share <= 1, 0.8),
+            Argument("rank", "an integer of 1 or more", whole_number, lambda n: n >= 1),
+            Argument("warmup", "a number from 0 to 1", number, lambda share: 0 <= share <= 1, 0.8),
         ),
     ),
 }
-#: What one worker or client encodes alone: without the others, and without a momentum that is the server's.
+#: The codecs that one worker or client can apply alone, without other ranks or the server's momentum.
 ALONE = tuple(name for name in CODECS if name not in ("dgc", "powersgd"))
 
 
 @dataclass(frozen=True)
 class Spec:
-    """``name`` of CODECS and its arguments by name."""
+    """A parsed codec spec: a key of CODECS and the codec's arguments by name."""
 
     name: str
     arguments: dict[str, Any]
@@ -105,16 +103,16 @@ class Spec:
         return CODECS[self.name]
 
     def dropped(self, of: str) -> str:
-        """What becomes of what it held back, where it cannot be gone on with; empty if that is nothing."""
-        return f"what {self.name} held back of {of} is dropped" if self.choice.biased else ""
+        """Return the plan note for a resume that discards the residual of ``of``, or "" if the codec has none."""
+        return f"the {self.name} error-feedback residual of {of} is dropped" if self.choice.biased else ""
 
     @property
     def takes_momentum(self) -> bool:
-        """It is better taken before this codec than after it; not where all values are sent, and none waits."""
+        """Whether momentum should be applied before this codec. That has no benefit at ratio 1."""
         return self.choice.wants_momentum and self.arguments.get("ratio", 0) != 1
 
     def warmup(self, steps: int) -> int:
-        """Exchanges until it leaves out as much as it was asked to, in a run of so many."""
+        """Return the number of warm-up exchanges in a run of ``steps`` exchanges."""
         return int(steps * self.arguments.get("warmup", WARMUP))
 
     @property
@@ -127,7 +125,8 @@ class Spec:
         return ":".join([self.name, *(v if isinstance(v, str) else f"{v:g}" for v in self.arguments.values())])
 
 
-#: Norms, biases and other small tensors are a thousandth of the bytes and much of the training: they travel whole.
+#: Smaller tensors, such as norms and biases, are sent uncompressed. They are a thousandth of the bytes but matter a lot
+#: for training.
 MIN_NUMEL = 1024
 
 
@@ -135,39 +134,39 @@ def is_compressed(shape: Sequence[int]) -> bool:
     return len(shape) >= 2 and math.prod(shape) >= MIN_NUMEL
 
 
-#: The share of a run's exchanges in which a codec leaves out less (Codec.warm_up), if it has no argument for it.
+#: The fraction of a run's exchanges used for warm-up (Codec.warm_up), unless the codec has an argument for it.
 WARMUP = 0.2
 
 
 def warmed(whole: float, final: float, done: float) -> float:
-    """``final / done`` as ``done`` goes from 0 to 1, and ``whole`` at most: all at first, half too much at two thirds.
+    """Return ``final / done``, capped at ``whole``, for a warm-up progress ``done`` from 0 to 1.
 
-    What waits costs most in the first steps, when the gradient still turns from one to the next and few of them count for much;
-    the whole of a warm-up costs 1 + log(whole / final) of its exchanges at ``final``.
+    The schedule starts without compression because delayed updates hurt most in the first steps, when gradients change
+    direction quickly. In total, a warm-up sends 1 + log(whole / final) times as much as it would at ``final``.
     """
     return max(final, min(whole, final / done)) if 0 < done < 1 else (whole if done <= 0 else final)
 
 
 def usages(of_gradients: bool = True) -> list[str]:
-    """The usage strings of all codecs; for deltas (``of_gradients=False``), only of those that need no momentum."""
+    """Return the codecs' usage strings. For deltas (``of_gradients=False``), omit the codecs that need momentum."""
     return [choice.usage(name) for name, choice in CODECS.items() if of_gradients or not choice.needs_momentum]
 
 
 def parse(text: str) -> Spec:
-    """Raises UnknownName, or ConfigError for wrong arguments."""
+    """Parse a codec spec. Raise UnknownName for an unknown codec, and ConfigError for invalid arguments."""
     name, *given = text.split(":")
     if name in (NONE, AUTO) and given:
-        raise ConfigError(f"compress={text!r} has too many arguments: write {name}.")
+        raise ConfigError(f"compress={text!r} has too many arguments. Use {name}.")
     if name not in CODECS:
         raise UnknownName.of("codec", name, (NONE, AUTO, *CODECS), shown=(NONE, AUTO, *usages()))
     choice = CODECS[name]
     if len(given) > len(choice.arguments):
-        raise ConfigError(f"compress={text!r} has too many arguments: write {choice.usage(name)}.")
+        raise ConfigError(f"compress={text!r} has too many arguments. Use {choice.usage(name)}.")
     arguments = {}
     for k, argument in enumerate(choice.arguments):
         if k >= len(given):
             if argument.default is None:
-                raise ConfigError(f"compress={text!r} needs its {argument.name}: write {choice.usage(name)}.")
+                raise ConfigError(f"compress={text!r} is missing its {argument.name}. Use {choice.usage(name)}.")
             arguments[argument.name] = argument.default
             continue
         try:
@@ -175,8 +174,6 @@ def parse(text: str) -> Spec:
         except ValueError:
             value = math.nan
         if not argument.fits(value):
-            raise ConfigError(
-                f"compress={text!r}: {argument.name} {given[k]!r} is not possible, give {argument.wanted}."
-            )
+            raise ConfigError(f"compress={text!r}: {argument.name} {given[k]!r} is invalid. Use {argument.wanted}.")
         arguments[argument.name] = value
     return Spec(name, arguments)
