@@ -1,4 +1,7 @@
-"""Draws field.png: what some of sixteen sensors see of a photograph, and what they have learnt of the whole. Run it as `python docs/make_field.py`."""
+"""Generator of field.png, which shows four sensors' patches of a photograph and their reconstructions of it.
+
+Usage: python docs/make_field.py
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ SCALE, GAP, HEAD = 2, 8, 20
 
 
 def patch_of(sensor: int) -> Image.Image:
-    """The photograph, grey but for the sensor's patch."""
+    """Return the photograph with everything outside the sensor's patch grayed out."""
     photograph = read_photograph()
     seen = torch.full_like(photograph, 0.85)
     row, column = divmod(sensor, PATCHES)
