@@ -1,9 +1,10 @@
-"""The joined mean, begun during backward: gradients leave in buckets, the last parameters' first, as soon as they are there.
+"""Gradient all-reduce that overlaps with the backward pass.
 
-Backward comes to the last layers first, so their exchange can go on while the earlier ones are computed (Sergeev & Del Balso
-2018; Li et al. 2020). All ranks send the same buckets in one fixed order: a bucket leaves when all its gradients are there and
-all before it have left; what is not there at the end of backward, because this rank's examples did not touch it, leaves as
-zeros then. The last bucket takes along what ranks tell each other beside the gradients, so nothing of that depends on overlap.
+The backward pass reaches the last layers first, so their gradients can be sent while earlier layers are still computing
+(Sergeev & Del Balso 2018; Li et al. 2020). All ranks send the same buckets in a fixed order. A bucket is sent once all
+its gradients are ready and all earlier buckets have been sent. Gradients that this rank's examples did not produce are
+sent as zeros after the backward pass. The last bucket is never overlapped, and it carries the losses, weights and stop
+flags.
 """
 
 from __future__ import annotations
@@ -25,25 +26,28 @@ from weft.patterns.update import Update
 
 
 class BucketBuffers(FlatBuffers):
-    """``watch`` before the backward of a step; then gradients are copied here as they come, and sent."""
+    """Flat buffers that all-reduce each bucket in the background as soon as its gradients are ready.
+
+    Call ``watch`` before the last backward pass of a step.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, bucket_bytes: int) -> None:
         super().__init__(params, link)
         self.background = Background(link)
-        self.hidden = Hidden(0.0, 0.0)  # of the newest exchange
-        self.arrived: set[str] = set()  # gradients of this step that were copied during backward
+        self.hidden = Hidden(0.0, 0.0)  # time that the latest exchange spent in the background
+        self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
         names = list(params)
         parts = cut_buckets([self.views[name].nbytes for name in names], bucket_bytes)
         self.bucket_of = {names[k]: number for number, part in enumerate(parts) for k in part}
         self.sizes = [len(part) for part in parts]
         self.buckets = [self._slices([self.views[names[k]] for k in part]) for part in parts]
-        self.num_left = 0  # buckets that have left
+        self.num_left = 0  # number of buckets sent in this step
         for name, p in params.items():
             p.register_post_accumulate_grad_hook(partial(self._arrive, name))
 
     def _slices(self, views: Sequence[Tensor]) -> list[Tensor]:
-        """Neighbours of one dtype are one stretch of its buffer."""
+        """Return one contiguous slice per dtype that covers the adjacent ``views``."""
         slices = []
         for buffer in self.buffers:
             if own := [v for v in views if v.dtype == buffer.dtype]:
@@ -57,7 +61,7 @@ class BucketBuffers(FlatBuffers):
         self.missing = list(self.sizes)
 
     def _arrive(self, name: str, p: Tensor) -> None:
-        """Called by autograd when the gradient of a parameter is whole."""
+        """Copy a gradient that autograd has finished accumulating, and send any buckets that are now complete."""
         if not self.watching or p.grad is None or p.grad.is_sparse:
             return
         number = self.bucket_of[name]
@@ -90,7 +94,10 @@ class BucketBuffers(FlatBuffers):
 
 
 class OverlappedAllReduce(GradientAllReduce):
-    """The same numbers as GradientAllReduce, but for the order in which more than two ranks are added up."""
+    """A ``GradientAllReduce`` that starts during the backward pass.
+
+    The result is the same, except that the summation order may differ with more than two ranks.
+    """
 
     flat: BucketBuffers
 
@@ -107,7 +114,7 @@ class OverlappedAllReduce(GradientAllReduce):
     def gradients(self, update: Update) -> Update:
         joined = super().gradients(update)
         report, hidden = self.replica.report, self.flat.hidden
-        report.exchange_s -= hidden.busy_s  # what is left stood in the way of a step
+        report.exchange_s -= hidden.busy_s  # count only the time that delayed the step
         report.wait_s -= hidden.wait_s
         report.hidden_s = hidden.busy_s + hidden.wait_s
         return joined

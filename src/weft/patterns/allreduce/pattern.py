@@ -1,7 +1,7 @@
-"""Synchronous data parallelism: every worker holds the model, gradients are averaged at each step, weighted by examples.
+"""Synchronous data parallelism.
 
-Equal to one process on the global batch. One exchange a step, of 2(p-1)/p times the gradients' bytes per worker
-(Patarasuk & Yuan 2009); beside them travel each rank's loss, weight and stop flag, so that all ranks agree on all three.
+With p workers, each one sends 2(p-1)/p times the size of the gradients per step (Patarasuk & Yuan 2009). The same
+all-reduce carries each rank's loss, weight and stop flag, so that all ranks agree on them.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from weft.patterns.option_checks import check_accumulate, check_autocast, check_
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
-LINE = 64  # bytes of a line of the processor's cache, where parameters begin in shared memory
+LINE = 64  # bytes per cache line; parameters in shared memory are aligned to it
 
 if TYPE_CHECKING:
     from weft.config import Config
 
 
-SHARING = ("shm",)  # transports that give workers memory that all see
-OVERLAPPING = ("gloo", "tcp")  # transports that a thread may use beside backward
-#: Option -> cluster -> what to ask for where the transport does not allow it. With GPUs nothing helps.
+SHARING = ("shm",)  # transports that provide shared memory
+OVERLAPPING = ("gloo", "tcp")  # transports that a background thread can use during the backward pass
+#: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
 ALLOWING: dict[str, dict[str, str]] = {
     "shared_step": {"local": "--link shm", "inprocess": "--cluster local"},
     "overlap": {"local": "--link tcp", "inprocess": "--cluster local --link tcp", "torchrun": "--link gloo"},
@@ -45,7 +45,7 @@ ALLOWING: dict[str, dict[str, str]] = {
 
 
 def refusal(option: str, why: str, config: Config, transport: str, transports: Sequence[str]) -> Incompatible:
-    """The error for ``option``, which works only over these ``transports``."""
+    """Return the error for an ``option`` that cannot be turned on. ``transports`` lists those that support it."""
     helps = ALLOWING[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
     return Incompatible(
         f"{option}=on is not possible: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it out (auto)."
@@ -54,6 +54,27 @@ def refusal(option: str, why: str, config: Config, transport: str, transports: S
 
 @dataclass(frozen=True)
 class AllReduce(Pattern):
+    """Synchronous data parallelism.
+
+    Every worker holds the full model and trains on its local batch. Gradients are averaged at every step, weighted by
+    the number of examples, so the result matches a single process training on the global batch.
+
+    Args:
+        accumulate: Number of micro-batches per step. More micro-batches use less memory.
+        clip_norm: Maximum global L2 norm of the averaged gradient, or None for no clipping.
+        autocast: ``"bf16"`` runs the forward pass under bfloat16 autocast.
+        compress: Gradient codec, such as ``"int8"`` or ``"topk:0.01"``, or ``"none"`` or ``"auto"``.
+        combine: Robust aggregation rule that replaces the mean, to tolerate Byzantine workers.
+        shared_step: Whether workers on one host keep the parameters in shared memory and each update one slice.
+        overlap: Whether gradients are sent in buckets during the backward pass.
+
+    Raises:
+        ConfigError: If an option is invalid, or if ``compress`` is used with a robust ``combine``.
+
+    Example:
+        >>> weft.run("digits-mlp", weft.AllReduce(clip_norm=1.0), workers=4)
+    """
+
     name: ClassVar[str] = "allreduce"
     worker: ClassVar[str] = "weft.patterns.allreduce.worker"
     preflight: ClassVar[str] = "weft.patterns.allreduce.preflight"
@@ -120,7 +141,7 @@ class AllReduce(Pattern):
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
-        chosen = self.compress not in (NONE, AUTO)  # what auto becomes goes with the optimizer: candidates_of
+        chosen = self.compress not in (NONE, AUTO)  # for auto, candidates_of picks only codecs that suit the optimizer
         if chosen and facts.optimizer.momentum is None and parse(self.compress).choice.needs_momentum:
             raise Incompatible(
                 f"compress={self.compress} takes the momentum before the choice, and the task's {facts.optimizer.name} has none that could be: "
@@ -140,7 +161,7 @@ class AllReduce(Pattern):
         return f"combine={self.combine.rule} is no mean" if self.combine.robust else differs_by(self.compress)
 
     def unshared(self, facts: Facts, workers: int, transport: str) -> str:
-        """Why each worker steps all parameters; empty: they share the step."""
+        """Explain why the workers cannot share the optimizer step, or return "" if they share it."""
         if self.shared_step == "off":
             return "asked for"
         if workers == 1:
@@ -154,7 +175,7 @@ class AllReduce(Pattern):
         return facts.allreduce.why_not_shared_step
 
     def unoverlapped(self, facts: Facts, config: Config, transport: str) -> str:
-        """Why the exchange comes after backward; empty: it begins during backward."""
+        """Explain why the all-reduce does not overlap with the backward pass, or return "" if it does."""
         if self.overlap == "off":
             return "asked for"
         if config.workers == 1:
@@ -174,17 +195,17 @@ class AllReduce(Pattern):
         return "" if len(self.buckets(facts, config)) > 1 else "all gradients fit into one bucket"
 
     def alone(self) -> AllReduce:
-        """The same, with nothing that a whole world of its own allows: no shared step, no overlap."""
+        """Return a copy with ``shared_step`` and ``overlap`` turned off."""
         return replace(self, shared_step="off", overlap="off")
 
     def bucket_bytes(self, config: Config) -> int:
-        found = config.measured  # kept with the run: buckets stay what they were
+        found = config.measured  # saved with the run, so a resumed run uses the same buckets
         known = found is not None and found.bytes_per_s > 0
         speed = LinkSpeed(found.latency_s, found.bytes_per_s) if found is not None and known else GIGABIT
         return bucket_bytes(config.workers, speed)
 
     def buckets(self, facts: Facts, config: Config) -> list[int]:
-        """Bytes of each, in the order in which they leave."""
+        """Return the size of each bucket in bytes, in sending order."""
         sizes = [p.nbytes for p in facts.params if p.trainable and not p.sparse]
         return [sum(sizes[k] for k in part) for part in cut_buckets(sizes, self.bucket_bytes(config))]
 
@@ -197,7 +218,10 @@ class AllReduce(Pattern):
         steps: int = 0,
         early: Sequence[int] = (),
     ) -> LinkPlan | None:
-        """The traffic in a group of this size; None if there is nobody to talk to. ``early``: bytes of buckets that leave by themselves."""
+        """Return the traffic within a group of ``workers``, or None for a single worker.
+
+        ``early`` lists the sizes in bytes of the buckets that are sent separately during the backward pass.
+        """
         if workers == 1:
             return None
         gradients = facts.gradient_bytes
@@ -222,7 +246,10 @@ class AllReduce(Pattern):
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
     def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
-        """The traffic of a shared step: a worker reads the others' gradients of its part, and writes that part of the parameters."""
+        """Return the traffic of a shared step.
+
+        Each worker reads all gradients of its slice and writes that slice of the parameters.
+        """
         (dtype, gradients), *_ = facts.gradient_bytes.items()
         running = facts.running
         integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
@@ -306,7 +333,7 @@ class AllReduceCosts(CostModel[AllReduce]):
         pattern = self.pattern
         parts = 1 if pattern.unshared(facts, workers, transport) else workers
         trained = sum(p.nbytes for p in facts.params if p.trainable)
-        copies = 1 if workers == 1 else 2  # autograd's and the flat buffers'
+        copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1
         kept = {"error feedback": CompressionPlan(pattern.compress, facts).kept_bytes()} if compressed else {}
         return (
@@ -340,7 +367,7 @@ class AllReduceRecovery(Recovery[AllReduce]):
             return []
         of = (
             "clipped gradients" if pattern.resolver.clips_gradients else "gradients"
-        )  # of the former the momentum stays with the optimizer
+        )  # with clipping, the optimizer keeps the momentum
         return [ExtraState(HELD_BACK, f"{pattern.compress} of {of}", parse(pattern.compress).dropped("gradients"))]
 
 
@@ -357,7 +384,7 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         return self.pattern.clip_norm is not None
 
     def resolved(self, facts: Facts, config: Config) -> AllReduce:
-        """Who is to lie has to send something."""
+        """Turn off ``shared_step`` and ``overlap`` if the run simulates attackers, which need an explicit exchange."""
         return self.pattern.alone() if config.attackers else self.pattern
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:

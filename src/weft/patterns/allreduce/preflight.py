@@ -1,4 +1,4 @@
-"""What the preflight finds out about a task for `allreduce`: whether the workers of a host can share one optimizer step."""
+"""Preflight check of whether the workers on a host can share the optimizer step."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Gradients joined by a rule that a few false ones cannot move far: each worker looks at each other's by itself.
+"""Byzantine-robust gradient aggregation: every worker gathers all gradients and combines them with a robust rule.
 
-A gradient of a small share is noisy, and in noise a lie is hard to tell. So each worker sends the momentum of its gradients, which is less so, in place of the optimizer's
-own (Karimireddy et al. 2021, arXiv 2012.10333). Where all are honest and the rule is the mean, that is the same step.
+The gradient of a small local batch is noisy, and noise hides attacks. Each worker therefore takes the momentum over
+from the optimizer and sends its own momentum, which is less noisy (Karimireddy et al. 2021, arXiv 2012.10333). With
+honest workers and the mean as the rule, the step is unchanged.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from weft.patterns.training.replica import Replica
 
 
 class RobustMean(GradientAllReduce):
-    """All workers count alike: one that lies may say that it has many examples."""
+    """Gradient exchange with a robust aggregation rule.
+
+    All workers have equal weight, because a Byzantine worker could overstate its number of examples.
+    """
 
     def __init__(self, replica: Replica, link: Link, combine: Combine) -> None:
         self.combine, self.liars = combine, ByzantineWorkers.among_workers(replica.ctx.config)
@@ -46,13 +50,14 @@ class RobustMean(GradientAllReduce):
         self.link.all_reduce(beside)
         weights, joined = self.rows[:, 0].tolist(), self.replica.joined
         if own := weights[self.link.rank]:
-            torch._foreach_mul_(self.flat.buffers, joined / own)  # from this worker's part of the mean to its own mean
+            # rescale from a term of the global mean to the local mean
+            torch._foreach_mul_(self.flat.buffers, joined / own)
             if isinstance(self.flat, OwnMomentum):
                 self.flat.follow()
         given = self.link.all_gather(flattened(self.flat.buffers))
         sent = {rank: tensor for rank, tensor in enumerate(given) if weights[rank]}
         if len(sent) < self.combine.least:
-            # The end of an epoch left too few of them examples: nobody can tell who lies.
+            # At the end of an epoch, too few workers have examples to identify Byzantine ones.
             torch._foreach_zero_(self.flat.buffers)
             return
         believed = self.liars.believed(sent)
@@ -63,7 +68,8 @@ class RobustMean(GradientAllReduce):
                 "learning rate, or use more --workers."
             )
         combined = self.combine(torch.stack(list(believed.values())), known)
-        fill(self.flat.buffers, combined * (sum(weights) / joined))  # by which the joined mean is corrected
+        # cancels the correction that the base class applies
+        fill(self.flat.buffers, combined * (sum(weights) / joined))
 
     def load(self, resume: Resume) -> None:
         super().load(resume)
@@ -72,7 +78,10 @@ class RobustMean(GradientAllReduce):
 
 
 class OwnMomentum(FlatBuffers):
-    """Flat buffers that become the momentum of what this worker put into them. Saved as codecs save theirs: each rank its part of the sum."""
+    """Flat buffers in which ``follow`` replaces this worker's gradients with their momentum.
+
+    Checkpoints use the same format as the codecs: each rank saves its term of the mean.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, momentum: Momentum) -> None:
         super().__init__(params, link)
@@ -100,7 +109,7 @@ class OwnMomentum(FlatBuffers):
             self.begin_with({name: value * self.world for name, value in own["velocity"].items()}, own["steps"])
 
     def begin_with(self, velocity: Mapping[str, Tensor], steps: int) -> None:
-        """Go on with the momentum that the optimizer had, or this worker."""
+        """Restore the momentum from ``velocity``, which comes from the optimizer or from this worker's checkpoint."""
         own = self.velocity
         for moment in self.moments:
             moment.steps = steps

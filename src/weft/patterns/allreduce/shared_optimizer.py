@@ -1,12 +1,13 @@
-"""One optimizer step for all workers of a host: parameters live once, where all see them, and each worker steps its part.
+"""An optimizer step shared by the workers of a host, with the parameters in shared memory.
 
-Each worker copies its gradients to where all can read them; sync; rank r adds up part r of all ranks', in rank order, and the
-task's optimizer steps part r of the parameters in place; sync. So a worker does 1/p of the optimizer's work, keeps 1/p
-of its state (as ZeRO's first stage does, Rajbhandari et al. 2020), and no rank writes anything back to another.
+Each worker copies its gradients to shared memory, and all workers synchronize. Rank r then sums slice r of all
+gradients in rank order, and the task's optimizer updates slice r of the parameters in place. The workers synchronize
+again. Each of p workers thus does 1/p of the optimizer's work and keeps 1/p of its state, as in ZeRO stage 1
+(Rajbhandari et al. 2020), and no parameters need to be sent.
 
-Between the two syncs parameters are written, each by one rank; at all other times all may read them, and nobody may
-write: a task that does is told. A worker that dies in between leaves them half stepped: the second sync fails for all
-others, and nobody uses them.
+Parameters may be written only between the two synchronizations, each slice by one rank. A task that writes to them at
+any other time gets an error. If a worker dies in between, the second synchronization fails on all other ranks, so the
+partly updated parameters are never used.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from weft.patterns.training.optimizers.optimizer_state import LARGE, described, 
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm, Dense, Entry, Update, norm
 
-BLOCK = 64 << 10  # elements that are added up before they leave the cache
+BLOCK = 64 << 10  # elements summed at a time, small enough to stay in the cache
 
 
 def why_not(model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRScheduler | None, sparse: bool) -> str:
-    """Why the step cannot be shared by workers of a host; empty if it can."""
+    """Explain why the workers of a host cannot share the optimizer step, or return "" if they can."""
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     if sparse:
         return "some gradients are sparse"
@@ -61,15 +62,15 @@ def why_not(model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRSche
 
 
 class Slice(NamedTuple):
-    """What this rank steps of a parameter; all three tensors are flat."""
+    """The slice of a parameter that this rank updates. Both tensors are flat."""
 
-    param: nn.Parameter  # in the memory of all
-    grad: Tensor  # where its gradients' sum comes
-    part: slice  # of the parameter's numbers
+    param: nn.Parameter  # in shared memory
+    grad: Tensor  # receives the summed gradient
+    part: slice  # position in the flattened parameter
 
 
 class SharedBuffers(FlatBuffers):
-    """Gradients where all ranks of the host can read them; ``all_reduce`` leaves the sum of this rank's part in ``sums``."""
+    """Gradient buffers in shared memory. ``all_reduce`` leaves the sum of this rank's slice in ``sums``."""
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         first = next(iter(params.values()))
@@ -86,7 +87,7 @@ class SharedBuffers(FlatBuffers):
         if not (self.all_grads and shared):
             raise RuntimeError(
                 f"no room for {numel} numbers in memory that all ranks see"
-            )  # Pattern.groups asked for it
+            )  # Pattern.groups should have reserved the space
         self.shared = shared[0]
         self.views = {n: own[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
         lines = numel // per_line
@@ -107,7 +108,7 @@ class SharedBuffers(FlatBuffers):
                 self.slices[name] = Slice(param, own[k:stop], slice(k - start, stop - start))
 
     def _move(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
-        """Into the memory of all; they are the same on all ranks."""
+        """Move the parameters, which are identical on all ranks, into shared memory."""
         views = {n: self.shared[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
         if link.rank == 0:
             with torch.no_grad():
@@ -119,7 +120,10 @@ class SharedBuffers(FlatBuffers):
 
     @torch.no_grad()
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
-        """``beside`` over all of it. Who is in this call has written its gradients, so that they can be read after it."""
+        """All-reduce ``beside``, then sum this rank's slice of the gradients.
+
+        The all-reduce also acts as a barrier: once it returns, every rank has written its gradients.
+        """
         link.all_reduce(beside)
         begun = time.perf_counter()
         for parts, into in self.blocks:
@@ -131,7 +135,10 @@ class SharedBuffers(FlatBuffers):
         link.traffic.bytes_sent += link.world * self.sums[0].nbytes
 
     def whole(self, link: Link, parts: Mapping[str, Tensor]) -> Tensor | None:
-        """On rank 0: all that the ranks give, flat, each for its own slices. All call together; gradients are lost."""
+        """Concatenate every rank's ``parts`` into one flat tensor on rank 0, and return None on other ranks.
+
+        All ranks must call this. It overwrites the gradients with ``parts``.
+        """
         for name, tensor in parts.items():
             self.slices[name].grad.copy_(tensor)
         link.barrier()
@@ -142,7 +149,10 @@ class SharedBuffers(FlatBuffers):
 
 
 class SharedMean(GradientAllReduce):
-    """The task's optimizer, with its groups, rates and schedule, is left this rank's slices to step and their state to keep."""
+    """Gradient exchange that restricts the task's optimizer to this rank's slices.
+
+    The optimizer keeps its parameter groups, learning rates and schedule.
+    """
 
     flat: SharedBuffers
 
@@ -165,7 +175,8 @@ class SharedMean(GradientAllReduce):
         self.entries: dict[str, Entry] = {n: Dense(s.grad) for n, s in self.slices.items()}
         self.clips = [each for each in replica.chain if isinstance(each, ClipNorm)]
         self.trained = list(replica.params.values())
-        #: These stay: the optimizer writes through ``slices``, whose versions are counted apart.
+        #: These do not change in a step, because the optimizer writes through ``slices``, which have their own version
+        #: counters.
         self.versions = [p._version for p in self.trained]
         self.places = [p.data_ptr() for p in self.trained]
 
@@ -178,8 +189,11 @@ class SharedMean(GradientAllReduce):
         return super().gradients(update)
 
     def check_task(self, method: str) -> None:
-        """Before any is stepped again. What is written through ``p.data``, whose versions nobody counts, goes unseen; ``p.data``
-        set to other memory is seen at the next evaluation."""
+        """Raise TaskError if the task's ``method`` has modified a shared parameter.
+
+        In-place writes through ``p.data`` bypass the version counter and are not detected. Assigning to ``p.data`` is
+        detected at the next validation.
+        """
         kept = zip(self.replica.params.items(), self.versions, self.places, strict=True)
         for (name, p), version, place in kept:
             if p._version != version or p.data_ptr() != place:
@@ -189,7 +203,7 @@ class SharedMean(GradientAllReduce):
                 )
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
-        """The averaged gradients of this rank's slices."""
+        """Return the averaged gradients of this rank's slices."""
         entries = self.entries
         if not all(presence):
             entries = {n: e for n, e in entries.items() if presence[self.position[n]]}
@@ -202,7 +216,7 @@ class SharedMean(GradientAllReduce):
         return joined
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
-        """``update`` is of this rank's slices; what the others have summed lies beside it."""
+        """Yield the full averaged gradients on rank 0. They are read from shared memory, not from ``update``."""
         flat = self.flat.whole(self.link, {})
         if flat is None:
             return
@@ -212,11 +226,14 @@ class SharedMean(GradientAllReduce):
                 yield name, flat[start : start + p.numel()].view(p.shape)
 
     def parameters(self, step: int) -> None:
-        """All parameters are stepped before any is used."""
+        """Wait until every rank has updated its slice."""
         self.link.barrier()
 
     def optimizer_state(self) -> dict[str, Any]:
-        """As one process would have it; on rank 0, whole. All call together."""
+        """Gather the optimizer state in single-process format.
+
+        All ranks must call this. Only rank 0 receives the full tensors.
+        """
         own = optimizer_state_by_name(self.replica.optimizer, self.replica.stepped)
         told = all_gather_object(self.link, {name: described(state) for name, state in own["state"].items()})
         known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(told) for n, kinds in each.items()}
@@ -234,9 +251,6 @@ class SharedMean(GradientAllReduce):
         order = [name for members in self.groups for name in members if name in states]
         groups = [group | {"params": members} for group, members in zip(own["param_groups"], self.groups, strict=True)]
         return {"state": {name: states[name] for name in order}, "param_groups": groups}
-
-
-# -- state of a parameter, whole and cut
 
 
 def cut(state: Mapping[str, Any], part: slice) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The model of a worker under `allreduce`, and which way its gradients are averaged."""
+"""Construction of a worker's replica and gradient exchange for the ``allreduce`` pattern."""
 
 from __future__ import annotations
 

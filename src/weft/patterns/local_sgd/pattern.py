@@ -1,12 +1,14 @@
-"""Local SGD and its family: workers train on their own for a while, then meet and average; or an outer optimizer steps.
+"""Local SGD and its variants.
 
-One rule (inner optimizer, H, outer optimizer): after H updates D = mean of (theta_before - theta_i), weighted by examples,
-and theta = outer.step(gradient = D). By its arguments it is
-  local SGD / periodic averaging   every=H                                     (Stich 2019, arXiv 1805.09767)
-  post-local SGD                   start=N or lr_drop: gradients until then    (Lin et al. 2020, arXiv 1808.07217)
-  SlowMo, for a constant rate      outer=slowmo                                (Wang et al. 2020, arXiv 1910.00643)
-  DiLoCo                           outer=diloco, an inner AdamW, every=100-500 (Douillard et al. 2023, arXiv 2311.08105)
-Bytes fall by H. The inner optimizer's state stays with its worker, and is checkpointed there.
+After H local steps, the workers compute D = mean(theta_before - theta_i), weighted by examples, and the outer optimizer
+steps with D as its gradient. The options select the variant:
+
+  local SGD                  every=H                                      (Stich 2019, arXiv 1805.09767)
+  post-local SGD             start=N or start=lr_drop                     (Lin et al. 2020, arXiv 1808.07217)
+  SlowMo (constant rate)     outer=slowmo                                 (Wang et al. 2020, arXiv 1910.00643)
+  DiLoCo                     outer=diloco, inner AdamW, every=100-500     (Douillard et al. 2023, arXiv 2311.08105)
+
+Traffic drops by a factor of H. Each worker keeps and checkpoints the state of its own inner optimizer.
 """
 
 from __future__ import annotations
@@ -42,11 +44,32 @@ if TYPE_CHECKING:
     from weft.config import Config
 
 ISLAND = "island"
-LEAST_ROUNDS = 10  # of a run, at the least, where nobody says how often workers average
+LEAST_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
 
 
 @dataclass(frozen=True)
 class LocalSGD(Pattern):
+    """Local SGD with periodic parameter averaging.
+
+    Workers train independently and average their parameters every few steps. This suits slow links and workers of
+    uneven speed. The result differs from that of a single process.
+
+    Args:
+        every: Number of steps between averaging rounds, or ``"epoch"``.
+        outer: Outer optimizer, which is applied to the mean parameter delta. The default is plain averaging.
+        start: Number of initial steps that all-reduce gradients (post-local SGD). With ``"lr_drop"``, they last until
+            the learning rate falls to half of its peak.
+        island: Number of adjacent workers that all-reduce their gradients at every step.
+        compress: Codec for the parameter deltas, such as ``"int8"``, or ``"none"`` or ``"auto"``.
+        within: The ``AllReduce`` options used within an island, such as ``clip_norm``.
+
+    Raises:
+        ConfigError: If an option is invalid or not supported with local SGD.
+
+    Example:
+        >>> weft.run("digits-mlp", weft.LocalSGD(every=5), workers=4)
+    """
+
     name: ClassVar[str] = "localsgd"
     worker: ClassVar[str] = "weft.patterns.local_sgd.worker"
     tier: ClassVar[Literal["stable"]] = "stable"
@@ -120,7 +143,7 @@ class LocalSGD(Pattern):
         return (self.worker_role(workers, does),)
 
     def begins(self, facts: Facts) -> int:
-        """Updates made together before the workers part."""
+        """Return the number of synchronous steps before local training starts."""
         return self.start if self.start != "lr_drop" else facts.optimizer.lr_drop_step or 0
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
@@ -166,7 +189,10 @@ class LocalSGD(Pattern):
         return result
 
     def rounds(self, facts: Facts, config: Config) -> int:
-        """How often the workers meet: a period after they part or last met; before an evaluation or a save; at the end."""
+        """Return the number of averaging rounds in the run.
+
+        Workers average after each period, before each validation or checkpoint, and at the end.
+        """
         total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
         count, step = 0, self.begins(facts)
@@ -213,7 +239,7 @@ class LocalSGD(Pattern):
 
     @property
     def inner(self) -> AllReduce:
-        """``within``, which can be no other pattern (``nests``)."""
+        """The ``within`` pattern, which ``nests`` restricts to ``AllReduce``."""
         assert isinstance(self.within, AllReduce)
         return self.within
 
@@ -281,8 +307,8 @@ class LocalSGDCosts(CostModel[LocalSGD]):
         if pattern.compress != NONE and workers > 1:
             result["error feedback"] = CompressionPlan(pattern.compress, facts, of_gradients=False).kept_bytes()
         if pattern.start and workers > 1:
-            result["gradients"] += trained  # flat buffers of all workers, beside those of the island
-        return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # where from, delta, momentum
+            result["gradients"] += trained  # flat buffers for the global all-reduce, in addition to the island's
+        return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # anchor, delta, momentum
 
 
 class LocalSGDRecovery(Recovery[LocalSGD]):
@@ -292,7 +318,10 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         )
 
     def pause_period(self, facts: Facts, config: Config) -> int:
-        """Workers average for a checkpoint, so it has to come where they do so anyway."""
+        """Return the averaging period, or 0 if rounds do not fall on its multiples.
+
+        A checkpoint forces an averaging round, so pausing between rounds would change the result.
+        """
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))
         return 0 if shifts else period

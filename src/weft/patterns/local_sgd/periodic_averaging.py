@@ -1,4 +1,4 @@
-"""Training apart and meeting now and then: the mean of how far all ranks moved, and a step of the outer optimizer along it."""
+"""The averaging round of local SGD: average the parameter deltas of all ranks, then step the outer optimizer."""
 
 from __future__ import annotations
 
@@ -27,10 +27,13 @@ WEIGHT, STOP, LATE = range(3)
 
 
 class PeriodicAveraging(PeriodicExchange):
-    """``island``: the link of the ranks that train as one (None: each for itself), ``size`` of them.
+    """The exchange of local SGD, which averages parameters periodically.
 
-    The first meeting comes after exactly ``every`` updates, or where an epoch ends; a flush is a meeting too if anybody has
-    moved since the last one, and the count begins anew. So a checkpoint needs to hold nothing of a period.
+    A round runs after ``every`` steps, or at the end of each epoch. ``flush`` runs an extra round if any step was taken
+    since the last one, and restarts the count. A checkpoint therefore never holds a partial period.
+
+    ``island`` is the link of the ``size`` ranks that all-reduce their gradients at every step, or None if each rank
+    trains alone.
     """
 
     is_global = True
@@ -53,7 +56,7 @@ class PeriodicAveraging(PeriodicExchange):
         self.writers = range(0, ctx.world, size if compress == NONE else 1)
         self.apart = replica.step >= start
         self.together = None if self.apart else GradientAllReduce(replica, self.link)
-        # what all agreed on last, flat and by name; how far this rank went from there; the step along their mean
+        # `anchor` holds the parameters as of the last round, and `delta` how far this rank has moved from them.
         with torch.no_grad():
             self.delta = make_buffers(replica.params, self.link, compress, seed=replica.seed)
             self.anchor = FlatBuffers(replica.params, SoloLink(), first=self.delta.first)
@@ -118,7 +121,7 @@ class PeriodicAveraging(PeriodicExchange):
         self.stop = any(stops)
         if sum(weights) <= 0:
             raise zero_weight_error(sum(weights), f"in {self.since} steps")
-        correction = self.expected / sum(weights)  # 1 unless the task counts examples its own way
+        correction = self.expected / sum(weights)  # 1 unless the task defines its own batch weights
         if correction != 1.0:
             torch._foreach_mul_(self.delta.buffers, correction)
         self.running.take(correction)
@@ -146,7 +149,7 @@ class PeriodicAveraging(PeriodicExchange):
         torch._foreach_div_(self.anchor.buffers, self.link.world)
 
     def _set_out(self) -> None:
-        """From where the replica stands now; so do all others."""
+        """Start a new period from the current parameters, which are the same on all ranks."""
         self.rebase()
         self.replica.averaged_over = self.size if self.apart else self.link.world
         self._count_anew()
@@ -154,7 +157,7 @@ class PeriodicAveraging(PeriodicExchange):
     def _count_anew(self) -> None:
         self.since, self.weight, self.expected = 0, 0.0, 0
 
-    # -- state
+    # Checkpoint state
 
     def state(self) -> dict[str, Any]:
         flats = [self.optimizer.state[flat].get("momentum_buffer") for flat in self.optimizer.param_groups[0]["params"]]
@@ -170,7 +173,11 @@ class PeriodicAveraging(PeriodicExchange):
         return own | {STATE: self.delta.own_state()}
 
     def load(self, resume: Resume) -> None:
-        """The inner optimizer is this island's own, if it was before; else the replica has loaded that of all."""
+        """Restore the outer momentum, the codec state and this island's inner optimizer state.
+
+        If the checkpoint has no state for this island, the inner optimizer keeps the common state that the replica
+        loaded.
+        """
         if (momentum := resume.parts[FIRST_PART]["exchange"].get(OUTER_MOMENTUM)) and self.outer.momentum:
             flats = [torch.zeros_like(flat) for flat in self.anchor.buffers]
             for name, view in self.anchor.by_name(flats).items():

@@ -1,4 +1,4 @@
-"""The model of a worker under `localsgd`: that of the pattern within an island, which now and then averages with the others."""
+"""Construction of a worker's replica and exchange for the ``localsgd`` pattern."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What the patterns that split a model have in common: their options, and how workers stand on the axes of a mesh. No torch here.
+"""The base class of the model-parallel patterns. This module does not import torch.
 
-A pattern describes its split as a ModelSplit. Forecasts, checks and notes of the plan are made from that, each in a file of its own.
+A pattern describes a run as a ``ModelSplit``, from which ``forecast/`` derives the checks, forecasts and plan notes.
 """
 
 from __future__ import annotations
@@ -86,26 +86,26 @@ class SplitPattern(Pattern):
 
     @abstractmethod
     def layout(self, workers: int) -> Layout:
-        """ConfigError if this many workers cannot stand so."""
+        """Return the mesh layout for ``workers``, or raise ConfigError if the options do not fit that many."""
 
     @property
     def gathers_twice(self) -> bool:
-        """Whether parameters of a block are freed between its forward and backward."""
+        """Whether a block's parameters are freed after its forward pass and gathered again for backward."""
         return True
 
     @property
     def spreads(self) -> bool:
-        """Whether activations between cut matrices are in parts, too (sequence parallelism)."""
+        """Whether sequence parallelism is enabled."""
         return False
 
     @property
     def pipelined(self) -> Pipelined:
-        """What was asked of the pipeline."""
+        """The pipeline options."""
         return Pipelined()
 
     @property
     def codec(self) -> str:
-        """Compresses the gradients that copies of a part exchange."""
+        """The codec for the gradients that data-parallel replicas exchange."""
         return NONE
 
     @property
@@ -125,7 +125,7 @@ class SplitPattern(Pattern):
         return groups(self.split(facts, workers))
 
     def chosen(self, facts: Facts, workers: int) -> Chosen | None:
-        """Its pipeline, if it has one."""
+        """Return the chosen pipeline schedule and stages, or None if there is no pipeline."""
         return self.split(facts, workers).chosen
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
@@ -135,7 +135,10 @@ class SplitPattern(Pattern):
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
 
     def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
-        """The same pattern with half of the workers on one of its axes, and the options that ask for it. None where that would leave a single worker."""
+        """Yield variants of this pattern for half as many workers, each with the options that select it.
+
+        Yield nothing if ``workers`` is odd or less than 4.
+        """
         if workers % 2 or workers < 4:
             return
         changes = [{}, *({name: n // 2} for name, n in vars(self).items() if name in DEGREES and n and n % 2 == 0)]

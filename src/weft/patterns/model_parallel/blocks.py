@@ -1,4 +1,4 @@
-"""Finds the blocks of a model: the parts that are sharded together, and between which a pipeline is cut, in the order in which they compute."""
+"""Discovery of a model's blocks, which are the units of sharding and the points where a pipeline can split."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ EXAMPLE = """    def blocks(self, model):
 
 
 def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, nn.Module]:
-    """Blocks by name: those that the task gives; else the children of the model's outermost lists and sequences of modules; else its own children.
+    """Return the model's blocks by name.
 
-    No block lies in another, and each has parameters. ``apart``: they share none; blocks that were found and do are left out.
+    The blocks come from ``task.blocks`` if the task overrides it, and from ``outermost`` otherwise. They are not
+    nested, and each has parameters. If ``apart`` is true, blocks must not share parameters: detected blocks that do are
+    dropped, and blocks from the task raise TaskError.
     """
     names = {module: name for name, module in model.named_modules() if name}
     own = type(task).blocks is not Task.blocks
@@ -54,7 +56,10 @@ def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Mo
 
 
 def outermost(module: nn.Module) -> Sequence[nn.Module]:
-    """Children of the outermost lists and sequences; of a model without any, its own children."""
+    """Return the modules with parameters in the outermost ``ModuleList`` and ``Sequential`` containers.
+
+    If there are none, return the direct children of ``module`` that have parameters.
+    """
     found: list[nn.Module] = []
 
     def walk(module: nn.Module, listed: bool) -> None:
@@ -72,7 +77,7 @@ def outermost(module: nn.Module) -> Sequence[nn.Module]:
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
-    """Those that share no parameter with another, or with what belongs to none (an embedding tied to the head)."""
+    """Return the blocks that share no parameter with the rest of the model, as a tied embedding would."""
     homes: dict[nn.Module, set[str]] = {}
     for name, block in blocks.items():
         for module in block.modules():
@@ -86,7 +91,7 @@ def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[
 
 
 def shared_parameter(blocks: dict[str, nn.Module]) -> tuple[str, str, str] | None:
-    """(parameter, block, other block) if a parameter belongs to two."""
+    """Return ``(parameter, block, other block)`` for the first parameter that two blocks share, or None."""
     owner: dict[int, tuple[str, str]] = {}
     for block_name, block in blocks.items():
         for name, p in block.named_parameters():

@@ -1,7 +1,8 @@
-"""Where each worker stands on the axes of a mesh. No torch here.
+"""The arrangement of workers on the axes of a device mesh. This module does not import torch.
 
-Ranks are numbered along the innermost axis first, so that workers that exchange most are neighbours, on one host where a host has several: ``tensor`` exchanges
-within a block, ``sharded`` at each block, ``pipeline`` at each cut, ``data`` once a step.
+Ranks are numbered along the innermost axis first, so the workers that communicate most are adjacent and tend to share a
+host. ``tensor`` communicates within a block, ``sharded`` at each block, ``pipeline`` at each stage boundary, and
+``data`` once per step.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from weft.errors import ConfigError
 
 DATA, PIPELINE, SHARDED, TENSOR = "data", "pipeline", "sharded", "tensor"
 AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first
-#: An option of patterns that cut tensors.
+#: Metadata of the ``sequence`` option, shared by the patterns that support tensor parallelism.
 SEQUENCE = {
     "doc": "with tensor: also split activations along the sequence (sequence parallelism): less memory for activations, more exchanges"
 }
@@ -23,7 +24,7 @@ SEQUENCE = {
 
 @dataclass(frozen=True)
 class Layout:
-    """The number of places on each axis. Each place on ``data`` and ``sharded`` draws a local batch of its own."""
+    """The size of each mesh axis. Each coordinate on ``data`` and ``sharded`` has its own local batch."""
 
     data: int = 1
     pipeline: int = 1
@@ -31,7 +32,7 @@ class Layout:
     tensor: int = 1
 
     def __str__(self) -> str:
-        """ "data=2 x tensor=2": the axes that have more than one place."""
+        """Format the axes of size greater than 1, for example "data=2 x tensor=2"."""
         return " x ".join(f"{axis}={n}" for axis, n in zip(AXES, self.degrees, strict=True) if n > 1) or "one worker"
 
     @property
@@ -47,7 +48,7 @@ class Layout:
         return self.data * self.sharded
 
     def place(self, rank: int) -> dict[str, int]:
-        """Where ``rank`` stands on each axis."""
+        """Return the coordinate of ``rank`` on each axis."""
         places = {}
         for axis, n in zip(reversed(AXES), reversed(self.degrees), strict=True):
             rank, places[axis] = divmod(rank, n)
@@ -64,7 +65,7 @@ class Layout:
         return place[DATA] * self.sharded + place[SHARDED]
 
     def groups(self, axis: str) -> list[tuple[int, ...]]:
-        """Ranks that differ in their place on ``axis`` alone, in order of it."""
+        """Return the groups of ranks that differ only along ``axis``, each ordered by that coordinate."""
         others = [(a, range(n)) for a, n in zip(AXES, self.degrees, strict=True) if a != axis]
         along = range(getattr(self, axis))
         return [
@@ -73,12 +74,12 @@ class Layout:
         ]
 
     def crossing(self, axis: str, hosts: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-        """Groups of ``axis`` whose ranks stand on several of ``hosts``."""
+        """Return the groups along ``axis`` that span more than one of ``hosts``."""
         host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
         return [ranks for ranks in self.groups(axis) if len({host_of.get(rank) for rank in ranks}) > 1]
 
     def check(self, workers: int) -> None:
-        """ConfigError unless this many workers fill it."""
+        """Raise ConfigError unless the mesh has exactly ``workers`` ranks."""
         if workers != self.world == 1:
             axes = ", ".join(f"-o {axis}={workers}" for axis in AXES)
             raise ConfigError(

@@ -1,7 +1,8 @@
-"""Composes the other ways to split a model: workers stand on a mesh, with copies of the model along ``data`` and parts of it along the other axes.
+"""Data, pipeline, sharded and tensor parallelism combined on a device mesh.
 
-Each axis does what the pattern of its name does, to the part that the axes outside it leave: ``data`` averages gradients once a step, ``sharded`` shards every
-parameter (Zhao et al. 2023), ``tensor`` cuts matrices (Shoeybi et al. 2019). The result is that of one process on the global batch.
+Each axis applies the pattern of the same name. ``data`` averages gradients once per step, ``pipeline`` splits the model
+into stages, ``sharded`` shards every parameter (Zhao et al. 2023), and ``tensor`` splits weight matrices (Shoeybi et
+al. 2019).
 """
 
 from __future__ import annotations
@@ -28,6 +29,32 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 
 @dataclass(frozen=True)
 class Mesh(SplitPattern):
+    """Data, pipeline, sharded and tensor parallelism combined on a device mesh.
+
+    The product of the four degrees must equal the number of workers. The result matches a single process training on
+    the global batch. ``accumulate``, ``clip_norm`` and ``autocast`` work as in ``AllReduce``.
+
+    Args:
+        data: Number of data-parallel replicas.
+        tensor: Tensor-parallel degree.
+        pipeline: Number of workers in each pipeline. It cannot be combined with ``sharded``.
+        sharded: Number of workers that each parameter is sharded across.
+        reshard: See ``Sharded``.
+        sequence: See ``Tensor``.
+        schedule: See ``Pipeline``.
+        microbatches: See ``Pipeline``.
+        stages_per_worker: See ``Pipeline``.
+        chunks: See ``Pipeline``.
+        trial: See ``Pipeline``.
+        compress: Codec for the gradients that replicas exchange. It requires ``data`` of 2 or more.
+
+    Raises:
+        ConfigError: If an option is invalid, or applies to an axis that is not in use.
+
+    Example:
+        >>> weft.run(task, weft.Mesh(data=2, tensor=2), workers=4)
+    """
+
     name: ClassVar[str] = "mesh"
     summary: ClassVar[str] = (
         "data, sharded, tensor and pipeline parallelism combined: same result as one process; for models too large for one of them"

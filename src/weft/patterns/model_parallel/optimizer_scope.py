@@ -1,4 +1,4 @@
-"""Whether an optimizer steps each parameter by itself, as it must where workers hold different ones."""
+"""Check that an optimizer updates each parameter independently, which a pipeline requires."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.rng_state import host_state_kept, random_state, seed_everything
 from weft.task import Task
 
-#: The sizes of the gradients, step by step: a norm that an optimizer bounds is surely exceeded. They point one way, by which rates that follow the gradients grow.
+#: The gradient scale in each test step. The large one exceeds any clipping threshold. The gradients keep their
+#: direction, so learning rates that adapt to them grow.
 SIZES = (1.0, 1000.0, 1.0)
-SECOND_HALF = 10.0  # times the gradients of the first: what is made of one half is not what both would give
-FAR = 0.01  # of how far a parameter moves
+SECOND_HALF = 10.0  # gradient scale of the second half of the parameters, so that the halves differ
+FAR = 0.01  # tolerance, relative to how far a parameter moves
 
 
 def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
-    """Incompatible for an optimizer that makes a step of all gradients together, such as one that bounds their common norm, or takes its rate from them. A stage of a
-    pipeline has only those of its own parameters."""
+    """Raise Incompatible if the optimizer's update of one parameter depends on the gradients of others.
+
+    Examples are clipping by the global norm and deriving the learning rate from it. A pipeline stage has only the
+    gradients of its own parameters.
+    """
     optimizer = task.optimizer(trained(model))
     if type(optimizer) in ELEMENTWISE and "step" not in vars(optimizer):
         return
@@ -37,7 +41,7 @@ def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
             if whole is None:
                 return
             parts = [stepped_alone(task, model, half) for half in halves]
-    except Exception:  # of an optimizer's code that does not take this: nobody asked it to
+    except Exception:  # the optimizer is not required to support this test
         return
     if any(is_far(part[key], whole[key]) for part in parts if part is not None for key in part):
         raise Incompatible(
@@ -51,8 +55,11 @@ def is_far(alone: Tensor, whole: Tensor) -> bool:
 
 
 def stepped_alone(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[str | int, Tensor] | None:
-    """Where some steps lead an optimizer that has only these parameters: by how much each has moved, and, by number, the options of each group. None: it draws
-    random numbers, so that nothing can be told."""
+    """Run a few optimizer steps on copies of the parameters in ``names`` only.
+
+    Return each parameter's change by name and each group's numeric options by index. Return None if the optimizer
+    samples random numbers, because the results cannot be compared then.
+    """
     own = dict(model.named_parameters())
     copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}
     with exchanged(model, {id(p): copies[name] for name, p in own.items()}):

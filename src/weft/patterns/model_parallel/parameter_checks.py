@@ -1,4 +1,4 @@
-"""Checks, before any worker starts, that a task's optimizer, hooks and loss go with parameters of which each worker holds a part."""
+"""Preflight checks that a task's optimizer, hooks and loss work when each worker holds only part of the model."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameters import hooked_parameter
 from weft.task import Task
 
-STEPS = 2  # some make their state in the first, and use it in the second
+STEPS = 2  # some optimizers create their state in the first step and use it in the second
 
 
 def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
-    """Incompatible for an optimizer that looks at a parameter as a whole in a way that torch does not know for one in ``degree`` parts."""
+    """Raise Incompatible if the optimizer fails on parameters that are DTensors with ``degree`` shards."""
     if type(task.optimizer(trained(model))) in ELEMENTWISE:
         return
     name = ""
@@ -47,7 +47,7 @@ def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
                 optimizer.step()
         except WeftError:
             raise
-        except Exception as error:  # whatever DTensor makes of its code
+        except Exception as error:  # DTensor can raise any exception type
             raise Incompatible(
                 f"{name or f'the optimizer of {type(task).__name__}'} looks at each parameter as a whole, and here every worker has a part of it. torch says of its "
                 f"step: {one_line(error)}. Take an optimizer that treats each number by itself (SGD, Adam, AdamW, RMSprop, ...), or a layout that "
@@ -56,7 +56,7 @@ def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
 
 
 def part_of_many(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:
-    """The first of ``degree`` parts of a parameter, as a DTensor. One without dimensions stays whole."""
+    """Return the first of ``degree`` shards of ``tensor`` as a DTensor parameter. A scalar is not sharded."""
     if tensor.dim() == 0:
         return nn.Parameter(tensor.clone())
     part = tensor.chunk(degree)[0].clone()
@@ -75,7 +75,10 @@ def drawn_like(part: Tensor) -> Tensor:
 
 
 def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
-    """Incompatible for hooks that would be given a part and take it for the whole. ``in_parts``: workers hold parts of single parameters, not only of the model."""
+    """Raise Incompatible if a gradient hook or optimizer hook would see only partial data.
+
+    ``in_parts`` is true if individual parameters are sharded, and false if the model is only split into stages.
+    """
     who = type(task).__name__
     if name := hooked_parameter(model):
         seen = "every worker has a part of it" if in_parts else "the hook would run for each micro-batch"
@@ -91,17 +94,17 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
         )
 
 
-#: Operations that give the same for a parameter and for its parts.
+#: Operations that are safe on a parameter while it is sharded.
 ABOUT = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
 
 
 def check_frozen(task: Task, model: nn.Module) -> None:
-    """Incompatible for an optimizer() that freezes parameters. Stages are cut by what model() has frozen."""
+    """Raise Incompatible if ``task.optimizer`` freezes parameters, because stages are planned before it runs."""
     others = {id(p): nn.Parameter(p.detach()) for p in model.parameters() if p.is_floating_point()}
     with exchanged(model, others):
         try:
             task.optimizer(trained(model))
-        except Exception:  # of a task that wants those alone that model() leaves to be trained
+        except Exception:  # the task may accept only the parameters that model() left trainable
             return
         name = next((n for n, p in model.named_parameters() if not p.requires_grad and p.is_floating_point()), "")
     if name:
@@ -112,7 +115,7 @@ def check_frozen(task: Task, model: nn.Module) -> None:
 
 
 def check_modes(task: Task, model: nn.Module) -> None:
-    """Incompatible for a module whose eval() or train() writes to parameters, of which each worker has a part."""
+    """Raise Incompatible if a module's ``eval()`` or ``train()`` writes to parameters, which will be sharded."""
     names = {p.untyped_storage().data_ptr(): n for n, p in model.named_parameters() if p.numel()}
     places = {n: p.data_ptr() for n, p in model.named_parameters()}
     written: list[str] = []
@@ -135,8 +138,12 @@ def check_modes(task: Task, model: nn.Module) -> None:
 
 
 def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> None:
-    """TaskError for a ``loss`` that uses a parameter outside the forward of its block, or of the model, where a worker has a part of it alone (unless,
-    once gathered, a block ``stays`` so until backward); Incompatible for a parameter that cannot be in parts."""
+    """Raise TaskError if ``loss`` uses a parameter while it would be sharded.
+
+    A parameter is gathered during the forward pass of its block, or of the model if it is in no block. If ``stays`` is
+    true, a block remains gathered until the backward pass. Raise Incompatible for a scalar parameter, or if ``loss``
+    never calls the model itself.
+    """
     who = type(task).__name__
     for name, p in model.named_parameters():
         if p.dim() == 0:
@@ -146,7 +153,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
             )
     blocks = find_blocks(task, model)
     inner = {id(m): name for name, block in reversed(blocks.items()) for m in block.modules()}
-    found: dict[int, tuple[str, str]] = {}  # of each parameter, its name and the block that gathers it
+    found: dict[int, tuple[str, str]] = {}  # parameter id -> (name, block that gathers it)
     for prefix, module in model.named_modules():
         unit = inner.get(id(module), "")
         for last, p in module.named_parameters(prefix, recurse=False):
@@ -160,7 +167,7 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
     handles = []
     for unit, module in {**blocks, "": model}.items():
         handles.append(module.register_forward_pre_hook(lambda *_, unit=unit: inside.add(unit), prepend=True))
-        if unit and not stays:  # what belongs to no block stays gathered after the model's forward
+        if unit and not stays:  # parameters outside any block stay gathered after the model's forward pass
             handles.append(module.register_forward_hook(lambda *_, unit=unit: inside.discard(unit), always_call=True))
 
     class Uses(TorchFunctionMode):
@@ -185,8 +192,11 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
 
 def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> None:
-    """TaskError for a block whose parameters would not be gathered again before its backward. torch does that when a gradient reaches a tensor that the
-    block returned: it does not see one in an object of the task's own, and loses sight of a view that is changed in place."""
+    """Raise TaskError if a block's parameters would not be gathered again before its backward pass.
+
+    FSDP gathers them when a gradient reaches a tensor that the block returned. It misses tensors inside custom objects,
+    and views that are later modified in place.
+    """
     who, before = type(task).__name__, {p: p.grad for p in model.parameters()}
     blocks = find_blocks(task, model)
     owner = {p.untyped_storage().data_ptr(): n for n, block in blocks.items() for p in block.parameters() if p.numel()}
@@ -230,7 +240,7 @@ def outside(who: str, name: str, unit: str, func: Any) -> str:
         return f"{who}.loss freezes parameter {name!r} in training, where each worker has only a part of it: freeze it in model(), for the whole run, or use --pattern allreduce."
     where = f"the forward of block {unit!r}" if unit else "the model's forward"
     by = getattr(func, "__name__", str(func))
-    if by == "__get__":  # of a property, such as .data
+    if by == "__get__":  # a property, such as .data
         by = f".{func.__self__.__name__}"
     return (
         f"{who} uses parameter {name!r} outside {where} ({by}), where each worker has only a part of it. Use it inside (a penalty "

@@ -1,4 +1,4 @@
-"""What the preflight finds out about a model that is to be split: its blocks, and where it can be cut."""
+"""The preflight of the model-parallel patterns, which finds a model's blocks and how it can be split."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ from weft.task import Task
 def learn_before_step(
     pattern: SplitPattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
-    """Whether the model can be initialised block by block. Leaves the random number generators as they were."""
+    """Check whether the model supports deferred initialization, leaving the random generators unchanged."""
     torch_state = torch.get_rng_state()
     with host_state_kept():
         seed_everything(key_int(config.seed, "init"))
-        # A copy of the task makes it, since the task may keep the model that it made last.
+        # Use a copy of the task, because a task may keep a reference to the last model it created.
         reason = deferred_init.why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
     torch.set_rng_state(torch_state)
     return {"sharding": ShardingFacts(why_not_deferred=reason)}
@@ -77,14 +77,14 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
                 f"sequence=true: {type(task).__name__}'s model has no blocks after which activations become whole again: give the task blocks(model), or "
                 "leave sequence=true out."
             )
-        ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage passes on what is whole
+        ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
         by_sequence = BySequence(list(blocks), ends, held_out) if pattern.spreads else None
         learned["tensor"] = learn_tensor(task, model, batch(share), layout.tensor, by_sequence)
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
         microbatches = num_microbatches(pattern.pipelined, layout.pipeline, share, least_examples(model))
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
-        # no schedule of time chunks splits the backward, and of a recurrent block torch's split is dear
+        # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
         known = learn_stages(
             task, model, batch, held_out, examples, microbatches, parted=parted, split=chunks == 1, beside=tried.beside
         )

@@ -1,4 +1,4 @@
-"""What the preflight measured, converted to other numbers of workers and examples. No torch here."""
+"""Extrapolation of preflight measurements to other worker counts and batch sizes. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from weft.patterns.facts import Facts
 
 
 def on_host(facts: Facts, workers: int) -> int:
-    """How many of ``workers`` are on the host that has the most."""
+    """Return how many of ``workers`` run on the fullest host."""
     return min(workers, facts.per_host or workers)
 
 
 def scaled(facts: Facts, examples: float) -> Facts:
-    """Facts of local batches with ``examples`` times as many examples."""
+    """Return ``facts`` for a local batch that is ``examples`` times as large."""
     compute_s = facts.step_s - facts.optimizer_s
     fixed_s = min(compute_s, facts.step_cost.fixed_s) if facts.step_cost else 0.0
     tensor, pipeline = facts.tensor, facts.pipeline
@@ -54,25 +54,29 @@ def scaled(facts: Facts, examples: float) -> Facts:
 
 
 def of_one(whole: float, measured: float, degree: int, tensor: int) -> float:
-    """What one of ``tensor`` workers takes of ``whole``, where one of ``degree`` took ``measured``: a part of it is divided evenly, the rest is done by each."""
+    """Extrapolate a per-worker cost to ``tensor`` workers.
+
+    The cost is ``whole`` on a single worker and ``measured`` on each of ``degree`` workers. One part of it is assumed
+    to divide evenly, and the rest to be repeated on every worker.
+    """
     divided = max(0.0, whole - measured) / (1 - 1 / degree)
     return whole if tensor == 1 else measured + divided * (1 / tensor - 1 / degree)
 
 
 def compute_s(facts: Facts, tensor: int) -> float:
-    """Seconds of forward and backward of a local batch on one of ``tensor`` workers that compute it together, with a machine to itself."""
+    """Return the forward and backward time per worker at tensor-parallel degree ``tensor``, on an idle machine."""
     whole, cut = facts.step_s - facts.optimizer_s, facts.tensor
     return of_one(whole, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else whole
 
 
 def activation_bytes(facts: Facts, tensor: int) -> float:
-    """Bytes of activations on one of ``tensor`` workers that compute a local batch together."""
+    """Return the bytes of activations per worker at tensor-parallel degree ``tensor``."""
     whole, cut = facts.activation_bytes, facts.tensor
     return of_one(whole, cut.activation_bytes, cut.degree, tensor) if cut is not None else whole
 
 
 def assumed_speed(facts: Facts) -> LinkSpeed:
-    """The speed of a link that was not measured."""
+    """Return the speed to assume for a link that was not measured."""
     return GIGABIT if facts.between_hosts else UNMEASURED
 
 

@@ -1,8 +1,8 @@
-"""Fully sharded data parallelism: a model too large for one worker, each of which holds a part of every parameter.
+"""Fully sharded data parallelism (ZeRO stage 3; Rajbhandari et al. 2020).
 
-Equal to one process on the global batch, as AllReduce is; a worker's memory for parameters, gradients and optimizer falls with the
-number of workers, and what travels grows by half (Rajbhandari et al. 2020, ZeRO stage 3). With ``replicas`` the parts lie on groups
-of workers, each of which holds the whole model, so that gathering stays inside a group (HSDP; Zhao et al. 2023, 2304.11277).
+The memory per worker for parameters, gradients and optimizer state shrinks with the number of workers, and traffic is
+1.5 times that of all-reduce. With ``replicas``, each group of workers shards its own copy of the model, so all-gathers
+stay within the group (HSDP; Zhao et al. 2023, arXiv 2304.11277).
 """
 
 from __future__ import annotations
@@ -20,6 +20,25 @@ from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, 
 
 @dataclass(frozen=True)
 class Sharded(SplitPattern):
+    """Fully sharded data parallelism (FSDP).
+
+    Each worker holds a shard of every parameter, and blocks are gathered as they are needed. The result matches a
+    single process training on the global batch. ``accumulate``, ``clip_norm`` and ``autocast`` work as in
+    ``AllReduce``.
+
+    Args:
+        replicas: Number of model replicas, each sharded across ``workers / replicas`` workers (HSDP).
+        reshard: Whether to free a block's parameters between its forward and backward passes. This uses less memory and
+            more traffic.
+        compress: Codec for the gradients that replicas exchange. It requires ``replicas`` of 2 or more.
+
+    Raises:
+        ConfigError: If an option is invalid, or if ``compress`` cannot be used.
+
+    Example:
+        >>> weft.run("digits-mlp", weft.Sharded(replicas=2), workers=4)
+    """
+
     name: ClassVar[str] = "sharded"
     capabilities: ClassVar[Capabilities] = replace(SplitPattern.capabilities, step_may_read=("calls",))
     summary: ClassVar[str] = (

@@ -1,4 +1,4 @@
-"""A link to peers that do not exist: what torch makes of a distributed model can be tried in one process, before any worker starts."""
+"""A link with simulated peers, for testing a distributed model in a single process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from weft.comm.link import Op, SoloLink
 
 
 class SimulatedPeers(SoloLink):
-    """The link of one of ``world`` workers whose peers are simulated: it counts what would be exchanged."""
+    """The link of one of ``world`` workers, which counts traffic instead of sending it."""
 
     def __init__(self, world: int, rank: int = 0) -> None:
         super().__init__()
@@ -19,9 +19,9 @@ class SimulatedPeers(SoloLink):
 
     def forget(self) -> None:
         self.calls = 0
-        self.reduced = 0  # bytes that were all-reduced
-        self.gathered = 0  # bytes of this worker's parts that were gathered
-        self.scattered = 0  # bytes of sums of which each worker keeps a part
+        self.reduced = 0  # bytes all-reduced
+        self.gathered = 0  # bytes that this worker contributed to all-gathers
+        self.scattered = 0  # input bytes of reduce-scatters
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         self.calls += 1
@@ -43,5 +43,5 @@ class SimulatedPeers(SoloLink):
 
 
 def one_line(error: BaseException) -> str:
-    """The first line of what torch says."""
+    """Return the first line of the error's message (at most 200 characters), or its type if it is empty."""
     return str(error).strip().partition("\n")[0][:200] or type(error).__name__

@@ -1,4 +1,4 @@
-"""The model of a worker under the patterns that split it, and the exchange of its gradients."""
+"""Construction of a worker's replica and gradient exchange for the model-parallel patterns."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What a split model will take: which options go together, who exchanges what, bytes, memory and time."""
+"""Planning of model-parallel runs: option checks, worker groups, and forecasts of traffic, memory and time."""

@@ -1,4 +1,4 @@
-"""Which tasks, options and clusters go together with a split model. No torch here."""
+"""Checks that the task, options and cluster support model parallelism. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from weft.patterns.option_checks import OTHER_WRITES, SET_BY_STEPS, WRITE_IN_PLA
 
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:
-    """Refuses what cannot be, before any worker starts. ``pattern``: its name."""
+    """Raise ConfigError for an unsupported setup, before any worker starts. ``pattern`` is the pattern's name."""
     facts, layout = split.facts, split.layout
     check_autocast(autocast, config.dtype)
     if config.cluster == "inprocess" and config.workers > 1:

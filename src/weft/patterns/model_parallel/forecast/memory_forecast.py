@@ -1,4 +1,4 @@
-"""The memory that a worker of a split model needs, by purpose. No torch here."""
+"""Forecast of the memory per worker in a model-parallel run. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from weft.patterns.model_parallel.scaled_facts import activation_bytes
 
 
 def worker_memory(split: ModelSplit) -> dict[str, int]:
-    """Bytes by purpose, on the worker that needs most."""
+    """Return the bytes by purpose for the worker that needs the most memory."""
     workers = (_memory_at(split, place) for place in range(len(split.by_stage_worker)))
     return max(workers, key=lambda purposes: sum(purposes.values()))
 
 
 def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
-    """``place``: in the pipeline."""
+    """Return the bytes by purpose for pipeline rank ``place``."""
     facts, layout, chosen = split.facts, split.layout, split.chosen
     params = split.by_stage_worker[place]
     trained = split.held_bytes(trainable(params))
@@ -35,10 +35,10 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
 
 
 def _added_gradients(split: ModelSplit, place: int) -> int:
-    """In a pipeline, each gradient of a micro-batch after the first is made beside the sum to which it is added.
+    """Return the extra bytes needed to accumulate gradients over a pipeline's micro-batches.
 
-    Activations of other micro-batches lie between these, so that the two tensors which the optimizer works in do not fit where the gradients were: three
-    times the largest parameter.
+    Each gradient after the first is allocated next to the running sum. Activations of other micro-batches fragment that
+    memory, so the optimizer's two temporaries cannot reuse it. The total is three times the largest parameter.
     """
     pipeline = split.facts.pipeline
     if split.chosen is None or pipeline is None or pipeline.microbatches <= 1:
@@ -47,8 +47,11 @@ def _added_gradients(split: ModelSplit, place: int) -> int:
 
 
 def _gathered_bytes(split: ModelSplit) -> int:
-    """Memory for gathered parameters at its peak, in backward: parameters and gradients of what belongs to no block and of the largest block, and the
-    buffer through which both are exchanged."""
+    """Return the peak bytes of unsharded parameters, which occurs in the backward pass.
+
+    It counts the parameters and gradients outside any block, those of the largest block, and the communication buffer.
+    Without resharding, the parameters of all blocks stay gathered.
+    """
     facts = split.facts
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
     rest = sum(p.nbytes for p in facts.params) - in_blocks

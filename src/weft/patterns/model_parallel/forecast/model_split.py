@@ -1,4 +1,4 @@
-"""How a model is divided over the workers of a run, and what each of them holds. No torch here."""
+"""The division of a model among the workers of a run. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ NOTHING_ASKED = Pipelined()
 
 @dataclass(frozen=True)
 class ModelSplit:
-    """What the forecasts, the notes of the plan and the workers go by.
+    """A description of which worker holds which part of the model, used by forecasts, plan notes and workers.
 
-    ``pipelined``: what was asked of the pipeline, if the layout has one. ``codec``: compresses the gradients that copies of a part exchange.
-    ``gathers_twice``: parameters of a block are freed between its forward and backward. ``accumulate``: micro-batches of a step.
+    Args:
+        pipelined: The pipeline options, used if the layout has a pipeline.
+        codec: The codec for the gradients that data-parallel replicas exchange.
+        gathers_twice: Whether a block's parameters are freed between its forward and backward passes.
+        accumulate: Number of micro-batches per step.
     """
 
     facts: Facts
@@ -34,13 +37,13 @@ class ModelSplit:
 
     @cached_property
     def chosen(self) -> Chosen | None:
-        """The pipeline, if there is one. ConfigError where none is possible."""
+        """The chosen pipeline, or None if the layout has none. Raises ConfigError if no schedule is possible."""
         size = self.layout.pipeline
         return choose(self.facts, self.pipelined, size) if size > 1 else None
 
     @cached_property
     def by_stage_worker(self) -> list[list[ParamFact]]:
-        """The parameters at each place in the pipeline; without one, all at a single place."""
+        """The parameters on each pipeline rank. Without a pipeline, there is a single list."""
         facts, chosen = self.facts, self.chosen
         if chosen is None:
             return [facts.params]
@@ -50,7 +53,7 @@ class ModelSplit:
 
     @cached_property
     def held_by_several(self) -> set[str]:
-        """Parameters that more than one worker of a copy of the model holds alike: shared by stages, or not cut by ``tensor``."""
+        """The parameters duplicated within one replica: shared between stages, or not split by ``tensor``."""
         facts, chosen, shared = self.facts, self.chosen, set[str]()
         cut = facts.tensor.parameters if facts.tensor else ()
         if chosen is not None:
@@ -59,7 +62,7 @@ class ModelSplit:
         return shared | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
 
     def held_bytes(self, params: Sequence[ParamFact], in_blocks: bool = False) -> int:
-        """Bytes of ``params`` on one worker: the mean, where parts are uneven. ``in_blocks``: only of those that belong to a block."""
+        """Return the mean bytes of ``params`` per worker. With ``in_blocks``, count only those inside a block."""
         cut = self.facts.tensor.parameters if self.facts.tensor else ()
         total = 0.0
         for p in params:
@@ -69,7 +72,7 @@ class ModelSplit:
         return int(total)
 
     def held_part(self, p: ParamFact) -> ParamFact:
-        """The part of ``p`` that one worker holds: the largest, where parts are uneven."""
+        """Return the shard of ``p`` that one worker holds. If the shards are uneven, return the largest."""
         facts, layout, shape = self.facts, self.layout, list(p.shape)
         if facts.tensor and layout.tensor > 1 and p.name in facts.tensor.parameters:
             by_row = facts.tensor.styles.get(p.name.rpartition(".")[0]) == "row"

@@ -1,4 +1,4 @@
-"""What the plan says about how a model is split, in sentences. No torch here."""
+"""Plan notes that describe how the model is split. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def notes(split: ModelSplit) -> list[str]:
 
 
 def why_made_whole(split: ModelSplit) -> str:
-    """Why a worker has to make the whole model before it keeps its part; empty if it does not."""
+    """Explain why each worker must build the full model first, or return "" if it does not have to."""
     return (
         "stages are told apart once all of it is there"
         if split.layout.pipeline > 1

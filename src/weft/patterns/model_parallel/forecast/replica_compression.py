@@ -1,7 +1,8 @@
-"""Compression of the gradients that copies of a part of a model exchange: which codecs, and of which tensors. No torch here.
+"""Compression of the gradients that data-parallel replicas exchange. This module does not import torch.
 
-Each worker compresses the parts that it alone holds in its copy of the model. What several workers of a copy hold alike is sent whole: a codec looks at all
-the tensors of a worker together, so each would choose, or draw, other values of it, and the parameter would no longer be the same on these workers.
+Each worker compresses only the shards that no other worker of its replica holds. Duplicated parameters are sent
+uncompressed. A codec considers all of a worker's tensors together, so each worker would select different elements of
+such a parameter, and the copies would diverge.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ COMPRESS: dict[str, Any] = {
 
 
 def check_codec(compress: str, copies: str, number: int) -> None:
-    """Refuses a codec that this exchange cannot use. ``copies``: the option that sets their ``number``."""
+    """Raise Incompatible if the codec cannot be used. ``copies`` names the option that sets ``number`` replicas."""
     if compress == NONE:
         return
     if compress == AUTO:
@@ -43,7 +44,7 @@ def check_codec(compress: str, copies: str, number: int) -> None:
 
 
 def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPlan:
-    """How a worker compresses the gradients of its parts of ``params``."""
+    """Return the compression plan for one worker's shards of ``params``."""
     parts = [split.held_part(p) for p in trainable(params) if p.name not in split.held_by_several]
     stays = "each worker's keeps that of its part"
     optimizer = msgspec.structs.replace(split.facts.optimizer, momentum=None, why_no_momentum=stays)

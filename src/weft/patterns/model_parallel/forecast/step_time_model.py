@@ -1,8 +1,9 @@
-"""Predicts the seconds of a step of a split model, and of the same batch with fewer workers. No torch here.
+"""Forecast of the step time of a model-parallel run and its alternatives. This module does not import torch.
 
-One worker's compute is measured alone (preflight), and workers that share cores share them evenly. An exchange takes its latency and its bytes by the
-link's speed; since a worker computes nothing meanwhile, both add up. A pipeline is simulated. The result is good to about a quarter: it leaves out other
-programs on the machine, and the caches and memory that workers share.
+The preflight measures the compute time of one worker running alone, and workers are assumed to share cores evenly. Each
+collective costs its latency plus its size divided by the bandwidth, and does not overlap with computation. Pipelines
+are simulated. The forecast is accurate to about 25%, because it ignores other programs and contention for caches and
+memory.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import predicted
 from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, on_host, scaled, slowest_in_words
 from weft.plan import Alternative, StepPlan
 
-SHARDING_S = 0.5e-3  # of a core, in FSDP's hooks and copies round each exchange of any size
+SHARDING_S = 0.5e-3  # CPU time of FSDP's hooks and copies per collective, regardless of its size
 
 
 def step_plan(
@@ -31,7 +32,11 @@ def step_plan(
     transport: str,
     tried_s: float,
 ) -> StepPlan:
-    """``halves``: the same with half of the workers, with the pattern and the options that ask for it. ``tried_s``: what a step has taken in a trial; 0: nobody tried."""
+    """Predict the step time of ``split`` and of alternatives with the same global batch.
+
+    ``halves`` holds the splits with half as many workers, each with the pattern name and options that select it.
+    ``tried_s`` is the step time measured in a trial, or 0 if there was none.
+    """
     seconds, workers = step_seconds(split, bytes_for, transport), split.layout.world
     alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
     others = [(alone, "allreduce", []), *halves, (copies, "allreduce", [])] if workers > 1 else []
@@ -40,7 +45,7 @@ def step_plan(
 
 
 def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, float]:
-    """Seconds of a step by what they go into."""
+    """Return the predicted seconds per step, by activity."""
     facts, layout, chosen = split.facts, split.layout, split.chosen
     slowdown = max(1.0, on_host(facts, layout.world) / facts.cores)
     if chosen is None:
@@ -62,13 +67,13 @@ def exchange_s(traffic: Traffic, speed: LinkSpeed) -> float:
 
 
 def stepped_part(split: ModelSplit) -> float:
-    """The part of all trained parameters that the busiest worker's optimizer steps."""
+    """Return the fraction of the trainable parameters that the busiest worker's optimizer updates."""
     whole = sum(p.nbytes for p in trainable(split.facts.params))
     return max(split.held_bytes(trainable(params)) for params in split.by_stage_worker) / whole
 
 
 def speed_on(facts: Facts, layout: Layout, axis: str) -> LinkSpeed:
-    """The speed of the links along ``axis``, or, for any other name, among all workers: as measured, else as assumed within hosts or between them."""
+    """Return the measured or assumed link speed along ``axis``. Any name that is not an axis means all workers."""
     if not facts.between_hosts:
         return facts.speed or UNMEASURED
     crosses = axis not in AXES or layout.crossing(axis, facts.together)
@@ -83,7 +88,10 @@ def link_in_words(facts: Facts) -> str:
 def alternative(
     split: ModelSplit, other: ModelSplit, pattern: str, options: list[str], bytes_for: BytesFor, transport: str
 ) -> Alternative:
-    """``other``, with the global batch of ``split``. One worker that has too little memory for all activations takes the batch in pieces."""
+    """Predict the cost of ``other`` with the global batch of ``split``.
+
+    A single worker uses gradient accumulation if its activations would not fit in memory.
+    """
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
     other = replace(other, facts=facts)
     purposes = worker_memory(other)

@@ -1,4 +1,4 @@
-"""The bytes that a step of a split model sends, by axis of the mesh."""
+"""Forecast of the bytes sent per step along each mesh axis."""
 
 from __future__ import annotations
 
@@ -17,19 +17,22 @@ from weft.patterns.model_parallel.forecast.replica_compression import compressio
 from weft.patterns.model_parallel.pipeline.schedule_choice import sent_bytes
 from weft.plan import LinkPlan
 
-#: (n, world) -> what one of ``world`` workers sends to all-reduce n bytes.
+#: Maps (n, world) to the bytes that each of ``world`` workers sends to all-reduce n bytes.
 BytesFor = Callable[[int, int], int]
 
 
 class Traffic(NamedTuple):
-    """What one worker sends in a step, and in how many exchanges."""
+    """The bytes that one worker sends per step, and the number of collectives."""
 
     nbytes: int
     exchanges: int
 
 
 def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, Traffic]:
-    """The traffic of the worker that sends most, along each axis with several workers but ``pipeline``; under WORLD, what all workers must agree on."""
+    """Return the traffic of the busiest worker along each axis in use, except ``pipeline``.
+
+    The ``WORLD`` entry covers the weights, losses, stop flags and running buffers that all workers exchange.
+    """
     facts, layout = split.facts, split.layout
     told = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
     sent = {WORLD: Traffic(bytes_for(told, layout.world), 1)}
@@ -46,7 +49,7 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traf
     cut, size = split.facts.tensor, split.layout.tensor
     assert cut is not None
     nbytes = bytes_for(cut.exchanged, size) if cut.exchanged else 0
-    part = cut.gathered * cut.degree // size  # of one worker
+    part = cut.gathered * cut.degree // size  # per worker
     nbytes += all_gather_bytes(transport, part, size) if part else 0
     nbytes += reduce_scatter_bytes(transport, cut.scattered, size, bytes_for) if cut.scattered else 0
     return Traffic(nbytes, cut.exchanges)
@@ -55,7 +58,7 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traf
 def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traffic:
     facts, size, times = split.facts, split.layout.sharded, 2 if split.gathers_twice else 1
     in_blocks = split.held_bytes(facts.params, in_blocks=True) * size
-    # What belongs to no block is gathered once and kept until after backward.
+    # Parameters outside any block are gathered once and kept until the backward pass ends.
     rest = split.held_bytes(facts.params) * size - in_blocks
     gathered, reduced = times * in_blocks + rest, split.held_bytes(trainable(facts.params)) * size
     nbytes = all_gather_bytes(transport, gathered // size, size)
@@ -66,8 +69,10 @@ def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str)
 def _gradients(
     split: ModelSplit, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str, steps: int = 0
 ) -> Traffic:
-    """What a worker that holds ``params`` sends to those with a copy of the same part. ``steps``: of the run; the result is then their mean, for a
-    codec may start mild."""
+    """Return the gradient traffic between replicas for a worker that holds ``params``.
+
+    If ``steps`` is given, return the mean over that many steps, because a codec may compress less during its warm-up.
+    """
     trained, size = trainable(params), split.layout.data
     if split.codec == NONE:
         return Traffic(bytes_for(split.held_bytes(trained), size), 1)
@@ -76,7 +81,7 @@ def _gradients(
 
 
 def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport: str) -> list[LinkPlan]:
-    """For the plan: who exchanges what, and how many bytes of it."""
+    """Return the plan's description of each link: its members, payload and bytes per step."""
     if config.workers == 1:
         return []
     facts, layout = split.facts, split.layout

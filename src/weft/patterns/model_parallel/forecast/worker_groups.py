@@ -1,4 +1,4 @@
-"""The groups of workers that a split model needs a link for: along each axis, and between stages. No torch here."""
+"""The communication groups along each mesh axis and between pipeline stages. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import channel_name
 
 
 def groups(split: ModelSplit) -> list[Group]:
-    """All workers first."""
+    """Return the communication groups. The first one contains all workers."""
     layout = split.layout
     workers, tail = layout.world, 8 * tail_numel(layout.world, len(split.facts.params))
     gradients = max(split.held_bytes(trainable(params)) for params in split.by_stage_worker)
@@ -29,12 +29,12 @@ def groups(split: ModelSplit) -> list[Group]:
 
 
 def _between_stages(split: ModelSplit) -> Iterator[Group]:
-    """Groups of two, for each direction in which stages exchange."""
+    """Yield a two-worker group for each direction in which stages communicate."""
     if split.chosen is None:
         return
     assert split.facts.pipeline is not None
     nbytes = max(item.output_bytes for item in split.facts.pipeline.items)
     for sender, receiver in channel_order(split.chosen.program):
         for row in split.layout.groups(PIPELINE):
-            pair = tuple(sorted((row[sender], row[receiver])))  # the members of a link are in order of their ranks
+            pair = tuple(sorted((row[sender], row[receiver])))  # a link lists its members in rank order
             yield Group(channel_name(sender, receiver), pair, nbytes, aside=True)

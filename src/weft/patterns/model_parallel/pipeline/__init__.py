@@ -1,1 +1,1 @@
-"""The blocks of a model on several workers, one stage after the other."""
+"""Pipeline parallelism: consecutive blocks of a model run as stages on different workers."""

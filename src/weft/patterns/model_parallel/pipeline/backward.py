@@ -1,4 +1,8 @@
-"""The backward of a stage, whole or in two: first the gradient of its input, for which another stage waits, later those of its weights."""
+"""The backward pass of a pipeline stage.
+
+It runs either in full or in two halves: first the input gradients, which the previous stage waits for, and later the
+weight gradients.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,10 @@ from torch.utils._pytree import tree_map
 
 
 def whole_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
-    """Adds to the gradients of the weights, and returns those of what was ``given``."""
+    """Backpropagate from the outputs ``made``, and return the gradients of the inputs ``given``.
+
+    The weight gradients are accumulated as usual.
+    """
     if made:
         torch.autograd.backward(list(made), list(grads))
     return [take_grad(t) for t in given]
@@ -21,11 +28,13 @@ def whole_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Seque
 def input_gradient(
     made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor], weights: Sequence[nn.Parameter]
 ) -> tuple[list[Tensor], Callable[[], None]]:
-    """The gradients of what was given, and a function that computes those of the weights later. The first stage, which was given nothing, computes all
-    of its backward later."""
+    """Return the gradients of the inputs ``given``, and a function that computes the weight gradients later.
+
+    The first stage has no inputs, so its entire backward pass is deferred.
+    """
     if not given:
         return [], lambda: torch.autograd.backward(list(made), list(grads))
-    outputs = [t.clone() if t._is_view() else t for t in made]  # torch detaches them in place, which no view allows
+    outputs = [t.clone() if t._is_view() else t for t in made]  # torch detaches them in place, which fails for views
     _, groups = stage_backward_input(outputs, list(grads), list(given), iter(weights))
 
     def later() -> None:
@@ -35,11 +44,11 @@ def input_gradient(
 
 
 def take_grad(tensor: Tensor) -> Tensor:
-    """Removes a tensor's gradient and returns it; zeros if there is none."""
+    """Clear the gradient of ``tensor`` and return it, or return zeros if there is none."""
     grad, tensor.grad = tensor.grad, None
     return torch.zeros_like(tensor) if grad is None else grad
 
 
 def passed(made: Any) -> Any:
-    """Tensors as the next stage receives them: leaves of autograd's graph, whose gradients are sent back."""
+    """Detach the tensors in ``made`` into autograd leaves, as the next stage would receive them."""
     return tree_map(lambda t: t.detach().requires_grad_(t.is_floating_point()) if isinstance(t, Tensor) else t, made)

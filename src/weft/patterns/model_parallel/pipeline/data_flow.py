@@ -1,4 +1,4 @@
-"""Follows the data between a model's blocks in a training step and an evaluation, and refuses what a pipeline could not pass on."""
+"""Tracing of the data flow between a model's blocks, to reject models that cannot be pipelined."""
 
 from __future__ import annotations
 
@@ -25,27 +25,31 @@ from weft.patterns.model_parallel.pipeline.stage_runner import (
 )
 from weft.patterns.training.evaluation import evaluating
 
-MADE_AT = "_weft_made_at"  # the item at which a tensor was computed from parameters
+MADE_AT = "_weft_made_at"  # tensor attribute: the item that computed the tensor from parameters
 
 
 class WatchDataFlow(TorchFunctionMode):
-    """Notes at which items parameters and buffers are used. Refuses what passes from one item to another other than as a block's result: tensors, and
-    what is written into tensors that another item has made."""
+    """A torch function mode that records which items use each parameter and buffer.
+
+    It raises TaskError if data passes between items other than as a block's output, either directly or through an
+    in-place write.
+    """
 
     def __init__(self, staged: StagedModel) -> None:
         super().__init__()
         self.staged = staged
         model = staged.model
-        # Held here: a buffer that a forward replaces would be freed, and another tensor could get its id.
+        # Keep references. Otherwise a buffer that forward replaces would be freed, and another tensor could reuse its
+        # id.
         self._tensors = [*model.named_parameters(), *model.named_buffers()]
         self.names = {id(t): n for n, t in self._tensors}
         self.found: dict[str, set[int]] = {n: set() for n in self.names.values()}
-        #: By memory, the item at which it was filled: BEFORE for the batch, None for the model's own state.
+        #: The item that created each storage. It is BEFORE for the batch, and None for parameters and buffers.
         self._born: dict[Memory, int | None] = {}
-        self._passed: dict[Memory, int] = {}  # by memory, the block that returned it
+        self._passed: dict[Memory, int] = {}  # the block that returned each storage
 
     def begin(self, batch: Any) -> None:
-        """Starts a forward pass over ``batch``."""
+        """Reset the trace for a forward pass over ``batch``."""
         model = self.staged.model
         self._born = {memory_of(t): BEFORE for t in tensors_of(batch)}
         self._born |= {memory_of(t): None for t in (*model.parameters(), *model.buffers())}
@@ -80,7 +84,7 @@ class WatchDataFlow(TorchFunctionMode):
         return result
 
     def passes(self, k: int, made: Any) -> None:
-        """Block ``k`` has returned ``made``."""
+        """Record that block ``k`` returned ``made``."""
         mark(made, k + 1)
         for t in tensors_of(made):
             self._passed[memory_of(t)] = k
@@ -107,23 +111,25 @@ class WatchDataFlow(TorchFunctionMode):
 OUT_OF_PLACE = "Make a new tensor: x = x + y in place of x += y, ReLU() in place of ReLU(inplace=True)."
 
 
-BEFORE = -1  # any item
+BEFORE = -1  # precedes every item
 Memory = StorageWeakRef | None
 
 
 def version_of(tensor: Tensor) -> int:
-    """How often ``tensor`` was written to in place. torch does not count this for tensors made in inference mode: an evaluation may use that, and training, which
-    is watched too, shows the same faults."""
+    """Return the version counter of ``tensor``, or 0 for an inference tensor, which has none.
+
+    Validation may use inference mode, but the traced training step reveals the same in-place writes.
+    """
     return 0 if tensor.is_inference() else tensor._version
 
 
 def memory_of(tensor: Tensor) -> Memory:
-    """The memory that ``tensor`` shares with its views; None for a layout without one."""
+    """Return the storage that ``tensor`` shares with its views, or None if it is not strided."""
     return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
 
 
 def mark(made: Any, item: int) -> None:
-    """Notes on the tensors in ``made`` that they were computed at ``item``."""
+    """Tag the tensors in ``made`` as computed by ``item``."""
     for t in tensors_of(made):
         if not isinstance(t, nn.Parameter):
             setattr(t, MADE_AT, item)
@@ -131,7 +137,7 @@ def mark(made: Any, item: int) -> None:
 
 @contextmanager
 def buffers_restored(model: nn.Module) -> Iterator[dict[str, Tensor]]:
-    """Gives copies of the model's buffers, and writes them back at the end."""
+    """Yield copies of the model's buffers, and restore the buffers from them afterward."""
     before = {n: b.clone() for n, b in model.named_buffers()}
     yield before
     for n, b in model.named_buffers():
@@ -139,8 +145,14 @@ def buffers_restored(model: nn.Module) -> Iterator[dict[str, Tensor]]:
 
 
 class DataFlow(NamedTuple):
-    """``uses``: at which items each parameter and buffer is used. ``written``: buffers that a training step writes to. ``made_of``: by block, what it returns.
-    ``loss_aside``: the task's evaluate does not give the loss, which takes a pass of its own."""
+    """The result of tracing a model.
+
+    Attributes:
+        uses: The items that use each parameter and buffer.
+        written: The buffers that a training step writes to.
+        made_of: The output structure of each block.
+        loss_aside: Whether ``task.evaluate`` omits the loss, which then needs a separate forward pass.
+    """
 
     uses: dict[str, list[int]]
     written: list[str]
@@ -149,7 +161,10 @@ class DataFlow(NamedTuple):
 
 
 def follow_data(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
-    """``held_out``: a batch to evaluate. Incompatible or TaskError for what does not pass from block to block as their results."""
+    """Trace the loss on ``batch`` and the validation on ``held_out``.
+
+    Raise Incompatible or TaskError if data passes between blocks other than through their outputs.
+    """
     task, model = staged.task, staged.model
     watched = WatchedRun(staged)
     with buffers_restored(model) as before:
@@ -170,7 +185,7 @@ def follow_data(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
 
 
 class WatchedRun:
-    """Runs the task's code with all blocks, and notes what each returns."""
+    """A traced run of the task's code through all blocks."""
 
     def __init__(self, staged: StagedModel) -> None:
         self.staged, self.flow = staged, WatchDataFlow(staged)
@@ -178,7 +193,7 @@ class WatchedRun:
         self._kinds: list[Any] = []
 
     def run(self, code: Callable[[], Any], batch: Any) -> tuple[list[Any], Any]:
-        """What the blocks return, as ``made_of`` tells it, and what the code returns."""
+        """Run ``code``, and return the output structure of each block and the result of ``code``."""
         self._kinds = []
         self.staged.compute = self._compute
         self.flow.begin(batch)
@@ -203,7 +218,7 @@ class WatchedRun:
 
 
 def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[int]]) -> None:
-    """TaskError for a buffer that a step writes to and that several items use."""
+    """Raise TaskError if several items use a buffer that a training step writes to."""
     for name in written:
         if len(uses[name]) > 1:
             raise TaskError(
@@ -214,5 +229,5 @@ def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[
 
 
 def home(staged: StagedModel, name: str) -> int:
-    """The item of a parameter or buffer that this pass did not use: others may."""
+    """Return the item to assign an unused parameter or buffer to, since other batches may use it."""
     return next((k for k, block in enumerate(staged.names) if name.startswith(f"{block}.")), 0)

@@ -1,4 +1,7 @@
-"""Runs a worker's part of a pipeline: its list of actions, one after the other. What it makes for others is sent at once; what it waits for arrives meanwhile."""
+"""Execution of one worker's pipeline actions.
+
+Outputs are sent as soon as they are computed, and inputs are received in the background.
+"""
 
 from __future__ import annotations
 
@@ -30,21 +33,27 @@ from weft.task import Task
 
 
 class ForwardResult(NamedTuple):
-    """A stage's forward of a micro-batch: the tensors that it was given and has made, as far as they may have a gradient."""
+    """The differentiable inputs and outputs of a stage's forward pass on one micro-batch."""
 
     given: list[Tensor]
     made: list[Tensor]
 
 
 def move_away(model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: Chosen, place: int) -> None:
-    """Moves parameters that no stage of this worker uses to the meta device."""
+    """Move the parameters that none of this worker's stages use to the meta device."""
     away = [n for n, items in uses.items() if place not in {chosen.worker_of(item) for item in items}]
     exchange(model, meta_parameters(model, away))
 
 
 class PipelineWork:
-    """Computes this worker's stages. ``place``: its place in the pipeline. ``groups``: links of its channels, by name. ``row``: the workers at all places.
-    ``running``: names of buffers that a step writes to."""
+    """The executor of this worker's pipeline stages.
+
+    Args:
+        place: This worker's pipeline rank.
+        groups: The link of each channel, by name.
+        row: The global rank of each worker in the pipeline.
+        running: The names of the buffers that a training step writes to.
+    """
 
     def __init__(
         self,
@@ -61,17 +70,17 @@ class PipelineWork:
         self.task, self.model, self.place, self.made_of = task, model, place, facts.made_of
         self.through_time, self.num_items = facts.through_time, len(facts.items)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        #: by stage
+        #: The trainable parameters of each stage.
         self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
         self.program, self.stages = chosen.program, chosen.stages
         self.staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
         self.before_forward: Callable[[], None] = lambda: (
             None
-        )  # called before each micro-batch, to check what the task's code has done
+        )  # called before each micro-batch, to check for side effects of the task's code
         self.staged.running = [(at, max(facts.uses[n])) for n, each in places(model, running).items() for at in each]
         orders = channel_order(self.program)
         self.rank = row[place]
-        self.out: dict[int, Channel] = {}  # by the place at the other end
+        self.out: dict[int, Channel] = {}  # by the peer's pipeline rank
         self.into: dict[int, Channel] = {}
         for at, to in orders:
             if at == place:
@@ -98,8 +107,11 @@ class PipelineWork:
         seed: int,
         precision: Callable[[], AbstractContextManager[Any]],
     ) -> list[float]:
-        """Forward and backward of all micro-batches. ``shares``: the weight of each one's loss in the mean over the global batch. Returns the losses, if the last
-        stage is here."""
+        """Run the forward and backward passes of all micro-batches, and return their losses.
+
+        ``shares`` holds the weight of each loss in the mean over the global batch. The losses are 0 on workers that do
+        not hold the last stage.
+        """
         run = Step(self, batches, shares, seed, precision)
         for at, channel in self.into.items():
             channel.expect(self.coming[at])
@@ -112,7 +124,10 @@ class PipelineWork:
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
-        """Each stage runs the task's code, and all of them draw the same random numbers for an item. Other random numbers, as of a dataset, are not affected."""
+        """Seed each item with ``seed_item``, so that it samples the same random numbers in every stage.
+
+        The generator states are restored on exit, so other users such as the dataset are not affected.
+        """
         self.staged.on_item = seed_item
         try:
             with host_state_kept(), torch.random.fork_rng(devices=[]):
@@ -122,7 +137,7 @@ class PipelineWork:
 
     @torch.no_grad()
     def evaluate(self, code: Callable[[], Any], seed: int) -> Any:
-        """What ``code``, which runs the model, returns, if the last stage is here; else None."""
+        """Run ``code`` through the stages, and return its result on the last stage's worker and None elsewhere."""
         with self._seeded(lambda item: seed_everything(seed + item)):
             return self._evaluate(code)
 
@@ -150,13 +165,13 @@ class PipelineWork:
         return result
 
     def close(self) -> None:
-        error = sys.exc_info()[1]  # if that is why: the others shall know whom it blames
+        error = sys.exc_info()[1]  # forward a communication error, so that peers learn which rank failed
         left = PeerLost(f"rank {self.rank} ended within a step", (self.rank,))
         close_all(self.channels, error if isinstance(error, CommError) else left)
 
 
 class Step:
-    """The state of one step: what a later action needs of those before it."""
+    """The state that the actions of one training step pass to each other."""
 
     def __init__(
         self,
@@ -168,11 +183,11 @@ class Step:
     ) -> None:
         self.work, self.batches, self.shares, self.seed, self.precision = work, batches, shares, seed, precision
         self.losses = [0.0] * len(batches)
-        self.piece = 0  # that is computed now: micro-batch x chunks + chunk
+        self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
-        self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch, where these go in time chunks
+        self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch; used only with time chunks
         self.later: dict[tuple[int, int], Callable[[], None]] = {}
-        self.kept: dict[Input, Sequence[Tensor]] = {}  # for another stage of this worker
+        self.kept: dict[Input, Sequence[Tensor]] = {}  # inputs for another stage on this worker
 
     def do(self, action: Action) -> None:
         needs = self.work.program.needs(action)
@@ -220,7 +235,7 @@ class Step:
         def loss() -> Tensor:
             return work.task.loss(work.model, self.batches[microbatch])
 
-        # a spare batch must not change running buffers
+        # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [place for place, _ in work.staged.running]
         if work.program.chunks > 1:
             with aside(written), self.precision():
@@ -238,8 +253,10 @@ class Step:
         return [own(t).detach() for t in tensors]
 
     def seed_item(self, item: int) -> None:
-        """Seeds by micro-batch (and chunk, where the item goes in chunks) and item: so random numbers do not depend on cuts and schedule, and are the same in each
-        stage that runs the item's code."""
+        """Seed the generators from the micro-batch, the item, and the time chunk if the item is chunked.
+
+        Random numbers then do not depend on the stage boundaries or the schedule.
+        """
         chunks, items = self.work.program.chunks, self.work.num_items
         piece = self.piece if item in self.work.through_time else self.piece - self.piece % chunks
         seed_everything(self.seed + piece * items + item)
@@ -257,7 +274,7 @@ class Step:
     def _wave_back(self, stage: int, piece: int, grads: Sequence[Tensor] | None) -> list[Tensor]:
         microbatch, chunk = divmod(piece, self.work.program.chunks)
         wave = self._wave(stage, microbatch)
-        if grads is None:  # of the last stage, whose last chunk has made the loss
+        if grads is None:  # the last stage, whose last chunk computed the loss
             grads = [torch.full_like(loss, self.shares[microbatch]) for loss in wave.made[chunk]]
         back = wave.backward(chunk, grads)
         if chunk == 0:

@@ -1,7 +1,7 @@
-"""Pipeline parallelism: a model cut between its blocks into stages, one or some on each worker, through which micro-batches flow.
+"""Pipeline parallelism (Huang et al. 2019, arXiv 1811.06965; Narayanan et al. 2021, arXiv 2104.04473).
 
-Activations go on, gradients come back, between neighbours only: of all ways to split a model the one that sends least (Huang et al. 2019, 1811.06965;
-Narayanan et al. 2021, 2104.04473). All workers of a pipeline draw the same examples. Equal to one process on the global batch.
+Only adjacent stages communicate, so this pattern has the least traffic of the model-parallel patterns. All workers of a
+pipeline load the same examples.
 """
 
 from __future__ import annotations
@@ -26,6 +26,28 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 
 @dataclass(frozen=True)
 class Pipeline(SplitPattern):
+    """Pipeline parallelism.
+
+    The model is split between its blocks into stages, and micro-batches flow through them. The result matches a single
+    process training on the global batch. ``clip_norm`` and ``autocast`` work as in ``AllReduce``.
+
+    Args:
+        stages: Number of workers in the pipeline. If given, it must equal the number of workers in the run.
+        schedule: Name of the schedule, such as ``"1f1b"``. ``"auto"`` picks the one predicted to be fastest.
+        microbatches: Number of micro-batches per step. 0 selects up to four per worker.
+        stages_per_worker: Number of stages on each worker. 0 selects it automatically.
+        chunks: Number of time chunks per sequence, which lets the layers of a recurrent model run concurrently.
+        trial: Whether to time the most promising schedules before training. ``"auto"`` does so if it takes less than 5%
+            of the run.
+        accumulate: Must be 1. Use ``microbatches`` instead.
+
+    Raises:
+        ConfigError: If an option is invalid or not supported by the schedule.
+
+    Example:
+        >>> weft.run(task, weft.Pipeline(schedule="1f1b", microbatches=8), workers=2)
+    """
+
     name: ClassVar[str] = "pipeline"
     summary: ClassVar[str] = (
         "pipeline parallelism: same result as one process; for models too large for one worker, over links that are slow"

@@ -1,4 +1,7 @@
-"""Chooses a pipeline's schedule, cuts and placement from what the preflight measured. No torch here: the launcher and each worker make the same choice."""
+"""Selection of a pipeline's schedule, stages and placement from the preflight's measurements.
+
+The launcher and every worker make the same choice. This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +25,15 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import Simulation, 
 from weft.patterns.model_parallel.scaled_facts import activation_bytes, assumed_speed, compute_s, slowest_in_words
 
 AUTO = "auto"
-CHANNEL = "stage "  # how the names of its groups begin
-#: Speeds that a link may have, from the worst to the best: between processes of one host, and (ANYWHERE) between hosts.
+CHANNEL = "stage "  # prefix of the names of channel groups
+#: Plausible link speeds from worst to best, within one host (IN_HOST) and between hosts (ANYWHERE).
 IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
-#: A trial runs at most MOST schedules, each predicted to take at most WITHIN longer than the best: on a slow link predictions may be that wrong.
+#: A trial times at most MOST schedules, each predicted to be at most WITHIN slower than the best. Predictions can be
+#: off by that much on a slow link.
 MOST, WITHIN = 6, 0.30
-WORTH = 0.05  # part of a step: links are not measured for a smaller gain
+WORTH = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
-MICROBATCHES_PER_WORKER = 4  # where the user does not say: a bubble of a fifth at most
+MICROBATCHES_PER_WORKER = 4  # the default, which keeps the bubble below 20%
 
 SCHEDULE: dict[str, Any] = {"doc": f"{AUTO} (what is predicted to be quickest), or one of {', '.join(names())}"}
 MICROBATCHES: dict[str, Any] = {
@@ -51,37 +55,37 @@ class Pipelined(NamedTuple):
     microbatches: int = 0
     per_worker: int = 0
     chunks: int = 1
-    tensor: int = 1  # workers that hold each tensor of a stage together
+    tensor: int = 1  # tensor-parallel degree within a stage
 
 
 class Chosen(NamedTuple):
-    """The pipeline of a run."""
+    """The schedule and stages chosen for a run."""
 
     program: Program
-    stages: tuple[range, ...]  # items of each
-    words: str  # the schedule's name, with what it leaves open
-    activation_bytes: tuple[float, ...]  # at most at once, by place in the pipeline
+    stages: tuple[range, ...]  # the items of each stage
+    words: str  # the schedule's display name
+    activation_bytes: tuple[float, ...]  # peak, by pipeline rank
     why: str
 
     def stages_of(self, item: int) -> list[int]:
         return [k for k, items in enumerate(self.stages) if item in items]
 
     def workers_of(self, items: Sequence[int]) -> set[int]:
-        """Places in the pipeline at which these are computed."""
+        """Return the pipeline ranks that compute ``items``."""
         return {self.worker_of(item) for item in items}
 
     def worker_of(self, item: int) -> int:
-        """Its place in the pipeline."""
+        """Return the pipeline rank that computes ``item``."""
         return self.program.placement[self.stages_of(item)[0]]
 
 
 def channel_name(sender: int, receiver: int) -> str:
-    """The name of the group of two workers that a channel of the pipeline is."""
+    """Return the group name of the channel from ``sender`` to ``receiver``."""
     return f"{CHANNEL}{sender}>{receiver}"
 
 
 def sent_bytes(chosen: Chosen, facts: PipelineFacts) -> list[int]:
-    """The bytes that each place in the pipeline sends in a step."""
+    """Return the bytes that each pipeline rank sends per step."""
     result, shares = [0.0] * chosen.program.ranks, facts.shares
     for (sender, _), actions in channel_order(chosen.program).items():
         for action in actions:
@@ -92,13 +96,13 @@ def sent_bytes(chosen: Chosen, facts: PipelineFacts) -> list[int]:
 
 
 def at_least_s(facts: PipelineFacts) -> float:
-    """Seconds that a step computes however many workers there are; 0 if the model is not recurrent."""
+    """Return the minimum compute time of a step on any number of workers, or 0 if the model is not recurrent."""
     costs = by_chunk([cost_of(item) for item in facts.items], facts.shares)
     return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
 
 
 def cost_of(item: ItemFact, state_bytes: float = 0.0, computed: float = 1.0, kept: float = 1.0) -> Cost:
-    """``computed``, ``kept``: the part of its seconds and of its activations that one worker has."""
+    """Return the cost of ``item``, with its times scaled by ``computed`` and its activations by ``kept``."""
     return Cost(
         forward_s=computed * item.forward_s,
         input_gradient_s=computed * item.input_gradient_s,
@@ -125,7 +129,10 @@ def check_pipelined(asked: Pipelined, accumulate: int) -> None:
 
 
 def num_microbatches(asked: Pipelined, workers: int, share: int, least: int = 1) -> int:
-    """How many micro-batches a local batch of ``share`` examples is cut into. ``least``: examples that one needs, where the user set no number."""
+    """Return the number of micro-batches for a local batch of ``share`` examples.
+
+    Unless the user set the number, each micro-batch gets at least ``least`` examples.
+    """
     if asked.microbatches > share:
         raise ConfigError(
             f"microbatches={asked.microbatches} is more than the {share} examples of a share: use at most {share}, or a larger --batch."
@@ -134,7 +141,10 @@ def num_microbatches(asked: Pipelined, workers: int, share: int, least: int = 1)
 
 
 def choose(facts: Facts, asked: Pipelined, workers: int) -> Chosen:
-    """The pipeline of ``workers``: the one that was settled, if there is one; else the best by these facts. ConfigError where none is possible."""
+    """Return the pipeline recorded in ``facts``, or else the best predicted one for ``workers``.
+
+    Raise ConfigError if no schedule is possible.
+    """
     assert facts.pipeline is not None
     known = Known(facts, asked)
     if (kept := facts.pipeline.settled) is not None:
@@ -153,8 +163,11 @@ def choose(facts: Facts, asked: Pipelined, workers: int) -> Chosen:
 
 
 def contenders(facts: Facts, asked: Pipelined, workers: int, of: str) -> list[Settled]:
-    """Pipelines that fit the memory and may be the quickest, for a trial: first the one that predictions choose, then the quickest, and among them the simplest, since
-    what predictions leave out favours it. Empty where none fits. ``of``: as in Settled."""
+    """Return the pipelines to time in a trial, or an empty list if none fits in memory.
+
+    The predicted choice comes first, followed by the fastest others. The simplest close candidate is always included,
+    because predictions underrate it. ``of`` is stored in each ``Settled``.
+    """
     known = Known(facts, asked)
     ranked = _rank(known, asked, workers)
     chosen = _best(ranked)
@@ -182,7 +195,10 @@ def contenders(facts: Facts, asked: Pipelined, workers: int, of: str) -> list[Se
 
 
 def _best(ranked: Sequence[Ranked]) -> Ranked:
-    """The best that fits the memory; where none does, the one that needs least: a prediction is no reason to refuse the run."""
+    """Return the best schedule that fits in memory, or else the one that needs the least.
+
+    A mere prediction is no reason to reject the run.
+    """
     return best(ranked) if any(one.fits for one in ranked) else min(ranked, key=lambda one: max(one.memory_bytes))
 
 
@@ -194,8 +210,11 @@ def _why(ranked: Sequence[Ranked]) -> str:
 
 
 def goes_by_link(facts: Facts, asked: Pipelined, workers: int, far: bool) -> bool:
-    """Whether the choice depends on the speed of the links: whether the pipeline that is best for the assumed speed would lose more than WORTH at another.
-    ``far``: links may be slower than those within a host."""
+    """Return whether the best schedule depends on the link speed.
+
+    It does if the best one at the assumed speed loses more than ``WORTH`` at another plausible speed. ``far`` means
+    that links may be slower than those within a host.
+    """
     known = Known(facts, asked)
     assumed = _best(_rank(Known(facts, asked, known.speed), asked, workers))
     for speed in ANYWHERE if far else IN_HOST:
@@ -208,7 +227,7 @@ def goes_by_link(facts: Facts, asked: Pipelined, workers: int, far: bool) -> boo
 
 
 def pairs_of(workers: int) -> list[tuple[int, int]]:
-    """Places of a pipeline that may exchange: neighbours, and both ends."""
+    """Return the pairs of pipeline ranks that may communicate: adjacent ranks, and the first and last."""
     return sorted({(k, k + 1) for k in range(workers - 1)} | {(0, workers - 1)})
 
 
@@ -217,9 +236,11 @@ def pair_name(a: int, b: int) -> str:
 
 
 class Known:
-    """The facts on which the choice depends, as a key of a cache. ``speed``: of all links, in place of measured ones.
+    """The inputs of the schedule choice, hashable so that rankings can be cached.
 
-    Items were measured with whole tensors. Where several workers hold each tensor together, every item is assumed to shrink as the whole step does."""
+    If ``speed`` is given, it replaces the measured speed of every link. Items are profiled without tensor parallelism,
+    so each item is assumed to shrink by the same factor as the entire step.
+    """
 
     def __init__(self, facts: Facts, asked: Pipelined, speed: LinkSpeed | None = None) -> None:
         assert facts.pipeline is not None
@@ -235,7 +256,7 @@ class Known:
             held = p.nbytes / (asked.tensor if p.name in cut else 1)
             for k in self.pipeline.uses[p.name]:
                 self.state[k] += held * (ratio if p.trainable else 1)
-        #: The part of the measured seconds and activations that one worker has.
+        #: The fractions of the measured time and activations that remain on one tensor-parallel worker.
         self.computed = _part(compute_s(facts, asked.tensor), compute_s(facts, 1))
         self.kept = _part(activation_bytes(facts, asked.tensor), facts.activation_bytes)
         self._key = (
@@ -256,11 +277,11 @@ class Known:
         return [cost_of(item, state, self.computed, self.kept) for item, state in states]
 
     def costs_of(self, stages: Sequence[range]) -> list[list[Cost]]:
-        """By time chunk, by stage."""
+        """Return the costs, indexed by time chunk and then by stage."""
         return [by_stage(costs, stages) for costs in by_chunk(self.costs, self.pipeline.shares)]
 
     def links(self, workers: int) -> LinkSpeed | Mapping[Channel, LinkSpeed]:
-        """The speeds between the places of a pipeline of ``workers``, which need not be the one whose links were measured."""
+        """Return the link speeds for a pipeline of ``workers``. Unmeasured pairs get the slowest measured speed."""
         if not self.measured:
             return self.speed
         slowest = max(self.measured.values(), key=lambda speed: (speed.latency_s, -speed.bytes_per_s))
@@ -268,7 +289,7 @@ class Known:
         return {way: speed for a, b, speed in ways for way in ((a, b), (b, a))}
 
     def cores_of(self, workers: int) -> float:
-        """The cores that one pipeline has: copies of it may run on the same hosts."""
+        """Return the cores available to one pipeline, given that its replicas may share the same hosts."""
         return self.cores * workers / (self.per_host or workers)
 
     def __hash__(self) -> int:

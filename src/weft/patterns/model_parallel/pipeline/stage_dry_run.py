@@ -1,7 +1,8 @@
-"""Runs each part of a model as a stage of its own, one after the other in one process, before any worker starts.
+"""A single-process dry run that executes each item of a model as its own stage.
 
-A later stage computes the code before it on the meta device, without the parameters of other stages. Code that cannot run there, and data that passes between
-blocks unnoticed (in an attribute, say), are found here, and not when training has begun.
+A stage runs the preceding code on the meta device, without the parameters of other stages. The dry run catches code
+that fails there, and data that passes between blocks unnoticed (in an attribute, for example), before any worker
+starts.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from weft.patterns.training.exchanged_parameters import exchanged
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.patterns.training.running_buffers import places
 
-#: The largest relative difference between the results of stages and of the whole model: float32 and another order of sums cause less.
+#: The tolerance between staged and unsplit results. It exceeds float32 rounding from a different summation order.
 SAME = 1e-3
 
 
 def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Parameter]:
-    """Parameters on the meta device to take the place of those with ``names``, by the ids of those."""
+    """Return meta-device replacements for the parameters in ``names``, keyed by the id of the original."""
     return {
         id(p): nn.Parameter(p.detach().to("meta"), p.requires_grad) for n, p in model.named_parameters() if n in names
     }
@@ -38,7 +39,10 @@ def check_stages(
     held_out: Any,
     loss_aside: bool,
 ) -> None:
-    """Incompatible or TaskError, unless loss and evaluation come out of stages as they do of the whole model. ``written``: buffers that a step writes to."""
+    """Raise Incompatible or TaskError unless stages give the same loss and metrics as the unsplit model.
+
+    ``written`` names the buffers that a training step writes to.
+    """
     task, model = staged.task, staged.model
     before = {n: b.clone() for n, b in model.named_buffers()}
     staged.running = [(at, max(uses[n])) for n, each in places(model, written).items() for at in each]
@@ -58,7 +62,7 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
     who = type(staged.task).__name__
     buffers = {n: b.clone() for n, b in staged.model.named_buffers()}
     with torch.no_grad(), host_state_kept(), torch.random.fork_rng(devices=[]):
-        staged.on_item = seed_everything  # as in a run, what an item draws does not depend on cuts
+        staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
         try:
             whole = values_of(staged.run(code, 0, len(staged.blocks) + 1, None))
             for n, b in staged.model.named_buffers():
@@ -75,7 +79,7 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
 
 
 def in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
-    """Runs each item as a stage. Returns what the last one does."""
+    """Run each item as a stage, and return the result of the last one."""
     made = None
     for item in range(len(staged.blocks) + 1):
         elsewhere = [n for n, items in uses.items() if item not in items]
@@ -84,7 +88,7 @@ def in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: st
                 made = staged.run(code, item, item + 1, made)
         except WeftError:
             raise
-        except Exception as error:  # whatever torch makes of the task's code on the meta device
+        except Exception as error:  # the task's code can raise anything on the meta device
             after = f"after block {staged.names[item - 1]!r}" if item else f"up to the end of block {staged.names[0]!r}"
             raise Incompatible(
                 f"{type(staged.task).__name__}.{method} cannot be run as a stage that begins {after}: what comes before is computed there without numbers (on torch's "
@@ -94,7 +98,7 @@ def in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: st
 
 
 def values_of(made: Any) -> list[Tensor]:
-    """The values of a loss, or of sums and counts by name."""
+    """Return a loss, or the sums and counts of a dict of metrics, as a list of float64 tensors."""
     values = [each for pair in made.values() for each in pair] if isinstance(made, Mapping) else [made]
     return [torch.as_tensor(value, dtype=torch.float64).detach() for value in values]
 

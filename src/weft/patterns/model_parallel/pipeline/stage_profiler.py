@@ -1,4 +1,4 @@
-"""Finds out, in the preflight, where a model can be cut into stages, and what each part between two cuts costs."""
+"""Preflight profiling of where a model can be split into stages and what each item costs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import (
 from weft.patterns.training.activation_memory import own
 from weft.task import Task
 
-MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # passes that are timed; after so many seconds no further one begins
+MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # minimum and maximum profiling passes, and the time budget
 
 
 def learn(
@@ -44,10 +44,14 @@ def learn(
     split: bool = True,
     beside: int = 0,
 ) -> PipelineFacts:
-    """Where the model can be cut, and what each part costs. Leaves the model's gradients as they were.
+    """Find the model's split points and profile each item, leaving the gradients unchanged.
 
-    ``examples``: of each of the ``microbatches``. ``held_out``: a batch to evaluate. ``parted``: blocks after which there is no cut. ``split``: backward is to be
-    measured in two. ``beside``: how many other workers compute on this host at the same time.
+    Args:
+        held_out: A validation batch.
+        examples: The number of examples per micro-batch.
+        parted: The blocks after which the model must not be split.
+        split: Whether to also time the input and weight gradients separately.
+        beside: The number of other workers that compute on this host at the same time.
     """
     batch = batch_of(examples)
     staged = StagedModel(task, model, blocks_in_order(task, model, batch, parted))
@@ -75,7 +79,10 @@ def learn(
 
 
 def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection[str]) -> list[str]:
-    """Names of the blocks after which the model can be cut, in the order in which they run. Incompatible if there are none."""
+    """Return the blocks after which the model can be split, in execution order.
+
+    Raise Incompatible if there are none.
+    """
     blocks = [name for name in find_blocks(task, model) if name not in parted]
     if not blocks:
         raise Incompatible(
@@ -89,7 +96,7 @@ def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection
 
 @torch.no_grad()
 def as_they_run(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) -> list[str]:
-    """``names`` of blocks, which are in the order in which the model declares them, in the order in which they run."""
+    """Sort the block ``names`` into execution order. Blocks that do not run come last."""
     modules, begun = dict(model.named_modules()), dict[str, None]()
     handles = [modules[n].register_forward_pre_hook(lambda *_, n=n: begun.setdefault(n)) for n in names]
     try:
@@ -102,8 +109,8 @@ def as_they_run(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) 
 
 @torch.no_grad()
 def pass_on(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
-    """What another worker does at the same time, in a fork of this process."""
-    torch.set_num_threads(1)  # a fork has only the thread that forked
+    """Run a forward pass in a forked process, to simulate the load of another worker."""
+    torch.set_num_threads(1)  # only the forking thread survives a fork
     staged.compute = call_directly
     staged.run(lambda: task.loss(model, batch), 0, len(staged.blocks) + 1, None)
 
@@ -116,10 +123,10 @@ def profile(
     weights: Sequence[Sequence[nn.Parameter]],
     split: bool,
 ) -> tuple[list[ItemFact], str]:
-    """Seconds and bytes of each item for one micro-batch; and why the backward cannot be split (a weight that a block uses several times), empty if it can.
+    """Return the time and memory of each item for one micro-batch, and why the backward pass cannot be split.
 
-    Bytes come from a first pass, which also allocates what is made once, and seconds from those after it. Where the backward is not measured in two, each half is
-    given half of its seconds.
+    The reason is "" if it can be split. Memory is measured in a warm-up pass, and time in the passes after it. If the
+    backward pass is not timed in halves, its time is divided equally between input and weight gradients.
     """
     keep_what_is_freed()  # as workers do
     whole: list[Pass] = []
@@ -136,8 +143,8 @@ def profile(
     del halves[:1]
     num = len(staged.blocks) + 1
 
-    # Medians compare items well. But a step takes the sum of all items, and now and then one takes longer: on a busy machine the mean of a whole
-    # pass is a tenth above the sum of medians.
+    # Medians compare items well, but a step also pays for occasional slow items. On a busy machine, the mean pass takes
+    # about 10% longer than the sum of the medians, so scale them up.
     usual_s = sum(statistics.median(of.forward_s[k] + of.backward_s[k] for of in whole) for k in range(num))
     longer = statistics.fmean(sum(of.forward_s) + sum(of.backward_s) for of in whole) / usual_s
 
@@ -165,12 +172,15 @@ def profile(
 
 
 class Unsplit(Exception):
-    """torch cannot compute the gradient of a block's input first, and those of its weights later."""
+    """Raised when PyTorch cannot compute a block's input gradients separately from its weight gradients."""
 
 
 class Pass:
-    """Times one forward and backward, item by item: each is given the result of the one before as a leaf, so that its backward ends there. ``count``: also count the
-    bytes that forward keeps, which takes 6 % longer in a small transformer."""
+    """One forward and backward pass, timed per item.
+
+    Each item receives its input as an autograd leaf, so its backward pass ends there. With ``count``, the pass also
+    counts the bytes saved for backward, which takes 6% longer on a small transformer.
+    """
 
     def __init__(
         self,
@@ -208,8 +218,10 @@ class Pass:
         self.given.clear()
 
     def _catch_up(self, waiting: Sequence[tuple[int, Callable[[], None]]]) -> None:
-        """Computes gradients of weights one item later, as schedules that split the backward do: what they need has left the caches by then, but not so much waits
-        that memory must be allocated anew."""
+        """Compute the weight gradients one item late, as schedules with a split backward pass do.
+
+        By then their inputs have left the cache, but too few are pending to require new allocations.
+        """
         for k, later in waiting:
             begin = time.perf_counter()
             self._try(k, later)

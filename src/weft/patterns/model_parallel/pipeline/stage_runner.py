@@ -1,12 +1,13 @@
-"""A model cut into stages, of which a worker computes some, while the task's own code stays as it stands.
+"""Execution of part of a model as a pipeline stage, without changes to the task's code.
 
-A stage runs the task's whole ``loss``. What comes before its first block is computed on torch's meta device, where a tensor has a shape and no values. The
-last block before it returns what was received, and after its own last block the code is left. What the code computes from the batch alone (masks, positions,
-targets) has values in every stage. So a model needs only blocks that run one after the other. Whatever else passes a cut (a skip connection) is noticed, and
-refused.
+A model consists of items, between which it can be split. Each item is a block together with the code that precedes it.
+The last item is the code after the last block, including the loss.
 
-A model is cut between items: the code up to the end of the first block, then each block with the code before it, then what follows the last block, with the
-loss.
+Every stage calls the task's ``loss``. The code before the stage runs on the meta device, where tensors have shapes but
+no values. The last block before the stage returns the received activations, and the stage's own last block exits
+``loss`` with an exception. Tensors computed from the batch alone (masks, positions, targets) have values in every
+stage. A model therefore only needs blocks that run in sequence. Any other data that crosses a stage boundary, such as a
+skip connection, is detected and rejected.
 """
 
 from __future__ import annotations
@@ -31,11 +32,14 @@ T = TypeVar("T")
 REST = "the rest"  # the item after the last block
 
 
-CALLED = "_call_impl"  # of a module: forward with all its hooks, which may exchange what forward has made
+CALLED = "_call_impl"  # the Module method that runs forward with its hooks, which may communicate
 
 
 class StageEnded(BaseException):
-    """Leaves the task's code when the last block of a stage has run; ``made`` is what that returned. Not an Exception, for which the code may have a handler."""
+    """Raised to exit the task's code after a stage's last block, whose output is ``made``.
+
+    It is not an ``Exception``, so that the task's handlers do not catch it.
+    """
 
     def __init__(self, made: Any) -> None:
         super().__init__()
@@ -43,24 +47,24 @@ class StageEnded(BaseException):
 
 
 class StagedModel:
-    """A model of which any range of items can be run as a stage. Until ``undo``, its blocks are called through this."""
+    """A model that can run any range of its items as a stage. It intercepts calls to the blocks until ``undo``."""
 
     def __init__(self, task: Task, model: nn.Module, names: Sequence[str]) -> None:
         self.task, self.model, self.names = task, model, list(names)
         modules = dict(model.named_modules())
         self.blocks = [modules[name] for name in names]
-        self.begin, self.end = 0, len(self.blocks) + 1  # items of the stage that runs
+        self.begin, self.end = 0, len(self.blocks) + 1  # item range of the current stage
         self.device = next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu"))
-        self.given: Any = None  # what the last block before the stage returned
-        self.reached = 0  # items done
-        #: Computes a block: (which, its forward, args, kwargs) -> what goes on.
+        self.given: Any = None  # output of the last block before the stage
+        self.reached = 0  # number of completed items
+        #: Runs a block: (index, forward, args, kwargs) -> output.
         self.compute: Callable[[int, Callable[..., Any], Any, Any], Any] = call_directly
-        #: Called when an item begins, also one that another stage computes.
+        #: Called at the start of every item, including those of other stages.
         self.on_item: Callable[[int], None] = ignore
-        #: Buffers that a training step writes to, and the last item that does.
+        #: The buffers that a training step writes to, each with the last item that uses it.
         self.running: list[tuple[Place, int]] = []
-        self._block_results: dict[Any, Any] = {}  # meta tensors that blocks return, by the shapes they are given
-        self.meta_results: dict[Any, Any] = {}  # the same for single operations
+        self._block_results: dict[Any, Any] = {}  # meta outputs of blocks, cached by input shapes
+        self.meta_results: dict[Any, Any] = {}  # the same cache for individual operations
         self.calls: list[Callable[..., Any]] = [block._call_impl for block in self.blocks]
         for k, block in enumerate(self.blocks):
             vars(block)[CALLED] = self._instead_of(self.calls[k], k)
@@ -93,7 +97,7 @@ class StagedModel:
         return run
 
     def _meta_result(self, k: int, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """What block ``k`` would return, as meta tensors."""
+        """Return the output of block ``k`` as meta tensors."""
         leaves, spec = tree_flatten((args, kwargs))
         key = (
             k,
@@ -109,15 +113,17 @@ class StagedModel:
         return tree_map(lambda t: torch.empty_like(t) if isinstance(t, Tensor) else t, self._block_results[key])
 
     def run(self, code: Callable[[], Any], begin: int, end: int, given: Any) -> Any:
-        """Runs items ``begin`` to ``end`` as a stage. ``given``: what the block before them returned. Returns what the last of them makes; of the item after all
-        blocks that is what ``code`` returns."""
+        """Run the items in ``range(begin, end)`` as a stage, where ``given`` is the output of the preceding block.
+
+        Return the output of the stage's last block, or the result of ``code`` for the last stage.
+        """
         self.begin, self.end, self.given, self.reached = begin, end, given, 0
         self.on_item(0)
         try:
             if begin == 0:
                 made = code()
             else:
-                # another stage of this worker may have written these already
+                # Protect the buffers of earlier items, which another stage on this worker may already have updated.
                 with aside([place for place, last in self.running if last < begin]), BeforeStage(self):
                     made = code()
         except StageEnded as ended:
@@ -133,7 +139,7 @@ def call_directly(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -
 
 
 class BeforeStage(TorchFunctionMode):
-    """Computes operations on meta tensors as such until the stage begins, and refuses them after that."""
+    """A torch function mode that allows operations on meta tensors before the stage and rejects them inside it."""
 
     def __init__(self, staged: StagedModel) -> None:
         super().__init__()
@@ -143,7 +149,7 @@ class BeforeStage(TorchFunctionMode):
         kwargs = kwargs or {}
         if any_meta(args) or (kwargs and any_meta(kwargs.values())):
             if func == DEVICE:
-                return self.staged.device  # where it is computed, if not here
+                return self.staged.device  # report the device that the real tensor would be on
             if func in GOES_BY_SHAPE:
                 args = [self._stand_in(t) if k == GOES_BY_SHAPE[func] else t for k, t in enumerate(args)]
                 if not any_meta([*args, *kwargs.values()]):
@@ -154,16 +160,17 @@ class BeforeStage(TorchFunctionMode):
         return func(*args, **kwargs)
 
     def _stand_in(self, of: Any) -> Any:
-        """A tensor with values, no matter which, of the same shape."""
+        """Replace a meta tensor with an uninitialized real tensor of the same shape."""
         if not isinstance(of, Tensor) or not of.is_meta:
             return of
         return torch.empty((), dtype=of.dtype, device=self.staged.device).expand(of.shape)
 
     def _shape(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """The result on the meta device. torch takes up to 0.4 ms for it, much of that in Python: so it is computed once for each shape."""
+        """Run ``func`` on the meta device. Results are cached by shape, because PyTorch takes up to 0.4 ms per call."""
         leaves, spec = tree_flatten((args, kwargs))
         name, known = getattr(func, "__name__", ""), self.staged.meta_results
-        lasts = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)  # it writes to nothing
+        # in-place operations cannot be cached
+        lasts = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)
         key = (func, spec, *(laid_out(t) if isinstance(t, Tensor) else repr(t) for t in leaves)) if lasts else None
         if key in known:
             return tree_map(lambda t: t() if isinstance(t, MetaTensor) else t, known[key])
@@ -185,7 +192,7 @@ class BeforeStage(TorchFunctionMode):
 
 
 def to_meta(tensor: Tensor) -> Tensor:
-    """``tensor.to("meta")``, which torch cannot do for DTensors in inference mode."""
+    """Return ``tensor.to("meta")``, in a way that also works for DTensors in inference mode."""
     if tensor.is_meta:
         return tensor
     made: Tensor = torch.ops.aten._to_copy.default(tensor, device=torch.device("meta"))
@@ -194,7 +201,7 @@ def to_meta(tensor: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class MetaTensor:
-    """Makes a meta tensor."""
+    """A factory for meta tensors with a fixed shape, stride and dtype."""
 
     shape: torch.Size
     stride: tuple[int, ...]
@@ -212,12 +219,15 @@ MOST_SHAPES = 10_000
 
 
 def all_plain(leaves: Iterable[Any]) -> bool:
-    """Whether shape and strides describe all tensors: none is a DTensor or sparse."""
+    """Return whether all tensors in ``leaves`` are plain strided tensors, not DTensors or sparse tensors."""
     return all(type(t) in (Tensor, nn.Parameter) and t.layout == torch.strided for t in leaves if isinstance(t, Tensor))
 
 
 def any_meta(arguments: Iterable[Any]) -> bool:
-    """Whether there is a meta tensor among ``arguments``. Called for each operation of a stage: torch's own way to look into arguments takes ten times as long."""
+    """Return whether ``arguments`` contains a meta tensor.
+
+    This runs for every operation of a stage, and PyTorch's pytree traversal is ten times slower.
+    """
     for t in arguments:
         if isinstance(t, Tensor):
             if t.is_meta:
@@ -231,7 +241,7 @@ MOVES = {Tensor.to, Tensor.cpu, Tensor.cuda}
 
 
 def moved(func: Any, args: Sequence[Any], kwargs: Any) -> Tensor:
-    """A meta tensor that is moved to a device: it stays where it is, and may change its type."""
+    """Apply a device transfer to a meta tensor, which stays on the meta device but may change its dtype."""
     asked = [*args[1:], *kwargs.values()] if func == Tensor.to else []
     for each in asked:
         if isinstance(each, torch.dtype | Tensor):
@@ -240,7 +250,7 @@ def moved(func: Any, args: Sequence[Any], kwargs: Any) -> Tensor:
 
 
 DEVICE = Tensor.device.__get__
-#: Operations that use the shape, type and device of one argument, and not its values; and the position of that argument.
+#: Operations that use only the shape, dtype and device of one argument, mapped to the position of that argument.
 GOES_BY_SHAPE: dict[Any, int] = {
     **dict.fromkeys((torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like), 0),
     **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like), 0),
@@ -248,7 +258,7 @@ GOES_BY_SHAPE: dict[Any, int] = {
     **dict.fromkeys((Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as), 1),
 }
 
-#: Operations that need no values: they are allowed on a meta tensor at any time.
+#: Operations that need no values, and are therefore always allowed on meta tensors.
 READS_METADATA = {
     *(Tensor.numel, Tensor.nelement, Tensor.size, Tensor.stride, Tensor.dim, Tensor.ndimension, Tensor.element_size),
     *(Tensor.is_floating_point, Tensor.is_complex, Tensor.is_contiguous, Tensor.__len__),
@@ -272,7 +282,7 @@ READS_METADATA = {
 }
 
 
-#: Operations by which Python reads a tensor's values.
+#: Operations that read a tensor's values into Python.
 READS_VALUES = {
     *(Tensor.item, Tensor.tolist, Tensor.numpy),
     *(Tensor.__bool__, Tensor.__float__, Tensor.__int__, Tensor.__index__),
@@ -280,7 +290,7 @@ READS_VALUES = {
 
 
 def reads_too_early(staged: StagedModel, end: int, func: Any) -> str:
-    """The message for code that reads values before the stage that has them. ``end``: the first item that another stage may compute."""
+    """Return the error message for code that reads tensor values before the stage that starts at item ``end``."""
     return (
         f"before the end of block {staged.names[end - 1]!r}, {type(staged.task).__name__}'s code looks at numbers that its model has computed "
         f"({getattr(func, '__name__', func)}): a later stage of a pipeline runs that code, too, and has no numbers there. Look at them after the last "
@@ -299,11 +309,11 @@ def out_of_order(task: Task, names: Sequence[str], now: int, reached: int) -> st
 
 
 def least_examples(model: nn.Module) -> int:
-    """Examples that a micro-batch needs: BatchNorm cannot normalise a single one."""
+    """Return the minimum micro-batch size, which is 2 if the model uses BatchNorm."""
     return 2 if any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()) else 1
 
 
-# -- tensors that pass a cut
+# Tensors that cross a stage boundary
 
 
 def tensors_of(made: Any) -> list[Tensor]:
@@ -311,7 +321,7 @@ def tensors_of(made: Any) -> list[Tensor]:
 
 
 def rebuilt(made_of: Any, tensors: Sequence[Tensor]) -> Any:
-    """What a block returned, from its tensors. ``made_of``: as the function of that name describes it."""
+    """Rebuild a block's output from its ``tensors`` and the structure that ``made_of`` returned."""
     left = iter(tensors)
 
     def build(of: Any) -> Any:
@@ -326,7 +336,10 @@ TENSOR, NOTHING = 0, -1
 
 
 def made_of(made: Any) -> Any:
-    """TENSOR, or for a plain tuple a list of what it is made of, with NOTHING for a None in it. None: anything else, which a pipeline cannot rebuild."""
+    """Describe the structure of a block's output, or return None if a pipeline cannot rebuild it.
+
+    A tensor becomes ``TENSOR``. A plain tuple becomes a list of descriptions, with ``NOTHING`` for each None.
+    """
     if isinstance(made, Tensor):
         return TENSOR
     if type(made) is not tuple or not tensors_of(made):
@@ -336,13 +349,10 @@ def made_of(made: Any) -> Any:
 
 
 def kind_of(made: Any) -> str:
-    """For messages: "tensor", "tuple of 2 (Tensor, tuple)"."""
+    """Describe a block's output for an error message, such as "tensor" or "tuple of 2 (Tensor, tuple)"."""
     if isinstance(made, tuple | list):
         return f"{type(made).__name__} of {len(made)} ({', '.join(type(each).__name__ for each in made)})"
     return "tensor" if isinstance(made, Tensor) else type(made).__name__
-
-
-# -- looking at a model
 
 
 def ignore(item: int) -> None: ...

@@ -1,11 +1,12 @@
-"""Runs a recurrent model's stages on time chunks of a micro-batch, one after the other, so that several layers work on it at once: a wavefront.
+"""Wavefront execution of a recurrent model, whose layers work on different time chunks of a micro-batch at once.
 
-The recurrent blocks, from the first to the last that carries state through time, compute a chunk from the state after the chunk before. Gradients go the same way
-back and none is truncated, so the result is that of one pass over the whole sequence. What comes before those blocks is computed whole at the first chunk, and what
-comes after them (the loss) whole at the last.
+Each recurrent block computes a chunk from its state after the previous chunk. Gradients flow back through the states
+without truncation, so the result equals one pass over the full sequence. The code before the first recurrent block runs
+once, at the first chunk. The code after the last one, including the loss, runs once at the last chunk.
 
-A block carries state if it is torch's RNN, GRU or LSTM, or has an attribute ``time_dim`` (the time dimension of its input and output) and a
-``forward(x, state=None) -> (y, state)``, where the state is a tensor or a tuple of tensors.
+A block is recurrent if it is an ``nn.RNN``, ``nn.GRU`` or ``nn.LSTM``. A custom block qualifies if it has an attribute
+``time_dim`` (the time dimension of its input and output) and ``forward(x, state=None) -> (y, state)``, where the state
+is a tensor or a tuple of tensors.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from weft.patterns.model_parallel.pipeline.backward import take_grad, whole_back
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
 from weft.task import Task
 
-#: The largest difference between the results of chunks and of the whole, relative to the largest value: float32 and another order of sums cause less.
+#: The tolerance between chunked and unchunked results, relative to the largest value. It exceeds float32 rounding from
+#: a different summation order.
 SAME = 1e-3
 CURE = "Use -o chunks=1"
 
 
 def time_dim(block: nn.Module) -> int | None:
-    """The time dimension of a recurrent block; None for a block that carries no state."""
+    """Return the time dimension of a recurrent block, or None for any other block."""
     if isinstance(block, nn.RNNBase):
         return 1 if block.batch_first else 0
     found: int | None = getattr(block, "time_dim", None)
@@ -42,38 +44,39 @@ def recurrent(staged: StagedModel) -> list[int]:
 
 
 class Wave:
-    """Computes a stage on the chunks of one micro-batch: ``forward`` in rising, ``backward`` in falling order.
+    """One stage's computation on the time chunks of one micro-batch.
 
-    Each chunk has an autograd graph of its own. Its leaves are what it was given, the states after the chunk before, and, next to what is computed whole, its part of
-    a sequence. Backward passes the gradient of a leaf on to the tensor of which the leaf is a copy (``seams``).
+    Call ``forward`` in ascending and ``backward`` in descending chunk order. Each chunk has its own autograd graph. Its
+    leaves are the received inputs, the states from the previous chunk, and its slice of any unchunked sequence.
+    ``backward`` passes each leaf's gradient on to the tensor that it was detached from (see ``seams``).
     """
 
     def __init__(self, staged: StagedModel, items: range, through_time: range, chunks: int) -> None:
         self.staged, self.items, self.inside, self.chunks = staged, items, through_time, chunks
         self.given: list[list[Tensor]] = [[] for _ in range(chunks)]
         self.made: list[list[Tensor]] = [[] for _ in range(chunks)]
-        #: At the end of a chunk: (tensor, the leaf that goes on in its place)
+        #: For each chunk, pairs of an output and the detached leaf that replaces it.
         self.seams: list[list[tuple[Tensor, Tensor]]] = [[] for _ in range(chunks)]
-        self.states: dict[int, Any] = {}  # by block, that the next chunk goes on from
-        self.parts: list[Tensor] = []  # of what the first of the blocks takes, by chunk
+        self.states: dict[int, Any] = {}  # the state of each block, for the next chunk
+        self.parts: list[Tensor] = []  # the input of the first recurrent block, by chunk
         self.whole: list[
             tuple[Tensor, list[Tensor]]
-        ] = []  # (what was computed before the first chunk, the leaves in its place)
-        self.ends: list[Tensor] = []  # of what the last of the blocks has made, by chunk
+        ] = []  # (tensor computed before the first chunk, the leaves that replace it)
+        self.ends: list[Tensor] = []  # the output of the last recurrent block, by chunk
         self.now = 0
 
     @property
     def receives(self) -> bool:
-        """Whether it receives something at each chunk; else it receives all at once, at the first chunk or at the last."""
+        """Whether the stage receives an input for every chunk, instead of one at the first or last chunk."""
         return self.inside.start < self.items.start <= self.inside.stop
 
     @property
     def finishes(self) -> bool:
-        """Whether it computes what comes after the recurrent blocks, at the last chunk."""
+        """Whether the stage also runs the code after the recurrent blocks, at the last chunk."""
         return self.items.stop > self.inside.stop
 
     def forward(self, chunk: int, given: Any, code: Callable[[], Any]) -> list[Tensor]:
-        """``given``: what was received, as leaves; None if nothing was. Returns what is sent on, empty if nothing is."""
+        """Run ``chunk`` on the received leaves ``given`` (or None), and return the tensors to send, if any."""
         self.now, first, last = chunk, chunk == 0, chunk == self.chunks - 1
         begin, end, inside = self.items.start, self.items.stop, self.inside
         self.given[chunk] = [t for t in tensors_of(given) if t.requires_grad]
@@ -86,7 +89,7 @@ class Wave:
             made = self._run(code, begin, end, self._joined(given[1])) if last else None
         else:
             end = end if last else min(end, inside.stop)
-            if begin <= inside.start and not first:  # what comes before it is done
+            if begin <= inside.start and not first:  # the preceding code already ran at the first chunk
                 self.staged.on_item(inside.start)
                 given = self._compute(inside.start, self.staged.calls[inside.start], (), {})
                 begin = inside.start + 1
@@ -129,7 +132,7 @@ class Wave:
         return goes_on
 
     def _open(self, x: Tensor, state: Any) -> Any:
-        """Cuts the input of the first recurrent block into chunks. Returns its first state, as leaves."""
+        """Split the input of the first recurrent block into chunks, and return its initial state as leaves."""
         dim = time_dim(self.staged.blocks[self.inside.start])
         assert dim is not None
         self.parts = [leaves_of(part) for part in x.split(even(x.shape[dim], self.chunks, self.staged), dim)]
@@ -139,15 +142,15 @@ class Wave:
         return first
 
     def _joined(self, state: Any) -> Any:
-        """The output of the last recurrent block for the whole sequence."""
+        """Return the output of the last recurrent block for the full sequence."""
         dim = time_dim(self.staged.blocks[self.inside.stop - 1])
         assert dim is not None
         return torch.cat(self.ends, dim), state
 
     def backward(self, chunk: int, grads: Sequence[Tensor]) -> list[Tensor]:
-        """``grads``: of what ``forward`` returned. Adds to the gradients of the weights, and returns those of what was given."""
+        """Backpropagate ``grads``, the gradients of what ``forward`` returned, and return the input gradients."""
         made, grads = self.made[chunk], list(grads)
-        if self.finishes and made:  # behind the last chunk, whose part begins at leaves of its own
+        if self.finishes and made:  # the code after the recurrent blocks has its own graph, so it goes first
             run_back(zip(made, grads, strict=True))
             made, grads = [], []
         seams = self.seams[chunk]
@@ -176,13 +179,13 @@ def leaves_of(made: Any) -> Any:
 
 
 def taken(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
-    """(x, state) as the model's code passes them to a block; None for what it does not pass."""
+    """Return ``(x, state)`` from the arguments of a block call, with None for any that are missing."""
     x, state, *_ = [*args, *kwargs.values(), None, None]
     return x, state
 
 
 def even(length: int, chunks: int, staged: StagedModel) -> list[int]:
-    """The number of time steps in each chunk; the first chunks may have one more."""
+    """Return the number of time steps in each chunk. The first chunks may have one more than the others."""
     if length < chunks:
         raise TaskError(
             f"chunks={chunks} is more than the {length} time steps that {type(staged.task).__name__}'s model is given: use at most "
@@ -191,11 +194,11 @@ def even(length: int, chunks: int, staged: StagedModel) -> list[int]:
     return [length // chunks + (k < length % chunks) for k in range(chunks)]
 
 
-# -- looking at a model
+# Preflight
 
 
 def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks: int) -> PipelineFacts:
-    """``facts`` with the blocks that carry state and the steps of each chunk. With several chunks the model is run in them, to see that it can be."""
+    """Add the recurrent blocks and the chunk lengths to ``facts``. With several chunks, verify them in a dry run."""
     staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
     try:
         found = replace(facts, recurrent=recurrent(staged))
@@ -224,7 +227,10 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
 
 @torch.no_grad()
 def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: int) -> list[int]:
-    """Runs the blocks on the whole sequence and in chunks, without dropout. TaskError if the results differ. Returns the steps in each chunk."""
+    """Run the blocks in eval mode with and without chunks, and return the number of time steps in each chunk.
+
+    Raise TaskError if the results differ.
+    """
     who = f"{type(staged.task).__name__}'s model"
     inside = range(carrying[0], carrying[-1] + 1)
     first, last = staged.names[inside.start], staged.names[inside.stop - 1]

@@ -1,1 +1,1 @@
-"""What one worker holds of a split model, and how it trains it."""
+"""The part of a split model that one worker holds and trains."""

@@ -1,8 +1,9 @@
-"""Deferred initialisation: a model is made on the meta device, and then gets its values block by block, the same as if it had been made at once.
+"""Deferred initialization: build a model on the meta device, then materialize it block by block with identical values.
 
-While ``task.model()`` runs, operations on large tensors are recorded. Random numbers are drawn as usual, into memory that is freed at once, and the state of the
-generator before each draw is kept. To initialise a tensor, the operations that it depends on are replayed. (The idea is that of torchdistx's deferred_init; this
-one keeps the order of draws.) Each draw is done twice.
+While ``task.model()`` runs, operations on large tensors are recorded. Random operations also run on scratch memory, so
+that the generator advances as usual, and the generator state before each one is saved. A tensor is materialized by
+replaying the operations that it depends on, so each random operation runs twice. The approach follows torchdistx's
+``deferred_init``, but preserves the order of random numbers.
 """
 
 from __future__ import annotations
@@ -17,16 +18,16 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only
 
 META = torch.device("meta")
-LARGE_BYTES = 64 << 10  # a tensor of less is made at once
+LARGE_BYTES = 64 << 10  # smaller tensors are created immediately
 
 
 class CannotDefer(Exception):
-    """The model cannot be made without values, or not replayed exactly."""
+    """Raised when the model cannot be built on the meta device or replayed exactly."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """A tensor of the log: a view of memory number ``key``."""
+    """A tensor in the log, described as a view of the storage with index ``key``."""
 
     key: int
     dtype: torch.dtype
@@ -39,27 +40,28 @@ class TensorSpec:
 
 
 class RecordedOp(NamedTuple):
-    """An operation of the log."""
-
     op: Callable[..., Any]
-    args: tuple[Any, ...]  # tensors as TensorSpec, small ones as they were
+    args: tuple[Any, ...]  # meta tensors as TensorSpec, small tensors as copies
     kwargs: dict[str, Any]
-    reads: frozenset[int]  # keys
+    reads: frozenset[int]  # storage keys
     writes: frozenset[int]
-    makes: tuple[tuple[int, TensorSpec], ...]  # which of its results
-    generator: torch.Generator | None  # that it draws from
-    began: Tensor | None  # the generator's state before
+    makes: tuple[tuple[int, TensorSpec], ...]  # (output index, spec) of each new tensor
+    generator: torch.Generator | None  # set for random operations
+    began: Tensor | None  # the generator's state before the operation
 
 
 class DeferredInit(TorchDispatchMode):
-    """``with DeferredInit() as deferred: model = task.model()``, then ``deferred.materialise(tensors)``."""
+    """A dispatch mode that creates large tensors on the meta device and records how to compute them.
+
+    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialise(tensors)``.
+    """
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.log: list[RecordedOp] = []
-        self._keys: dict[int, int] = {}  # of a storage
+        self._keys: dict[int, int] = {}  # storage address -> key
         self._given: set[int] = set()
-        self._storages: list[torch.UntypedStorage] = []  # kept: an address has one storage
+        self._storages: list[torch.UntypedStorage] = []  # kept alive, so that addresses are not reused
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -103,7 +105,7 @@ class DeferredInit(TorchDispatchMode):
         done = RecordedOp(func, kept[0], kept[1], frozenset(reads), frozenset(writes), makes, generator, began)
         if generator is not None:
             scratch = {key: torch.UntypedStorage(self._storages[key].nbytes()) for key in reads}
-            replay(done, scratch)  # draws, so that the generator goes on as usual
+            replay(done, scratch)  # advance the generator as usual
         self.log.append(done)
 
     def _with_writes(self, func: Any, args: Any, kwargs: Any) -> Iterator[tuple[Tensor, bool]]:
@@ -133,7 +135,7 @@ class DeferredInit(TorchDispatchMode):
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
     def materialise(self, tensors: Iterable[Tensor]) -> None:
-        """Gives meta tensors their values, in place, so that all references to them stay valid. One memory at a time."""
+        """Materialize meta tensors one at a time and in place, so that references to them stay valid."""
         with torch.no_grad():
             for tensor in {id(t): t for t in tensors if t.is_meta}.values():
                 if (key := self._key(tensor)) in self._given:
@@ -145,7 +147,7 @@ class DeferredInit(TorchDispatchMode):
                 torch.utils.swap_tensors(tensor, own)
 
     def _memory(self, key: int) -> dict[int, torch.UntypedStorage]:
-        """Memory number ``key``, filled by replaying what it depends on."""
+        """Replay the operations that storage ``key`` depends on, and return the resulting storages by key."""
         wanted, needed = {key}, []
         for done in reversed(self.log):
             if wanted & (done.writes | {made.key for _, made in done.makes}):
@@ -163,7 +165,7 @@ class DeferredInit(TorchDispatchMode):
         return memory
 
     def _values(self, tensor: Tensor) -> Tensor:
-        """A tensor with the values of ``tensor``, in memory of its own."""
+        """Return a real tensor, with its own storage, that has the values of the meta ``tensor``."""
         spec = self._spec_of(tensor)
         return spec.within(self._memory(spec.key))
 
@@ -182,7 +184,10 @@ def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
 
 
 def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
-    """Why ``make`` cannot be deferred; empty if it then gives exactly ``model``, which was made with the same random numbers."""
+    """Explain why ``make`` cannot be deferred, or return "" if deferring it reproduces ``model`` exactly.
+
+    The random generators must be in the state from which ``model`` was built.
+    """
     try:
         with DeferredInit() as deferred:
             other = make()
@@ -194,7 +199,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
             deferred.materialise([tensor])
             equal = tensor.dtype == mine[name].dtype and same(tensor, mine[name])
             if waited:
-                tensor.untyped_storage().resize_(0)  # one at a time here, too
+                tensor.untyped_storage().resize_(0)  # free each tensor before materializing the next
             if not equal:
                 return f"{name} comes out otherwise if it is to wait (as with from_pretrained, or with torch's orthogonal_ and trunc_normal_, which look at what they fill)"
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Conversions between a whole tensor, this worker's part of it, and the DTensor that joins both."""
+"""Conversions between full tensors, local shards and DTensors."""
 
 from __future__ import annotations
 
@@ -13,24 +13,27 @@ from weft.patterns.model_parallel.pipeline.stage_runner import READS_VALUES
 
 
 def local(tensor: Tensor) -> Tensor:
-    """This worker's part of a DTensor; any other tensor as it is."""
+    """Return the local shard of a DTensor, or any other tensor unchanged."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def whole(tensor: Any) -> Any:
-    """The whole of a DTensor, gathered: all workers that hold parts of it call together. Anything else as it is."""
+    """Gather a DTensor into a full tensor, or return any other value unchanged.
+
+    All ranks of its mesh must call this.
+    """
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
 def summed(value: Any) -> Any:
-    """The sum, if ``value`` is a single number that workers still hold as partial sums; else ``value``."""
+    """All-reduce ``value`` if it is a scalar DTensor of partial sums, and otherwise return it unchanged."""
     if isinstance(value, DTensor) and value.dim() == 0 and any(at.is_partial() for at in value.placements):
         return value.redistribute(placements=[Replicate()] * value.device_mesh.ndim)
     return value
 
 
 def num_copies(tensor: Tensor, world: int) -> int:
-    """How many of ``world`` workers hold the same part of ``tensor``."""
+    """Return how many of ``world`` workers hold the same shard of ``tensor``."""
     if not isinstance(tensor, DTensor):
         return world
     sizes = zip(tensor.device_mesh.shape, tensor.placements, strict=True)
@@ -38,7 +41,7 @@ def num_copies(tensor: Tensor, world: int) -> int:
 
 
 def placed_like(part: Tensor, like: Tensor) -> Tensor:
-    """The tensor of which this worker holds ``part``, distributed as ``like`` is."""
+    """Wrap the local shard ``part`` in a DTensor with the placements of ``like``, if ``like`` is a DTensor."""
     if not isinstance(like, DTensor):
         return part
     result = DTensor.from_local(
@@ -48,16 +51,16 @@ def placed_like(part: Tensor, like: Tensor) -> Tensor:
 
 
 def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
-    """A whole ``tensor``, of which this worker keeps the part that it holds of ``like``. Nothing is exchanged."""
+    """Shard the full ``tensor`` in the same way as ``like``, without communication."""
     if not isinstance(like, DTensor):
         return tensor
     part = tensor
     at = like.device_mesh.get_coordinate()
     assert at is not None
-    # The inner axes cut first, and the outer axes shard what is left.
+    # Inner axes split the tensor first, and outer axes shard the result.
     for axis in reversed(range(like.device_mesh.ndim)):
         placement = like.placements[axis]
-        if not placement.is_replicate():  # torch's strided shard does not call itself one
+        if not placement.is_replicate():  # is_shard() is false for torch's strided shard
             dim, size = cast(Shard, placement).dim, like.device_mesh.size(axis)
             chunks = part.chunk(size, dim)
             part = chunks[at[axis]] if at[axis] < len(chunks) else part.narrow(dim, 0, 0)
@@ -65,11 +68,14 @@ def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
 
 
 class ReadWholeValues(TorchFunctionMode):
-    """Makes reading a number of a DTensor, such as its norm, give that of the whole tensor. torch gives that of this worker's part."""
+    """A torch function mode in which reading a DTensor's value, such as a norm, uses the full tensor.
+
+    By default, PyTorch would read only the local shard.
+    """
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in READS_VALUES and isinstance(args[0], DTensor):
             args = (whole(args[0]), *args[1:])
-        # Numbers that are passed by keyword (alpha=) are read in C++, where this mode does not see them.
+        # Scalar keyword arguments such as alpha= are read in C++, where this mode cannot intercept them.
         rest = {key: value if key == "out" else summed(value) for key, value in (kwargs or {}).items()}
         return func(*args[:1], *map(summed, args[1:]), **rest)

@@ -1,4 +1,4 @@
-"""What Weft adds to torch's ``fully_shard``: one scratch buffer for all blocks, and a log of which blocks a step gathered."""
+"""Extensions to ``fully_shard``: a scratch buffer shared by all blocks, and a log of gathered blocks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SAME_BLOCKS = (
 
 @contextmanager
 def explain_mismatch(layout: Layout) -> Iterator[None]:
-    """Puts the likely cause before a Mismatch: workers that gather blocks together ran different ones."""
+    """Prefix a ``Mismatch`` error with its likely cause, which is that sharded workers ran different blocks."""
     try:
         yield
     except Mismatch as error:
@@ -36,26 +36,27 @@ def explain_mismatch(layout: Layout) -> Iterator[None]:
 
 
 class GatherLog:
-    """The order in which a step gathered its blocks, and the parameters that this worker's examples used."""
+    """A log of the order in which a step gathered its blocks, and of the parameters that it used."""
 
     def __init__(self) -> None:
-        self.counting = True  # False while a spare batch is computed, which belongs to no example
+        self.counting = True  # False during a placeholder batch, which has no real examples
         self.begin()
 
     def begin(self) -> None:
-        """Starts the log of a step."""
-        self.order = 0  # a hash: equal on two workers if they gathered the same blocks in the same order
-        self.used: set[int] = set()  # ids of parameters
+        """Reset the log for a new step."""
+        self.order = 0  # hash of the sequence of gathered blocks, compared across workers
+        self.used: set[int] = set()  # parameter ids
 
     def note(self, block: int) -> None:
         self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
 
     def watch(self, module: FSDPModule) -> None:
-        """Notes which of the module's parameters have a gradient, before torch gives zeros to those without one.
+        """Record which of the module's parameters have a gradient, before FSDP fills in zeros for the others.
 
-        A reentrant checkpoint runs the block's forward again within backward. fully_shard prepares that forward for a backward of its own only if the
-        block is idle, and torch sets it idle only at the end of the whole backward: of a block that is used several times all gradients but the last
-        would be lost. So this also sets a block idle once its gradients are reduced.
+        This also marks the block as idle once its gradients are reduced. A reentrant checkpoint reruns the block's
+        forward pass during backward, and ``fully_shard`` prepares another backward pass for it only if the block is
+        idle. PyTorch resets that state only after the entire backward pass, so a block that is used several times would
+        keep only its last gradient.
         """
         state = module._get_fsdp_state()
         for group in state._fsdp_param_groups:
@@ -72,26 +73,26 @@ class GatherLog:
 
 
 def install_hooks(model: nn.Module, log: GatherLog) -> None:
-    """Has all sharded blocks of ``model`` exchange through one scratch buffer and write to ``log``."""
+    """Make all sharded blocks of ``model`` communicate through one scratch buffer and report to ``log``."""
     scratch = ScratchBuffer()
     for k, module in enumerate(model.modules()):
         if isinstance(module, FSDPModule):
             log.watch(module)
             module.set_custom_all_gather(GatherThroughScratch(scratch, log, k))
             module.set_custom_reduce_scatter(ScatterThroughScratch(scratch))
-            # Each worker's gradient is already weighted by its examples: the mean is their sum.
+            # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
-            # An exchange is done when its call returns: to gather the next block early would hide nothing and hold one block more. A block that
-            # is told to prefetch itself, which it has already, prefetches none.
+            # Collectives are synchronous, so prefetching would hide no latency and would hold one more block. Telling a
+            # block to prefetch itself disables prefetching.
             module.set_modules_to_backward_prefetch([module])
 
 
 class ScratchBuffer:
-    """Memory for a block's gathered parameters and its unreduced gradients, allocated once.
+    """Reusable memory for a block's gathered parameters and unreduced gradients.
 
-    Fresh memory for each block would cost the kernel more than the copying. One buffer is enough for all blocks: an exchange is done when its call
-    returns, and its result is copied out at once.
+    Allocating it for each block would cost more than the copy itself. One buffer serves all blocks, because collectives
+    are synchronous and their results are copied out immediately.
     """
 
     def __init__(self) -> None:
@@ -100,7 +101,7 @@ class ScratchBuffer:
     def take(self, size: Sequence[int | torch.SymInt], dtype: torch.dtype) -> Tensor:
         nbytes = int(math.prod(size)) * dtype.itemsize
         if self._memory.numel() < nbytes:
-            self._memory = torch.empty(0, dtype=torch.uint8)  # frees the old one before the new one is allocated
+            self._memory = torch.empty(0, dtype=torch.uint8)  # free the old buffer before allocating the new one
             self._memory = torch.empty(nbytes, dtype=torch.uint8)
         return self._memory[:nbytes].view(dtype).view(*size)
 
@@ -118,7 +119,11 @@ class GatherThroughScratch(AllGather):
 
 
 class ScatterThroughScratch(ReduceScatter):
-    """fully_shard allocates by turns the input of a reduce-scatter, which goes into the scratch buffer, and its output, the gradient, which stays."""
+    """A reduce-scatter whose input is stored in the scratch buffer.
+
+    ``fully_shard`` allocates the input and the output alternately. The output becomes the gradient, so it needs its own
+    memory.
+    """
 
     def __init__(self, scratch: ScratchBuffer) -> None:
         self.scratch, self.is_output = scratch, False

@@ -1,4 +1,4 @@
-"""The exchange of gradients between copies of a model whose workers hold parts of it."""
+"""Gradient averaging across the data-parallel replicas of a split model."""
 
 from __future__ import annotations
 
@@ -27,8 +27,11 @@ if TYPE_CHECKING:
 
 
 class SplitMean(GradientAllReduce):
-    """Averages the gradients of each part among the workers that hold a copy of it, once a step, together with what all workers must agree on. Within a copy of
-    the model gradients are summed during backward."""
+    """The exchange that averages each shard's gradients across replicas, once per step.
+
+    It also all-reduces the losses, weights and stop flags across all workers. Within a replica, gradients are already
+    summed during the backward pass.
+    """
 
     replica: SplitReplica
 
@@ -52,7 +55,10 @@ class SplitMean(GradientAllReduce):
         return joined
 
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
-        """The exchange of running buffers. Among workers that share a local batch, only one contributes each buffer."""
+        """Create the exchange of running buffers.
+
+        Of the workers that share a local batch, only one sends each buffer.
+        """
         replica, position = self.replica, self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
         own = {n for n in replica.running if is_first and position.holders(n)[0] == position.stage_worker}
@@ -115,7 +121,8 @@ class SplitMean(GradientAllReduce):
             if self.link.rank == 0:
                 yield name, tensor
 
-    # What a codec keeps belongs to a worker's own part, even where the workers with copies of that part keep the same.
+    # Codec state belongs to a worker's shard, so each worker saves all of it, even the part that replicas have in
+    # common.
 
     def state(self) -> dict[str, Any]:
         return {STATE: {"momentum": None}} if isinstance(self.flat, CompressedBuffers) else {}
@@ -138,5 +145,5 @@ def dense_tensors(update: Update) -> Iterable[tuple[str, Tensor]]:
 
 
 def local_parts(update: Update) -> Update:
-    """This worker's part of each gradient, as plain tensors."""
+    """Return an update that holds the local shard of each gradient as a plain tensor."""
     return Update({n: Dense(local(t)) for n, t in dense_tensors(update)}, update.weight)

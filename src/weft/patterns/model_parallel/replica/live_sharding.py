@@ -1,4 +1,4 @@
-"""Shards a model that a script has made, and whose parameters its optimizer holds already."""
+"""In-place sharding of a script's model, whose parameters its optimizer already holds."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from weft.patterns.training.exchanged_parameters import keeping_attributes
 
 
 class ReplacedParameter(nn.Parameter):
-    """What a script has kept from before: clipping it, or averaging it, would do nothing and say nothing."""
+    """A parameter that sharding has replaced. Using it raises an error, because it would silently have no effect."""
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -35,7 +35,10 @@ class ReplacedParameter(nn.Parameter):
 
 
 class WeighingLog(GatherLog):
-    """Also multiplies this worker's gradients by ``weight`` before they are summed: a script's backward knows nothing of that."""
+    """A ``GatherLog`` that also scales this worker's gradients by ``weight`` before they are summed.
+
+    A script's own backward pass does not apply that weight.
+    """
 
     weight = 1.0
 
@@ -52,7 +55,7 @@ class WeighingLog(GatherLog):
 
 
 def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: WeighingLog) -> WeakIdKeyDictionary:
-    """In place, over torch's default group. Returns the new parameters by the old ones."""
+    """Shard ``modules`` in place over the default process group, and return a map from old to new parameters."""
     mesh = init_device_mesh("cpu", (world,))
     successors = WeakIdKeyDictionary()
     for model in modules:
@@ -64,7 +67,8 @@ def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: Weighing
         blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
         with keeping_attributes(model):
             for block in blocks.values():
-                if type(block).forward is not nn.Module.forward:  # a container is never called, and so never gathered
+                # a container is never called, so it would never be gathered
+                if type(block).forward is not nn.Module.forward:
                     fully_shard(block, mesh=mesh, reshard_after_forward=reshard)
             fully_shard(model, mesh=mesh, reshard_after_forward=reshard)
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
@@ -78,7 +82,7 @@ def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: Weighing
 
 
 def forget_forward(model: nn.Module) -> None:
-    """Lets go of what was gathered for a backward that does not come."""
+    """Free the parameters that were gathered for a forward pass that has no backward pass."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()
@@ -109,9 +113,10 @@ def check(model: nn.Module) -> None:
 
 @contextlib.contextmanager
 def parts_as_wholes() -> Iterator[None]:
-    """Meanwhile DTensors are safe in a script that does not know of them.
+    """Patch DTensor so that it is safe in a script written for plain tensors.
 
-    torch by itself reads the number of this worker's part where that of the whole is meant (``p.grad.norm().item()``), and drops what is assigned to ``p.data``.
+    By default, PyTorch reads only the local shard in expressions such as ``p.grad.norm().item()``, and silently ignores
+    assignments to ``p.data``.
     """
     norm = clip_grad._get_total_norm
     reading = {name: partialmethod(read_whole, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
@@ -129,7 +134,7 @@ def read_whole(tensor: DTensor, method: str) -> Any:
 def refuse_assignment(tensor: DTensor, value: Tensor) -> None:
     if (
         value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
-    ):  # `p.data += x` assigns it to itself
+    ):  # `p.data += x` assigns the tensor to itself
         raise Incompatible(
             "under `sharded` what is assigned to p.data would be lost: write in place (p.data.copy_(...), p.data.clamp_(...)), or use --pattern allreduce."
         )

@@ -1,4 +1,4 @@
-"""Where one worker stands on the mesh, whom it can reach along each axis, and where in the pipeline a parameter lives."""
+"""A worker's coordinates on the mesh and its links along each axis."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import Chosen
 
 
 class MeshPosition:
-    """``chosen``: the pipeline, if the layout has one."""
+    """The position of one worker on the mesh. ``chosen`` is the pipeline, or None if the layout has none."""
 
     def __init__(self, ctx: Context, layout: Layout, chosen: Chosen | None) -> None:
         self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
@@ -20,16 +20,16 @@ class MeshPosition:
 
     @property
     def reports(self) -> bool:
-        """Whether this worker, of all that compute one local batch together, reports its loss and metrics: where the last stage is."""
+        """Whether this worker reports its local batch's loss and metrics. Tensor rank 0 of the last stage does."""
         return self.place[TENSOR] == 0 and (
             self.chosen is None or self.stage_worker == self.chosen.program.placement[-1]
         )
 
     def link_on(self, axis: str) -> Link:
-        """The link of the workers that differ from this one only in their place on ``axis``."""
+        """Return this worker's link along ``axis``."""
         size = getattr(self.layout, axis)
         return SoloLink() if size == 1 else self.link if size == self.layout.world else self.groups[axis]
 
     def holders(self, name: str) -> list[int]:
-        """Places in the pipeline at which a parameter or buffer lives: several, where stages of different workers share it."""
+        """Return the pipeline ranks that hold a parameter or buffer. There are several if their stages share it."""
         return [0] if self.chosen is None else sorted(self.chosen.workers_of(self._uses[name]))

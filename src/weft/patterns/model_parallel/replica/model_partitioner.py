@@ -1,8 +1,8 @@
-"""Makes the part of a model that a worker holds: its large matrices are cut, then all parameters sharded.
+"""Construction of a worker's part of the model: tensor parallelism first, then sharding.
 
-Both steps, tensor parallelism and torch's ``fully_shard`` over the task's blocks (FSDP2; Rajbhandari et al. 2020, stage 3; Zhao et al. 2023,
-2304.11277), make DTensors. Where the model was made on the meta device, each block is initialised just before it is cut or sharded, so that no worker ever
-holds the whole.
+Sharding applies ``fully_shard`` to each block (FSDP2; Rajbhandari et al. 2020, stage 3; Zhao et al. 2023, arXiv
+2304.11277). Both steps produce DTensors. If the model was built on the meta device, each block is initialized just
+before it is split, so no worker ever holds the full model.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from weft.task import Task
 
 @contextmanager
 def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
-    """torch's mesh of the axes that have several workers, which exchange over Weft's links."""
+    """Yield a ``DeviceMesh`` over the axes with more than one worker, backed by Weft's links."""
     layout = position.layout
     axes = [axis for axis in AXES if getattr(layout, axis) > 1]
     groups = {
@@ -40,8 +40,13 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
 
 
 class ModelPartitioner:
-    """``deferred``: what initialises a model that is on the meta device; None: it has its values already. ``first_names``: by each name of a parameter,
-    the first of its names. ``resumes``: a checkpoint will be loaded into it."""
+    """A helper that initializes a model and distributes it over the mesh.
+
+    Args:
+        deferred: The recorded initialization of a meta-device model, or None if the model already has values.
+        first_names: A map from every name of a parameter to its first name, which differs for tied parameters.
+        resumes: Whether a checkpoint will be loaded into the model.
+    """
 
     def __init__(
         self,
@@ -57,7 +62,10 @@ class ModelPartitioner:
     def partition(
         self, task: Task, model: nn.Module, tensor: TensorFacts | None, reshard: bool, log: GatherLog
     ) -> None:
-        """``tensor``: which modules to cut; ``reshard``: parameters of a block are freed between its forward and backward."""
+        """Apply the tensor-parallel plan ``tensor``, if any, and then shard ``model`` in place.
+
+        With ``reshard``, a block's parameters are freed between its forward and backward passes.
+        """
         if tensor is not None:
             cut(model, tensor, self.mesh[TENSOR], self._initialise)
         if self.position.layout.sharded == 1:
@@ -68,12 +76,12 @@ class ModelPartitioner:
             fully_shard(block, mesh=self.mesh[SHARDED], reshard_after_forward=reshard)
         self._complete(model, model, tensor)
         fully_shard(model, mesh=self.mesh[SHARDED])
-        # Workers' examples may use different parameters of a block, and all workers sum the gradients of all of them.
+        # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         install_hooks(model, log)
 
     def _initialise(self, module: nn.Module) -> None:
-        """Gives the tensors that are not distributed yet their values, the same on all workers."""
+        """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers."""
         undistributed = [t for _, t in all_tensors(module) if not isinstance(t, DTensor)]
         if self.deferred is not None:
             self.deferred.materialise(undistributed)
@@ -81,7 +89,7 @@ class ModelPartitioner:
             self.position.link.broadcast([t.detach() for t in undistributed])
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:
-        """Initialises the rest of ``part``, of which torch then knows what every worker has whole."""
+        """Initialize the rest of ``part``, and wrap the parameters in ``tensor.within`` as replicated DTensors."""
         self._initialise(part)
         for p in part.parameters():
             if not (isinstance(p, DTensor) or p.is_contiguous()):  # channels_last, or transposed

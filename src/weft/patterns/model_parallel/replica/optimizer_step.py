@@ -1,4 +1,4 @@
-"""The task's optimizer where a worker holds parts of parameters: what it steps, and the norm by which gradients are clipped."""
+"""The optimizer step and gradient norm for sharded parameters."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from weft.task import Task
 
 
 def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
-    """The task's optimizer, over the parameters that live on this worker.
+    """Create the task's optimizer for the parameters on this worker.
 
-    The task may sort parameters into groups by name, order or shape. So it is given all of them, which makes the same groups on all workers; those of
-    other stages are then left out.
+    The task may group parameters by name, order or shape. It therefore receives all of them, so that every worker gets
+    the same groups, and the parameters of other stages are removed afterward.
     """
     stand_ins = {
-        id(p): nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape), p.requires_grad)  # takes no memory
+        id(p): nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape), p.requires_grad)  # uses no memory
         for p in model.parameters()
         if p.is_meta
     }
@@ -41,10 +41,10 @@ def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
 
 
 class SteppedParts:
-    """What the optimizer steps.
+    """The tensors that the optimizer updates.
 
-    An optimizer that treats each value by itself steps this worker's parts as plain tensors, which every kernel of torch takes, without the cost of a
-    DTensor for each call. One that looks at a parameter as a whole steps the DTensors.
+    An elementwise optimizer gets the local shards as plain tensors, which work with every kernel and avoid DTensor
+    overhead. Any other optimizer gets the DTensors.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], world: int) -> None:
@@ -55,7 +55,7 @@ class SteppedParts:
             self._hand_over(params)
 
     def _hand_over(self, params: Mapping[str, nn.Parameter]) -> None:
-        """Has the optimizer step the plain tensors, with the state that it has."""
+        """Point the optimizer and its existing state at the plain tensors."""
         names = {id(p): n for n, p in params.items()}
         for group in self.optimizer.param_groups:
             group["params"] = [self.params[names[id(p)]] for p in group["params"]]
@@ -71,25 +71,25 @@ class SteppedParts:
             p.grad = None
 
     def reading(self) -> AbstractContextManager[Any]:
-        """The context of a step: an optimizer of whole parameters may read a number of one, and gets that of the whole."""
+        """Return the context for an optimizer step, in which reading a DTensor's value uses the full tensor."""
         return nullcontext() if self.are_plain else ReadWholeValues()
 
 
 def own_part_of_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: Tensor) -> Any:
-    """What this worker keeps of ``value``, which the optimizer holds for the whole of ``param``."""
+    """Return this worker's part of the optimizer state ``value``, which was saved for the unsharded ``param``."""
     if isinstance(value, Tensor) and value.shape == param.shape and value.dim() > 0:
         return distributed_like(value, param)
     steps_whole = isinstance(param, DTensor) and type(optimizer) not in ELEMENTWISE
     if not steps_whole or not isinstance(value, Tensor) or key in PER_PARAMETER:
         return value
-    # Of another shape than the parameter: an optimizer that steps DTensors has it whole on every worker, as a DTensor too.
+    # An optimizer that updates DTensors keeps state of any other shape as a replicated DTensor.
     assert isinstance(param, DTensor)
     everywhere = [Replicate()] * param.device_mesh.ndim
     return DTensor.from_local(value, param.device_mesh, everywhere, run_check=False)
 
 
 def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> float:
-    """The L2 norm of the whole gradient, of which each worker holds a part; a part that several hold counts once."""
+    """Return the global L2 norm of the sharded gradients. A shard that several workers hold counts once."""
     workers_of_stage = position.layout.world // position.layout.pipeline
     squares = sum(
         norm([local(t)]) ** 2 / num_copies(t, workers_of_stage) / len(position.holders(name))

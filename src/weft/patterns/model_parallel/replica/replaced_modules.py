@@ -1,4 +1,4 @@
-"""Whether a task gives its model other modules or parameters while that is trained in parts: torch has put its own there, and would overwrite them."""
+"""A guard against replacing the modules or parameters of a split model during training."""
 
 from __future__ import annotations
 
@@ -15,9 +15,12 @@ from weft.errors import Incompatible
 
 @contextmanager
 def refuse_replaced(model: nn.Module, who: str) -> Iterator[None]:
-    """Incompatible where somebody gives ``model`` a parameter, or a module with parameters, that it did not have. ``who``: the task, for messages."""
+    """Raise Incompatible if a new parameter, or a new module with parameters, is assigned to ``model``.
+
+    ``who`` is the task's name, for the error message.
+    """
     modules = set(model.modules())
-    # One whose attributes are set in a way of its own is also set so by torch, which puts the gathered parameters there.
+    # Skip modules with a custom __setattr__, because FSDP calls it to install the gathered parameters.
     names = {m: n for n, m in model.named_modules() if cast(Any, type(m)).__setattr__ is nn.Module.__setattr__}
 
     def check(module: nn.Module, name: str, new: nn.Module | nn.Parameter | None) -> None:

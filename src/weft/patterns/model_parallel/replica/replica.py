@@ -1,4 +1,4 @@
-"""A worker's part of a model inside the training loop that all patterns share."""
+"""The replica that runs a worker's part of a split model in the shared training loop."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 class SplitReplica(Replica):
-    """``params`` and their gradients are DTensors where the layout cuts or shards them."""
+    """A worker's part of a split model. Parameters that the layout shards are DTensors, as are their gradients."""
 
     computes_jointly = True
 
@@ -54,8 +54,9 @@ class SplitReplica(Replica):
         self.gather_log = GatherLog()
         self.pipeline: PipelineWork | None = None
         self.at_end = ExitStack()
-        #: A pipeline allocates each gradient anew for each micro-batch, and the kernel should not clear that memory each time. So the allocator is told to
-        #: keep what is freed, but only after the first step, which allocates the last of what stays.
+        #: A pipeline allocates new gradients for every micro-batch, and the kernel would zero that memory each time.
+        #: The allocator is therefore told to keep freed memory, but only after the first step has made the last
+        #: long-lived allocations.
         self.keeps_freed_next = self.layout.sharded == self.layout.tensor == 1
         leave_no_gaps((1 if self.keeps_freed_next else 4) << 20)
         with ExitStack() as on_error:
@@ -73,7 +74,7 @@ class SplitReplica(Replica):
     def names(self) -> Sequence[str]:
         return self.whole_state.trained
 
-    # -- the model and its optimizer
+    # Model and optimizer
 
     def _make_model(self) -> nn.Module:
         if self.link.world == 1:
@@ -95,7 +96,7 @@ class SplitReplica(Replica):
         return model
 
     def _keep_stages(self, model: nn.Module, chosen: Chosen) -> None:
-        """Leaves this worker its stages of the pipeline."""
+        """Drop the parameters of other workers' stages, and create the pipeline executor."""
         ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.stage_worker
         assert facts is not None
         move_away(model, facts.uses, chosen, place)
@@ -111,7 +112,7 @@ class SplitReplica(Replica):
         self.carried_aside = [name for name in ctx.groups if name.startswith(CHANNEL)]
 
     def _equalise(self) -> None:
-        """Nothing: workers were given the same values while the model was partitioned."""
+        """Do nothing, because partitioning already gave all workers the same values."""
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         return make_optimizer(self.task, self.model)
@@ -131,10 +132,10 @@ class SplitReplica(Replica):
                 "at first: give it all from the start, those that are to wait in a group with lr=0 until then; or use --pattern allreduce."
             )
 
-    # -- gradients
+    # Gradients
 
     def gradients(self) -> Update:
-        """Exchanges during forward and backward count as waiting, not as computing."""
+        """Compute the gradients, excluding communication during forward and backward from the compute time."""
         before, waited = self._seconds_in_links(), self.pipeline.waited_s if self.pipeline else 0.0
         self.stepped_parts.clear_gradients()
         self.gather_log.begin()
@@ -152,16 +153,17 @@ class SplitReplica(Replica):
         return sum(link.traffic.busy_s + link.traffic.wait_s for link in links)
 
     def _tensor_parallel(self) -> AbstractContextManager[Any]:
-        """The context in which a model with cut tensors computes, forward and backward."""
+        """Return the context for the forward and backward passes of a tensor-parallel model."""
         return computing(self.ctx.facts.tensor) if self.layout.tensor > 1 else nullcontext()
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
         done = super()._compute(draw) if self.pipeline is None else self._compute_in_stages(self.pipeline, draw)
         for p in self.params.values():
-            # torch leaves partial sums as the gradient of an embedding whose rows are cut, and of what is used between a pair of cut matrices.
+            # PyTorch leaves partial sums in the gradients of row-sharded embeddings, and of parameters used between a
+            # column-parallel and a row-parallel layer.
             if isinstance(p.grad, DTensor) and isinstance(p, DTensor) and p.grad.placements != p.placements:
                 p.grad = p.grad.redistribute(placements=p.placements)
-            elif isinstance(p.grad, DTensor) and not isinstance(p, DTensor):  # it was not used in the dry run
+            elif isinstance(p.grad, DTensor) and not isinstance(p, DTensor):  # the dry run did not use this parameter
                 p.grad = whole(p.grad)
         if self.pipeline is not None:
             self._sum_shared_gradients()
@@ -170,7 +172,8 @@ class SplitReplica(Replica):
     def _loss(self, batch: Any) -> Tensor:
         loss: Tensor = whole(super()._loss(batch))
         if self.layout.sharded > 1 and loss.requires_grad:
-            # torch ends a backward where the first gathered block registers for it: that must be the outermost backward, not a reentrant checkpoint's.
+            # FSDP finalizes with the backward pass that first registers its callback. That must be the outermost one,
+            # not the one of a reentrant checkpoint.
             root = cast(FSDPModule, self.model)._get_fsdp_state()
             loss.register_hook(lambda grad: root._register_root_post_backward_final_callback())
         self.gather_log.counting = True
@@ -182,7 +185,7 @@ class SplitReplica(Replica):
         return loss
 
     def touched(self, update: Update) -> Collection[str]:
-        """Parameters that this worker's examples have used."""
+        """Return the names of the parameters that this worker's examples used."""
         if self.layout.sharded > 1:
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
         return update.entries if self.drawn else ()
@@ -193,10 +196,10 @@ class SplitReplica(Replica):
         self.link.all_reduce([flags], op="max")
         return [n for n, flag in zip(self.names, flags.tolist(), strict=True) if flag]
 
-    # -- in a pipeline
+    # Pipeline
 
     def _compute_in_stages(self, pipeline: PipelineWork, draw: Draw) -> tuple[float, float, float]:
-        """Forward and backward of all micro-batches of a local batch, as ``_compute`` returns them."""
+        """Run all micro-batches of a local batch through the pipeline, and return the same values as ``_compute``."""
         begin = time.perf_counter()
         pieces = self._pieces(draw)
         batches, weights = list[Any](), list[float]()
@@ -216,7 +219,10 @@ class SplitReplica(Replica):
         return loaded - begin, sum(loss * n for loss, n in zip(losses, weights, strict=True)), sum(weights)
 
     def _check_frozen(self) -> None:
-        """Refuses to freeze a parameter in training: a task that counts the calls of its loss would do so at another step than in one process."""
+        """Raise TaskError if a parameter was frozen during training.
+
+        A task that counts its loss calls would freeze it at a different step than in a single process.
+        """
         if frozen := next((n for n, p in self.params.items() if not p.requires_grad), ""):
             raise TaskError(
                 f"{type(self.task).__name__} freezes parameter {frozen!r} in training, and in a pipeline each stage runs loss several times in a step: freeze it in "
@@ -224,7 +230,7 @@ class SplitReplica(Replica):
             )
 
     def _sum_shared_gradients(self) -> None:
-        """Sums the gradients of parameters that stages on several workers use."""
+        """All-reduce the gradients of parameters that are shared by stages on different workers."""
         for name, p in self.model.named_parameters():
             if p.requires_grad and len(self.mesh_position.holders(name)) > 1:
                 grad = local(p.grad) if p.grad is not None else torch.zeros(local(p).shape, dtype=p.dtype)
@@ -232,7 +238,7 @@ class SplitReplica(Replica):
                 if not p.is_meta and p.grad is None:
                     p.grad = placed_like(grad, p)
 
-    # -- evaluation
+    # Validation
 
     def evaluate(self) -> dict[str, float]:
         with self._tensor_parallel():
@@ -244,18 +250,18 @@ class SplitReplica(Replica):
         else:
             parts = self._evaluate_in_stages(self.pipeline, batch)
         gathered = {n: (whole(total), count) for n, (total, count) in parts.items()}
-        return gathered if self.mesh_position.reports else {}  # counts once what several workers have computed together
+        return gathered if self.mesh_position.reports else {}  # count each local batch only once
 
     def _evaluate_in_stages(self, pipeline: PipelineWork, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
-        """The metrics' sums and counts on the worker of the last stage; nothing on others."""
+        """Return the sums and counts of the metrics on the last stage's worker, and an empty dict elsewhere."""
         task, model, facts = self.task, self.model, self.ctx.facts.pipeline
         assert facts is not None
-        seed = int(torch.randint(1 << 62, ()))  # of this batch, the same at all stages
+        seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages
         parts = pipeline.evaluate(lambda: task.evaluate(model, batch), seed)
         loss = pipeline.evaluate(lambda: task.loss(model, batch), seed) if facts.loss_aside else None
         return {} if parts is None else checked_parts(task, batch, parts, lambda: loss)
 
-    # -- state, whole
+    # Unsharded state
 
     def _model_state(self) -> dict[str, Any]:
         return self.whole_state.of_model(self.model, self.first_names)

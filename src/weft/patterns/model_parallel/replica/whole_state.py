@@ -1,6 +1,6 @@
-"""Converts a model's and an optimizer's state between the parts that workers hold and the whole, as one process would save it.
+"""Conversion of model and optimizer state between shards and the single-process format.
 
-So every pattern, with any number of workers, can go on from a checkpoint of any other.
+This lets any pattern, with any number of workers, resume from the checkpoint of any other.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
 
 
 class WholeState:
-    """All workers call each method together. What is gathered stays on rank 0."""
+    """Gathering and loading of unsharded state. All workers must call each method, and rank 0 gets the results."""
 
     def __init__(self, position: MeshPosition, facts: Sequence[ParamFact]) -> None:
         self.position = position
@@ -40,10 +40,13 @@ class WholeState:
         gathered = self._gather({n: (t, holders(first_names[n])[0]) for n, t in tensors_of(model).items()})
         if self.position.link.rank != 0:
             return gathered
-        return {n: gathered.get(n, value) for n, value in model.state_dict().items()}  # extra state is its own
+        return {n: gathered.get(n, value) for n, value in model.state_dict().items()}  # extra state comes from rank 0
 
     def _gather(self, tensors: Mapping[str, tuple[Tensor, int]]) -> dict[str, Any]:
-        """The whole of each tensor, one at a time. With each comes the place in the pipeline that holds it; elsewhere only its shape counts."""
+        """Gather the full tensors onto rank 0, one at a time.
+
+        Each tensor is paired with the pipeline rank that holds it. Other pipeline ranks use only its shape and dtype.
+        """
         result = {}
         for name, (value, holder) in tensors.items():
             is_here = holder == self.position.stage_worker
@@ -55,11 +58,11 @@ class WholeState:
         return result
 
     def of_optimizer(self, stepped: SteppedParts, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
-        """``params``: this worker's parameters as the model has them."""
+        """Gather the optimizer state. ``params`` holds this worker's parameters as they appear in the model."""
         own = optimizer_state_by_name(stepped.optimizer, stepped.params)
         with ReadWholeValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}
-        # by place in the pipeline: of each parameter what the optimizer keeps for it, and which parameters are in each group
+        # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
         told = all_gather_object(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
         states: dict[str, dict[str, Any]] = {}
         for name in self.trained:
@@ -71,7 +74,7 @@ class WholeState:
             for key, kind in kept.items():
                 if not isinstance(kind, dict):
                     continue
-                if holder != self.position.stage_worker:  # a plain tensor tells only the shape of the part
+                if holder != self.position.stage_worker:  # a plain tensor has only the shape of the shard
                     shape = self.facts[name].shape if stepped.are_plain else kind["shape"]
                     tensors[key] = torch.empty(shape, dtype=getattr(torch, kind["dtype"])), holder
                 elif stepped.are_plain:

@@ -1,1 +1,1 @@
-"""Large matrices, each divided among the workers."""
+"""Tensor parallelism: large weight matrices are split across workers."""

@@ -1,4 +1,4 @@
-"""Tries a model with some of its matrices cut, on one worker whose peers are simulated, and measures what a step takes."""
+"""A single-process dry run of a tensor-parallel model with simulated peers, which measures the cost of a step."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 
-REPEATS = 2  # of a step that is timed
+REPEATS = 2  # number of timed steps
 
 
 class BufferLost(Exception):
-    """A step wrote to a copy of this buffer and left the buffer as it was: torch's BatchNorm does, on channels in parts."""
+    """Raised when a step updates a copy of a buffer instead of the buffer, as BatchNorm does on sharded channels."""
 
 
 class NoDataAssigned(TorchFunctionMode):
-    """Incompatible for ``a.data = b`` with a DTensor, whose values lie elsewhere: what reads ``a`` then may crash the process."""
+    """A torch function mode that rejects ``a.data = b`` for DTensors, because reading ``a`` could then crash."""
 
     def __init__(self, who: str) -> None:
         super().__init__()
@@ -63,11 +63,14 @@ def dry_run(
     rank: int = 0,
     held_out: Any = None,
 ) -> TensorFacts:
-    """``asked``, which says what to cut, with what a step then exchanges and keeps. ``timed``: also its seconds, and what is exchanged once a step beside
-    forward and backward.
+    """Run a step with the plan ``asked``, and return the plan with its traffic and activation memory filled in.
 
-    Raises whatever torch raises where the model's code does not go with the cut, and BufferLost for one of ``running``, the buffers that a step writes
-    to. ``held_out``: a batch that is then evaluated.
+    Any exception from the model's code propagates.
+
+    Args:
+        timed: Whether to also time the step and count the gradient collectives that follow the backward pass.
+        running: The buffers that a step must update. ``BufferLost`` is raised if one stays unchanged.
+        held_out: A validation batch to evaluate after the step.
     """
     peers = SimulatedPeers(asked.degree, rank)
     with process_groups(peers), unlogged():
@@ -97,7 +100,7 @@ def dry_run(
 
 
 class CutModel:
-    """A copy of ``model``, cut as ``facts`` say."""
+    """A copy of ``model`` that is split according to ``facts``."""
 
     def __init__(self, task: Task, model: nn.Module, facts: TensorFacts) -> None:
         self.task, self.facts, self.model = task, facts, copy.deepcopy(model)
@@ -115,7 +118,7 @@ class CutModel:
             self._between_pairs = BetweenPairs(who, self.model, facts.spread, columns_of(facts), facts.joined)
 
     def first_step(self, batch: Any) -> int:
-        """Refuses what cannot be computed in parts. Returns the bytes that forward keeps for backward."""
+        """Run a step that rejects unsupported operations, and return the bytes saved for the backward pass."""
         saved = SavedBytes(self.model)
         assigned = NoDataAssigned(type(self.task).__name__)
         self._step(batch, self._between_pairs, saved, assigned, WritesArrive())  # type: ignore[no-untyped-call]
@@ -127,7 +130,7 @@ class CutModel:
         return time.perf_counter() - begin
 
     def _step(self, batch: Any, *watchers: AbstractContextManager[Any]) -> None:
-        """Forward and backward. ``watchers``: contexts of the forward pass."""
+        """Run forward and backward, with ``watchers`` active during the forward pass."""
         self.model.zero_grad(set_to_none=True)
         with computing(self.facts):
             with ExitStack() as inside:
@@ -144,12 +147,12 @@ class CutModel:
             self.task.evaluate(self.model, held_out)
 
     def incomplete_gradients(self) -> list[str]:
-        """Whole parameters whose gradients are in parts, or partial sums."""
+        """Return the names of the unsharded parameters whose gradients are DTensors."""
         params = self.model.named_parameters()
         return [n for n, p in params if isinstance(p.grad, DTensor) and not isinstance(p, DTensor)]
 
     def complete_gradients(self, peers: SimulatedPeers) -> None:
-        """Exchanges what is left to be summed or gathered of gradients, as a worker does once a step."""
+        """Sum or gather the incomplete gradients, as a worker does once per step."""
         for p in self.model.parameters():
             if isinstance(p.grad, DTensor) and any(at.is_partial() for at in p.grad.placements):
                 peers.all_reduce([p.grad.to_local()])
@@ -164,7 +167,7 @@ class CutModel:
 
 @contextmanager
 def unlogged() -> Iterator[None]:
-    """Silences what torch logs of an operation that fails: the error, which is caught, says it too."""
+    """Silence PyTorch's log of failed operations, which only repeats the exception."""
     log = logging.getLogger("torch._subclasses.fake_tensor")
     before, log.disabled = log.disabled, True
     try:
@@ -174,7 +177,7 @@ def unlogged() -> Iterator[None]:
 
 
 def note_parted(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
-    """A dict that fills, as the model computes, with the names of blocks that return a tensor in parts."""
+    """Return a dict that collects, as the model runs, the names of the blocks whose output is not replicated."""
     found: dict[str, None] = {}
 
     def hook(name: str) -> Callable[[nn.Module, Any, Any], None]:

@@ -1,8 +1,9 @@
-"""Corrects torch's DTensor, so that a model's own code gets what it would get from whole tensors.
+"""Patches that make DTensor operations give the same results as on full tensors.
 
-torch lacks some operations on CPUs, or lets each worker see only its part: attention, random numbers, values read in Python. Others it gets wrong without an error
-(torch 2.13): sums along a dim, gradients of means, lookups, convolutions, a loss beside the usual one. Importing this module registers the corrections;
-tests/patterns/model_parallel/tensor/test_dtensor_patches.py and test_tensors.py check them.
+Some operations are missing on CPUs or see only the local shard: attention, random sampling, and reading values in
+Python. Others are silently wrong in torch 2.13: cumulative sums, gradients of means, gathers, convolutions, and a
+second loss on the same ``log_softmax``. Importing this module registers the patches. They are tested in
+tests/patterns/model_parallel/tensor/test_dtensor_patches.py and test_tensors.py.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ HANDLERS: dict[Any, Any] = DTensor._op_dispatcher._custom_op_handlers
 
 
 def _by_head(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Attention forward or backward, by examples (dim 0) and heads (dim 1), which are independent of each other. A mask may say the same for all of them."""
+    """Run attention (forward or backward) locally on shards of the batch (dim 0) or the heads (dim 1).
+
+    A mask may be broadcast along either dimension.
+    """
     parts = [t for t in (*args, *kwargs.values()) if isinstance(t, DTensor)]
     mesh, cuttable = parts[0].device_mesh, (Shard(0), Shard(1))
     like = next((t for t in parts if any(p in cuttable for p in t.placements)), parts[0])
@@ -47,7 +51,7 @@ def _by_head(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 
 def of_each(value: Tensor, dim: int) -> bool:
-    """Whether ``value`` differs along ``dim``: a mask may have fewer dims, or one of size 1 that is the same for all."""
+    """Return whether ``value`` varies along ``dim``. A broadcast mask does not."""
     return value.dim() > 2 and value.shape[dim] > 1
 
 
@@ -59,7 +63,7 @@ for _attention in (
 
 
 def _drawn_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Draws the random numbers that one process would: each worker draws all of them and keeps its part, so that generators stay equal."""
+    """Sample the full tensor on every worker and keep the local shard, so that generators match a single process."""
     given, mesh = args[0], args[0].device_mesh
     blank = torch.empty(given.shape, dtype=given.dtype, device=given.device)
     drawn = op(given.full_tensor() if op in BY_VALUES else blank, *map(_whole, args[1:]), **kwargs)
@@ -78,7 +82,7 @@ def _whole(value: Any) -> Any:
     return value.full_tensor() if isinstance(value, DTensor) else value
 
 
-#: Operations whose draw depends on the values given, not only on their shape.
+#: Random operations that depend on the input's values, not only on its shape.
 BY_VALUES = {aten.bernoulli.default, aten.multinomial.default, aten.poisson.default}
 
 for _op in (
@@ -105,18 +109,18 @@ for _op in (aten.native_dropout.default, aten.rrelu_with_noise.default, aten.rre
 
 
 def _number(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Lets Python read a value of the whole tensor, the same on every worker. torch gives that of this worker's part."""
+    """Read a scalar from the full tensor instead of the local shard, so that it is the same on every worker."""
     return op(args[0].full_tensor())
 
 
 HANDLERS[aten._local_scalar_dense.default] = _number
 
 
-# -- what torch gets wrong without an error
+# Operations that PyTorch silently gets wrong
 
 
 def _as_torch(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """What torch does for ``op`` without its handler here."""
+    """Run ``op`` with PyTorch's own implementation, bypassing the patch."""
     ours = HANDLERS.pop(op)
     try:
         return op(*args, **kwargs)
@@ -125,7 +129,7 @@ def _as_torch(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 
 
 def _along(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Cumulative sums: torch does not notice that dim -1 is the one that is in parts."""
+    """Normalize a negative ``dim`` of a cumulative operation, because PyTorch misses that dim -1 is sharded."""
     given, dim, *rest = args
     return _as_torch(op, (given, dim % max(1, given.dim()), *rest), kwargs)
 
@@ -134,11 +138,11 @@ for _op in (aten.cumsum.default, aten.cumprod.default, aten.logcumsumexp.default
     HANDLERS[_op] = _along
 
 
-MEAN, SUM = 1, 2  # reductions, as torch numbers them
+MEAN, SUM = 1, 2  # PyTorch's codes for loss reductions
 
 
 def _of_the_mean(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """The gradient of a mean: torch divides by the number of values on this worker."""
+    """Compute the gradient of a mean loss with the global element count, where PyTorch uses the local one."""
     known = op._schema.arguments
     args = (*args, *(argument.default_value for argument in known[len(args) :]))
     at = next(k for k, argument in enumerate(known) if argument.name == "reduction")
@@ -155,7 +159,7 @@ for _op in (
 
 
 def _any(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Combines the workers' results at once: torch leaves partial sums of truth values, which may add up to more than one."""
+    """Reduce the result of ``any`` immediately, because PyTorch's partial sums of booleans can exceed 1."""
     made = _as_torch(op, args, kwargs)
     return made.redistribute(placements=[Replicate() if at.is_partial() else at for at in made.placements])
 
@@ -165,7 +169,7 @@ for _op in (aten.any.default, aten.any.dim, aten.any.dims):
 
 
 def _filled(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Fills a partial sum: the value is written on one worker and zeros on the others."""
+    """Fill a DTensor. For partial sums, write the value on one worker and zeros on the others."""
     into, value = args
     others = any(
         at.is_partial("sum") and place
@@ -179,7 +183,7 @@ HANDLERS[aten.fill_.Scalar] = _filled
 
 
 def _of_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Computes the operation on whole tensors, on every worker."""
+    """Run the operation on full tensors on every worker."""
     mesh = next(t for t in args if isinstance(t, DTensor)).device_mesh
     made = op(*tree_map(_whole, args), **tree_map(_whole, kwargs))
     everywhere = [Replicate()] * mesh.ndim
@@ -188,13 +192,16 @@ def _of_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     )
 
 
-# torch assumes that the last dim of an image is the one in parts, and exchanges its edges
+# PyTorch assumes that an image is sharded along its last dimension, and exchanges halos.
 for _op in (aten.convolution.default, aten.convolution_backward.default):
     HANDLERS[_op] = _of_whole
 
 
 def _looked_up(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Looks up values along a dim. Where the index is smaller in another dim that is in parts, torch takes the first values of each worker's part."""
+    """Run ``gather``, on full tensors if the index is smaller than the input along another dimension.
+
+    If that dimension is sharded, PyTorch would wrongly take the first elements of each shard.
+    """
     given, dim, index, *_ = args
     fewer = any(k != dim % given.dim() and index.shape[k] != given.shape[k] for k in range(given.dim()))
     return (_of_whole if fewer else _as_torch)(op, args, kwargs)
@@ -204,8 +211,10 @@ HANDLERS[aten.gather.default] = _looked_up
 
 
 def _joined(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Concatenates. A tensor of shape (0,) goes with any other and counts for the type alone, but torch tries to cut it like the others. The key-value cache
-    of transformers begins with one."""
+    """Concatenate, skipping tensors of shape (0,), which PyTorch would try to shard like the others.
+
+    Such tensors affect only the dtype. The key-value cache of transformers starts with one.
+    """
     tensors, *rest = args
     kept = [t for t in tensors if t.shape != (0,)] or tensors
     made = _as_torch(op, (kept, *rest), kwargs)
@@ -216,7 +225,7 @@ HANDLERS[aten.cat.default] = _joined
 
 
 class WritesArrive(TorchDispatchMode):
-    """RuntimeError for a write to a view that torch could only make as a copy: the original would stay as it is."""
+    """A dispatch mode that raises RuntimeError on a write to a view that DTensor had to implement as a copy."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         into = args[0] if args and func._schema.is_mutable else None
@@ -226,7 +235,8 @@ class WritesArrive(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-# With scores in parts, torch computes the gradient of log_softmax together with that of nll_loss, even if something else used log_softmax.
+# With sharded logits, PyTorch fuses the gradients of log_softmax and nll_loss, even if log_softmax has other consumers.
+# The wrappers below detect that case.
 
 JOINED = "_weft_joined"
 
@@ -259,7 +269,7 @@ customized_loss_ops[_op] = _made_already(customized_loss_ops[_op])
 
 @contextmanager
 def as_another_rank() -> Iterator[None]:
-    """Clears torch's cache of sharding decisions before and after: it goes by the mesh, in which another rank has another place."""
+    """Clear PyTorch's sharding propagation cache on entry and exit, because its entries are specific to a rank."""
     _clear_sharding_prop_cache()
     try:
         yield

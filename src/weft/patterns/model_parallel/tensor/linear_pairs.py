@@ -1,4 +1,4 @@
-"""Finds the matrices of a model that can be cut: pairs of Linears that feed one another, embeddings, and the head."""
+"""Discovery of the layers that tensor parallelism can split: pairs of Linear layers, embeddings and the head."""
 
 from __future__ import annotations
 
@@ -14,24 +14,29 @@ from torch import Tensor, nn
 from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW
 from weft.task import Task
 
-FUSED = (1, 2, 3)  # projections that one Linear may hold: up and gate, query and key and value
+FUSED = (1, 2, 3)  # number of projections that one Linear may fuse (2: up and gate; 3: query, key and value)
 
 
 @dataclass
 class Call:
-    """A call of a Linear or an Embedding: what it was given and what it made."""
+    """A recorded call of a Linear or Embedding layer, with its input and output."""
 
     name: str
     module: nn.Module
     given: Tensor
     made: Tensor
-    adapter: tuple[str, ...] = ()  # the two Linears of a low-rank adapter beside it: down, up
+    adapter: tuple[str, ...] = ()  # names of the down and up layers of its low-rank adapter, if any
 
 
 @dataclass
 class Pair:
-    """``columns``: Linears that are cut by columns; ``row``: the one that takes what they return, cut by rows. ``adapters``: the styles of those Linears of
-    their adapters that are cut with them."""
+    """Linear layers that are split together.
+
+    Attributes:
+        columns: The column-parallel layers, which share one input.
+        row: The row-parallel layer that consumes their outputs.
+        adapters: The style of each adapter layer that is split along with them.
+    """
 
     columns: list[str]
     row: str
@@ -46,7 +51,7 @@ class Pair:
 
 
 def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
-    """The calls of a forward pass, in their order."""
+    """Run a forward pass, and return the layer calls in execution order."""
     calls: list[Call] = []
     names = {module: name for name, module in model.named_modules()}
 
@@ -65,12 +70,12 @@ def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
 
 
 def is_conv1d(module: nn.Module) -> bool:
-    """Whether it is the transposed Linear of transformers' GPT-2, which torch cannot cut."""
+    """Return whether ``module`` is the transposed Linear of transformers' GPT-2, which PyTorch cannot split."""
     return type(module).__name__ == "Conv1D" and has_own_weight(module)
 
 
 def with_adapters(calls: Sequence[Call]) -> list[Call]:
-    """The calls, where those of a low-rank adapter (LoRA) count as a part of the frozen layer beside it."""
+    """Merge the calls of each low-rank adapter (LoRA) into the call of the frozen layer that it adapts."""
     found: list[Call] = []
     for call in calls:
         found.append(call)
@@ -80,7 +85,7 @@ def with_adapters(calls: Sequence[Call]) -> list[Call]:
 
 
 def is_adapted(base: Call, down: Call, up: Call) -> bool:
-    """Whether the three look like ``base(x) + up(down(x))`` in a module of their own, as peft makes it."""
+    """Return whether the three calls look like ``base(x) + up(down(x))`` within one module, as in peft."""
     holder = base.name.rpartition(".")[0] + "."
     return (
         not base.adapter
@@ -93,17 +98,18 @@ def is_adapted(base: Call, down: Call, up: Call) -> bool:
 
 
 def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pair, bool], bool]) -> list[Pair]:
-    """Linears that are given the same tensor, each with the next Linear if that takes what they return: first within each block, then among what is left.
+    """Pair each group of Linear layers that share an input with the next Linear, if their widths match.
 
-    ``works`` tries a pair, and is told whether it lies within a block. Where one does not work, the next may.
+    Pairs within a block are found first. ``works(pair, within_block)`` tests each candidate. If it fails, its layers
+    may still pair with others.
     """
     groups, cuttable = by_input(calls), usable_linears(calls)
 
     def block_of(group: Sequence[Call]) -> str:
         return next((block for block in blocks if group[0].name.startswith(f"{block}.")), "")
 
-    found: dict[int, Pair] = {}  # by the position of its first group
-    failed: set[int] = set()  # groups that did not work within their block: they are not tried with one outside
+    found: dict[int, Pair] = {}  # by the index of the pair's first group
+    failed: set[int] = set()  # groups that failed within their block are not paired across blocks
     for within in (True, False):
         for k, (first, second) in enumerate(itertools.pairwise(groups)):
             if found.keys() & {k - 1, k, k + 1} or within != (block_of(first) == block_of(second) != ""):
@@ -119,7 +125,7 @@ def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pa
 
 
 def by_input(calls: Sequence[Call]) -> list[list[Call]]:
-    """Calls of Linears, those together that follow one another and are given the same tensor."""
+    """Group consecutive Linear calls that receive the same input tensor."""
     groups: list[list[Call]] = []
     for call in calls:
         if not isinstance(call.module, nn.Linear):
@@ -132,7 +138,7 @@ def by_input(calls: Sequence[Call]) -> list[list[Call]]:
 
 
 def usable_linears(calls: Sequence[Call]) -> set[str]:
-    """Names of Linears that are called once and have a weight that no other module uses."""
+    """Return the names of the Linear layers that are called once and have their own, untied weight."""
     times = Counter(call.name for call in calls)
     users = Counter(id(weight_of(module)) for module in {call.module for call in calls})
     return {
@@ -151,24 +157,30 @@ def pair_of(first: Sequence[Call], second: Sequence[Call], cuttable: Set[str]) -
         return None
     if not fits([call.made.shape[-1] for call in first], second[0].given.shape[-1]):
         return None
-    # Of each adapter, the Linear is cut that touches what is in parts. The other stays whole.
+    # Split only the adapter layer that touches the sharded activations. The other one stays replicated.
     adapters = {call.adapter[1]: COLUMN for call in first if call.adapter}
     return Pair(names, second[0].name, adapters | dict.fromkeys(second[0].adapter[:1], ROW))
 
 
 def has_own_weight(module: nn.Module) -> bool:
-    """Whether its weight is a parameter, not computed from others at each step (weight_norm, LoRA and other parametrizations)."""
+    """Return whether the weight is a plain parameter, not a parametrization such as ``weight_norm`` or LoRA."""
     return isinstance(module._parameters.get("weight"), nn.Parameter)
 
 
 def fits(made: Sequence[int], taken: int) -> bool:
-    """Whether widths that Linears make go with the width that the next takes: the largest of several (others may be smaller: keys that queries share), or
-    one that holds several projections."""
+    """Return whether layers with the output widths ``made`` can feed a layer with the input width ``taken``.
+
+    With several layers, the widest must match, since shared keys can be narrower than queries. A single layer may fuse
+    several projections.
+    """
     return taken == max(made) if len(made) > 1 else made[0] in [k * taken for k in FUSED]
 
 
 def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[str, str]]:
-    """Styles of the embeddings and the head (the last Linear), where a part saves more than its exchange costs; and why other large ones stay whole."""
+    """Return the styles of the embeddings and the head (the last Linear) that are worth splitting.
+
+    Also return, for other large layers, the reason why they stay replicated.
+    """
     names: dict[str, str] = {}
     left = {call.name: "it is a Conv1D, and only a Linear can be cut" for call in calls if is_conv1d(call.module)}
     linears = [call for call in calls if isinstance(call.module, nn.Linear)]
@@ -178,14 +190,14 @@ def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[
         style = EMBEDDING if isinstance(call.module, nn.Embedding) else HEAD
         sharing = [c for c, w in zip(ends, weights, strict=True) if w is weight]
         if any(weight.numel() < 2 * each.made.numel() for each in sharing):
-            continue  # more would be exchanged than it holds
+            continue  # the traffic would outweigh the memory saved
         if not has_own_weight(call.module):
             left[call.name] = "its weight is made of others at each step"
             continue
         if why := "it has an adapter" if call.adapter else indivisible(call.module, style, degree):
             left[call.name] = why
         else:
-            names[call.name] = style  # modules that share a weight are all cut alike: by rows of the table
+            names[call.name] = style  # tied modules are split the same way, by vocabulary rows
     return names, left
 
 
@@ -196,7 +208,7 @@ def weight_of(module: nn.Module) -> Tensor:
 
 
 def indivisible(module: nn.Module, style: str, degree: int) -> str:
-    """Why its size does not allow a cut; empty if it does."""
+    """Explain why the layer's size prevents a split, or return "" if it does not."""
     weight = weight_of(module)
     size, what = (
         (weight.shape[1], "inputs") if style == ROW else (weight.shape[0], "rows" if style == EMBEDDING else "outputs")

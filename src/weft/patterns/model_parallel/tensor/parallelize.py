@@ -1,7 +1,7 @@
-"""Cuts a model's matrices over workers, by torch's tensor parallelism (Shoeybi et al. 2019, 1909.08053).
+"""Application of PyTorch's tensor parallelism to a model (Shoeybi et al. 2019, arXiv 1909.08053).
 
-Between two matrices that are cut a tensor is a DTensor: the model's own code sees the whole shape, and torch exchanges, or refuses, where that code needs
-more than a worker has.
+Activations between a column-parallel and a row-parallel layer are DTensors. The model's code sees their full shape, and
+PyTorch communicates or raises an error if that code needs more than the local shard.
 """
 
 from __future__ import annotations
@@ -36,8 +36,10 @@ KINDS: dict[str, type[nn.Module]] = {COLUMN: nn.Linear, ROW: nn.Linear, EMBEDDIN
 def cut(
     model: nn.Module, facts: TensorFacts, mesh: DeviceMesh, before: Callable[[nn.Module], None] | None = None
 ) -> None:
-    """Replaces the parameters of modules that have a style by DTensors, of which each worker holds a part. Shared parameters stay shared. ``before`` is
-    called with each module that is about to be cut."""
+    """Replace the parameters of the modules in ``facts.styles`` with sharded DTensors, preserving tied weights.
+
+    ``before`` is called with each module just before it is split.
+    """
     places: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
         for name, p in module.named_parameters(recurse=False):
@@ -49,7 +51,7 @@ def cut(
             before(modules[name])
         buffers = dict(modules[name]._buffers)
         parallelize_module(modules[name], mesh, style_of(style, name in facts.spread), src_data_rank=None)
-        modules[name]._buffers.update(buffers)  # torch makes them DTensors, which the links cannot exchange
+        modules[name]._buffers.update(buffers)  # PyTorch converts buffers to DTensors, which links cannot send
     if facts.spread:
         keep_in_parts(model, columns_of(facts), facts.entered, facts.joined, mesh)
     for (first, first_name), *others in shared:
@@ -60,8 +62,10 @@ def cut(
 def make_whole(
     model: nn.Module, part: nn.Module, names: Collection[str], first: Mapping[str, str], mesh: DeviceMesh
 ) -> None:
-    """Replaces the parameters of ``part`` that have one of ``names`` by DTensors of which every worker holds the whole, so that torch completes their
-    gradients. ``first``: by each name in ``model``, the first of its names."""
+    """Replace the parameters of ``part`` listed in ``names`` with replicated DTensors.
+
+    PyTorch then completes their gradients. ``first`` maps every parameter name in ``model`` to its first name.
+    """
     made: dict[int, nn.Parameter] = {}
     inside = set(part.modules())
     for prefix, module in model.named_modules():
@@ -73,24 +77,24 @@ def make_whole(
 
 
 def columns_of(facts: TensorFacts) -> list[str]:
-    """Modules that are given a whole input: the first of each pair, embeddings and the head."""
+    """Return the modules that need a replicated input: column-parallel layers, embeddings and the head."""
     return [name for name, style in facts.styles.items() if style != ROW]
 
 
 def style_of(style: str, spread: bool = False) -> ParallelStyle:
-    """``spread``: each worker keeps a part of the sequence of what a row returns."""
+    """Return PyTorch's ``ParallelStyle`` for ``style``. With ``spread``, a row's output is sharded by sequence."""
     if style == ROW and spread:
         return RowwiseParallel(output_layouts=Shard(-2), use_local_output=False)
     if style == ROW:
         return RowwiseParallel()
     if style == EMBEDDING:
         return RowwiseParallel(input_layouts=Replicate())
-    return ColwiseParallel(output_layouts=Shard(-1), use_local_output=False)  # a column's or the head's
+    return ColwiseParallel(output_layouts=Shard(-1), use_local_output=False)  # COLUMN or HEAD
 
 
 @contextmanager
 def computing(facts: TensorFacts | None) -> Iterator[None]:
-    """The context of forward and backward of a model that is cut: plain tensors count as whole on every worker."""
+    """Set up a tensor-parallel forward or backward pass, in which plain tensors count as replicated."""
     with ExitStack() as inside:
         inside.enter_context(implicit_replication())
         if facts is not None and HEAD in facts.styles.values():

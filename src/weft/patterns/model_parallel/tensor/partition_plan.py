@@ -1,8 +1,8 @@
-"""Decides which of a model's matrices are cut over workers, and how: found and tried in a dry run before a run, or as the task says.
+"""Selection of the layers to split for tensor parallelism, automatically or from the task's ``tensor_plan``.
 
-Linears that feed one another are cut in pairs, the first by columns, the second by rows. What lies between them (activations of an MLP, heads of an attention)
-then stays on each worker, and one all-reduce follows (Shoeybi et al. 2019, 1909.08053). The dry run counts the exchanges: a pair that needs more than its own is
-left whole, or refused.
+Consecutive Linear layers are split in pairs, the first by columns and the second by rows. The computation between them
+(MLP activations, attention heads) then stays local, and one all-reduce follows (Shoeybi et al. 2019, arXiv 1909.08053).
+A dry run counts the collectives. A pair that needs extra ones stays replicated, and one that fails may be rejected.
 """
 
 from __future__ import annotations
@@ -36,8 +36,13 @@ CURE = "Use another degree, change the model, or say what to cut by the task's t
 
 
 class BySequence(NamedTuple):
-    """Asks for sequence parallelism: activations between the pairs within ``blocks`` are in parts, too, until the end of those that are ``joined``.
-    ``held_out``: a batch to evaluate."""
+    """A request for sequence parallelism.
+
+    Attributes:
+        blocks: The blocks in which activations between pairs are sharded.
+        joined: The blocks whose outputs are gathered again.
+        held_out: A validation batch.
+    """
 
     blocks: list[str]
     joined: list[str]
@@ -45,7 +50,10 @@ class BySequence(NamedTuple):
 
 
 def learn(task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: BySequence | None = None) -> TensorFacts:
-    """How to cut this model over ``degree`` workers, and what a step then exchanges. Incompatible where nothing can be cut."""
+    """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
+
+    Raise Incompatible if no layer can be split.
+    """
     before = {n: b.clone() for n, b in model.named_buffers()}
     calls = observe_calls(task, model, batch)
     running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
@@ -57,7 +65,7 @@ def learn(task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: By
 
 
 def to_try(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | None = None) -> TensorFacts:
-    """What a dry run is asked for. ``left``: large modules that stay whole, and why."""
+    """Return an unmeasured plan for a dry run. ``left`` maps large modules that stay replicated to the reason."""
     return TensorFacts(
         styles=dict(styles),
         parameters=[],
@@ -69,7 +77,7 @@ def to_try(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | Non
     )
 
 
-# -- the task's own plan
+# The task's own plan
 
 
 def as_planned(
@@ -84,7 +92,7 @@ def as_planned(
         ) from None
     except WeftError:
         raise
-    except Exception as error:  # whatever DTensor makes of the code between them
+    except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
             f"{type(task).__name__}.tensor_plan cannot be carried out: torch does not compute with the model so cut ({one_line(error)}). What a column makes must "
             "go on to a row, and nothing between them need all of it; what no pair holds, leave out."
@@ -92,7 +100,7 @@ def as_planned(
 
 
 def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: int) -> dict[str, str]:
-    """The task's own plan, by the names of modules in place of patterns with stars."""
+    """Validate the task's plan, and return it with wildcard patterns expanded to module names."""
     modules, who = dict(model.named_modules()), f"{type(task).__name__}.tensor_plan"
     styles: dict[str, str] = {}
     for pattern, style in asked.items():
@@ -115,11 +123,11 @@ def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: i
     return styles
 
 
-# -- a plan that is found
+# Automatic plans
 
 
 class Uncuttable(Exception):
-    """Why a pair cannot be cut; ``hint``: what may cause it."""
+    """Raised when a pair cannot be split. ``hint`` describes likely causes."""
 
     def __init__(self, why: str, hint: str = "") -> None:
         super().__init__(why)
@@ -127,14 +135,17 @@ class Uncuttable(Exception):
 
 
 class PairTrials:
-    """Tries pairs of Linears in dry runs, one of those that blocks repeat, and keeps why some stay whole."""
+    """Dry runs of candidate pairs, with a record of why some stay replicated.
+
+    A pair that repeats across blocks is tested only once.
+    """
 
     def __init__(self, task: Task, model: nn.Module, batch: Any, degree: int, running: Sequence[str]) -> None:
         self.task, self.model, self.batch, self.degree, self.running = task, model, batch, degree, running
         self.modules = dict(model.named_modules())
-        self.left: dict[str, str] = {}  # modules that stay whole, and why
-        self.refused: list[tuple[Pair, Incompatible, bool]] = []  # and whether it lies within a block
-        self._tried: dict[Any, str] = {}  # by repeated names and shapes: why not, empty if it works
+        self.left: dict[str, str] = {}  # modules that stay replicated, with the reason
+        self.refused: list[tuple[Pair, Incompatible, bool]] = []  # (pair, error, whether it is within a block)
+        self._tried: dict[Any, str] = {}  # failure reason ("" if none), by wildcard names and shapes
 
     def works(self, pair: Pair, within_block: bool) -> bool:
         kind = tuple((repeated_name(name), weight_of(self.modules[name]).shape) for name in pair.styles)
@@ -150,11 +161,14 @@ class PairTrials:
         return not why
 
     def _why_not(self, pair: Pair) -> str:
-        """Why a step in which only this pair is cut is not worth it; empty if it is. Uncuttable where torch cannot compute it."""
+        """Explain why splitting only this pair is not worthwhile, or return "" if it is.
+
+        Raise ``Uncuttable`` if PyTorch cannot run it.
+        """
         for name, style in pair.styles.items():
             if why := indivisible(self.modules[name], style, self.degree):
                 raise Uncuttable(f"of {name}, {why}")
-        forwards: list[str] = []  # of the row: a checkpoint makes it run, and exchange, once more within backward
+        forwards: list[str] = []  # activation checkpointing reruns the row layer, and its all-reduce, during backward
         counting = self.modules[pair.row].register_forward_pre_hook(lambda *_: forwards.append(pair.row))
         asked = to_try(pair.styles, self.degree)
         try:
@@ -163,7 +177,7 @@ class PairTrials:
             return f"buffer {lost} between them would not be written to"
         except WeftError:
             raise
-        except Exception as error:  # whatever DTensor makes of the code between them
+        except Exception as error:  # DTensor can raise any exception type
             raise Uncuttable(
                 f"torch does not compute with them in parts ({one_line(error)})",
                 f"Of an attention, heads must be divisible by {self.degree}, and what belongs to a head lie together, as by .view(..., heads, 3, width) and not "
@@ -172,7 +186,7 @@ class PairTrials:
         finally:
             counting.remove()
         rows = sum(style == ROW for style in pair.styles.values())
-        # forward, of what each row makes; backward, of what each column was given
+        # One collective for each row layer's forward pass, and one for each column layer's input gradient.
         needed = len(forwards) * rows + len(pair.styles) - rows
         if exchanges > needed:
             return f"what lies between them needs all of it: {exchanges} exchanges instead of {needed}"
@@ -187,7 +201,7 @@ def as_found(
     for pair in find_pairs(calls, [*find_blocks(task, model, apart=False)], trials.works):
         styles |= pair.styles
     for pair, refusal, within_block in trials.refused:
-        if within_block and not styles.keys() & pair.styles.keys():  # else one of them belongs with another
+        if within_block and not styles.keys() & pair.styles.keys():  # otherwise one of its layers is in another pair
             raise refusal
     ends, whole_ends = find_ends(calls, degree)
     left = {name: why for name, why in (trials.left | whole_ends).items() if name not in styles}
@@ -204,30 +218,30 @@ def as_found(
             return dry_run(task, model, batch, to_try(styles | ends, degree, left), timed=True)
         except WeftError:
             raise
-        except Exception as error:  # whatever DTensor makes of a user's loss
+        except Exception as error:  # DTensor can raise any exception type
             left |= {name: f"the loss does not compute with its part: {one_line(error)}" for name in ends}
     try:
         return dry_run(task, model, batch, to_try(styles, degree, left), timed=True)
     except WeftError:
         raise
-    except Exception as error:  # each pair could be cut by itself
+    except Exception as error:  # each pair worked on its own
         raise Incompatible(
             f"tensor={degree}: torch does not compute {type(task).__name__}'s model with {', '.join(styles)} in parts at once ({one_line(error)}). {CURE}"
         ) from error
 
 
 def repeated_name(name: str) -> str:
-    """ "blocks.*.up" of "blocks.3.up"."""
+    """Replace indices with wildcards, so that "blocks.3.up" becomes "blocks.*.up"."""
     return ".".join("*" if part.isdigit() else part for part in name.split("."))
 
 
-# -- sequence parallelism
+# Sequence parallelism
 
 
 def with_sequence_parallelism(
     task: Task, model: nn.Module, batch: Any, facts: TensorFacts, asked: BySequence, running: Sequence[str]
 ) -> TensorFacts:
-    """``facts``, of the same cuts without it, with activations between pairs in parts of the sequence. Incompatible where the model's code does not allow it."""
+    """Extend the plan ``facts`` with sequence parallelism, or raise Incompatible if the model does not support it."""
     who, inside = f"{type(task).__name__}'s model", tuple(f"{block}." for block in asked.blocks)
     rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
     if not rows:
@@ -237,7 +251,7 @@ def with_sequence_parallelism(
         )
     split = replace(facts, spread=rows, entered=asked.blocks, joined=asked.joined)
     try:
-        with as_another_rank():  # the last has the smallest part
+        with as_another_rank():  # the last rank has the smallest shard
             dry_run(task, model, batch, split, running=running, rank=facts.degree - 1, held_out=asked.held_out)
         return dry_run(task, model, batch, split, running=running, timed=True)
     except WeftError:
@@ -246,7 +260,7 @@ def with_sequence_parallelism(
         raise Incompatible(
             f"sequence=true: {who} writes to buffer {lost} between its pairs, which would stay as it is. Leave sequence=true out."
         ) from None
-    except Exception as error:  # whatever DTensor makes of the code between pairs
+    except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
             f"sequence=true: torch does not compute what lies between the pairs of {who} in parts of the sequence ({one_line(error)}). Leave sequence=true out."
         ) from error

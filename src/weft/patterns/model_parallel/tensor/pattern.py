@@ -1,7 +1,7 @@
-"""Tensor parallelism: the large matrices of a model cut over workers, each of which computes its part of every activation.
+"""Tensor parallelism (Shoeybi et al. 2019, arXiv 1909.08053).
 
-Pairs of matrices, the first cut by columns and the second by rows, need one all-reduce of activations forward and one backward (Shoeybi et al.
-2019, 1909.08053): often and small, so it wants the fastest link there is. All workers see the same examples.
+Each pair of a column-parallel and a row-parallel layer needs one all-reduce of activations in the forward pass and one
+in the backward pass. These collectives are small and frequent, so the pattern needs a very fast link.
 """
 
 from __future__ import annotations
@@ -16,6 +16,22 @@ from weft.patterns.model_parallel.device_mesh import SEQUENCE, Layout
 
 @dataclass(frozen=True)
 class Tensor(SplitPattern):
+    """Tensor parallelism.
+
+    Large weight matrices are split across the workers, which all see the same examples. The result matches a single
+    process. ``accumulate``, ``clip_norm`` and ``autocast`` work as in ``AllReduce``.
+
+    Args:
+        degree: Tensor-parallel degree. If given, it must equal the number of workers.
+        sequence: Whether to also split activations along the sequence, which uses less memory and more collectives.
+
+    Raises:
+        ConfigError: If an option is invalid.
+
+    Example:
+        >>> weft.run(task, weft.Tensor(sequence=True), workers=2)
+    """
+
     name: ClassVar[str] = "tensor"
     summary: ClassVar[str] = (
         "tensor parallelism: same result as one process; for models whose layers are too large or too slow for one worker, on one host"

@@ -1,7 +1,8 @@
-"""Sequence parallelism (Korthikanti et al. 2022, 2205.05198): activations between the pairs of cut matrices are in parts, too, by their last dimension but one.
+"""Sequence parallelism (Korthikanti et al. 2022, arXiv 2205.05198).
 
-The result of a matrix that is cut by rows is reduce-scattered instead of all-reduced, and gathered before the next that is cut by columns. Between them runs the
-model's own code. The dry run checks that it treats each position of the sequence by itself.
+Activations between tensor-parallel pairs are sharded along dimension -2. The output of a row-parallel layer is
+reduce-scattered instead of all-reduced, and gathered before the next column-parallel layer. The dry run checks that the
+model's code in between treats each sequence position independently.
 """
 
 from __future__ import annotations
@@ -25,7 +26,13 @@ aten = torch.ops.aten
 def keep_in_parts(
     model: nn.Module, columns: Iterable[str], blocks: Iterable[str], ends: Iterable[str], mesh: DeviceMesh
 ) -> None:
-    """``columns``: modules that need all they are given. ``blocks``: those between which activations pass; ``ends``: after which of them they are whole."""
+    """Install the hooks for sequence parallelism.
+
+    Args:
+        columns: The modules whose input must be gathered.
+        blocks: The blocks whose inputs are wrapped as DTensors.
+        ends: The blocks whose outputs are gathered into plain tensors.
+    """
     modules, gathered = dict(model.named_modules()), GatherInput()
     for name in columns:
         modules[name].register_forward_pre_hook(gathered, prepend=True)
@@ -39,8 +46,10 @@ def keep_in_parts(
 
 
 def entered(value: Any, mesh: DeviceMesh) -> Any:
-    """A whole tensor as a DTensor, so that its gradient is completed: each worker computes only a part of it. Lists and dicts stay as they are, since the caller may
-    read them afterwards."""
+    """Wrap full tensors as replicated DTensors, so that the workers' partial gradients are combined.
+
+    Lists and dicts are left unchanged, because the caller may read them afterward.
+    """
     if type(value) is tuple:
         return tuple(entered(each, mesh) for each in value)
     if not isinstance(value, Tensor) or isinstance(value, DTensor) or not value.is_floating_point():
@@ -49,7 +58,7 @@ def entered(value: Any, mesh: DeviceMesh) -> Any:
 
 
 def joined(value: Any) -> Any:
-    """A DTensor gathered on every worker, as a plain tensor."""
+    """Gather a DTensor into a plain tensor on every worker. Return any other value unchanged."""
     return everywhere(value).to_local() if isinstance(value, DTensor) else value
 
 
@@ -58,7 +67,10 @@ def everywhere(tensor: DTensor) -> DTensor:
 
 
 class GatherInput:
-    """Gathers the input of matrices that are cut by columns, once for those that share it. torch would choose by estimated costs, and might gather the matrix."""
+    """A pre-hook that gathers the input of column-parallel layers, once for all layers that share it.
+
+    Without it, PyTorch would decide by estimated cost and might gather the weight instead.
+    """
 
     def __init__(self) -> None:
         self._given: Callable[[], Tensor | None] = lambda: None
@@ -74,19 +86,22 @@ class GatherInput:
         return whole, *args[1:]
 
 
-#: Operations that treat each position of the sequence by itself, beside those that torch calls pointwise.
+#: Operations that treat each sequence position independently, in addition to those that PyTorch tags as pointwise.
 PER_POSITION = {
     *(aten.bernoulli_.float, aten.empty_like.default, aten.zeros_like.default, aten.ones_like.default),
     *(aten.clone.default, aten.detach.default, aten.alias.default, aten._to_copy.default),
 }
-#: Reductions, which do so if the dimensions that they reduce are not in parts; and the position of the argument that names these.
+#: Reductions, mapped to the position of their ``dim`` argument. They are safe if no reduced dimension is sharded.
 REDUCTIONS = {aten.mean.dim: 1, aten.sum.dim_IntList: 1, aten.var.correction: 1, aten.linalg_vector_norm.default: 2}
-NORMS = {aten.native_layer_norm.default, aten._fused_rms_norm.default}  # over the last ones, of this shape
+NORMS = {aten.native_layer_norm.default, aten._fused_rms_norm.default}  # these normalize over trailing dimensions
 
 
 class BetweenPairs(TorchDispatchMode):
-    """Incompatible for an operation on parts of the sequence that may need the whole. torch would exchange, or, for some operations, compute with the part.
-    ``on``: the model is between pairs."""
+    """A dispatch mode that raises Incompatible for operations on a sharded sequence that may need all of it.
+
+    PyTorch would otherwise communicate, or silently use only the local shard. ``on`` is true while the model is between
+    pairs.
+    """
 
     def __init__(
         self, who: str, model: nn.Module, rows: Iterable[str], columns: Iterable[str], ends: Iterable[str]
@@ -108,7 +123,7 @@ class BetweenPairs(TorchDispatchMode):
         kwargs = kwargs or {}
         if self.on and any(isinstance(t, DTensor) and in_parts(t) for t in tree_flatten((args, kwargs))[0]):
             if not (torch.Tag.pointwise in func.tags or func in PER_POSITION or is_over_wholes(func, args)):
-                with self:  # in inference mode what torch composes of others comes as it is
+                with self:  # in inference mode, composite operations arrive undecomposed
                     made = func.decompose(*args, **kwargs)
                 if made is not NotImplemented:
                     return made
@@ -124,7 +139,7 @@ def in_parts(tensor: DTensor) -> bool:
 
 
 def is_over_wholes(func: Any, args: tuple[Any, ...]) -> bool:
-    """Whether it is a norm, a reduction or an expansion over dimensions that each worker has whole."""
+    """Return whether ``func`` is a norm, reduction or expansion over dimensions that are not sharded."""
     given = args[0]
     if func in NORMS:
         dims = list(range(given.dim() - len(args[1]), given.dim()))

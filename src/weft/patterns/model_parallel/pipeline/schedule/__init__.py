@@ -1,5 +1,6 @@
-"""Pipelines on paper: where a row of blocks is cut, which rank computes what and when, how long that takes.
+"""Pipeline planning, without torch, links or processes.
 
-Pure, without torch, links or processes. ``partition`` cuts; ``schedules`` writes each rank's list; ``channels`` proves that lists run
-and tells what travels; ``simulate`` gives seconds and memory; ``choose`` ranks what is possible. A runtime carries the lists out.
+``partition`` splits blocks into stages. ``schedules`` generates each rank's list of actions. ``channels`` checks these
+lists for deadlocks and derives the message order. ``simulate`` predicts time and memory, and ``choose`` ranks the
+schedules.
 """

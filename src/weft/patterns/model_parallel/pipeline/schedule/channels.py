@@ -1,7 +1,7 @@
-"""Does a program run, and what travels between ranks, in which order.
+"""Deadlock detection and message ordering for pipeline programs.
 
-Which rank computes what next is fixed, so whether all come to their end does not depend on how fast they or the links are: any run
-in which each goes on when it can tells it. A channel is one direction between two ranks; its messages arrive in the order sent.
+Each rank runs its actions in a fixed order, so termination does not depend on the speed of ranks or links, and one
+untimed execution decides it. A channel is one direction between two ranks. It delivers messages in order.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ Channel = tuple[int, int]  # (from rank, to rank)
 
 
 class Arrivals(NamedTuple):
-    """What the receiver of a channel must be ready to keep, in messages.
+    """The buffering that the receiver of a channel needs, in messages.
 
-    ``overtaken``: of those read so far, at most so many are needed later than the one it reads for; 0: they come in the order of need.
-    ``held``: at most so many have arrived and are not yet used, if the sender never waits to send and the receiver is as slow as can be.
+    Attributes:
+        messages: The number of messages per step.
+        overtaken: The most messages that must be set aside to reach the one needed next. It is 0 if they arrive in the
+            order of use.
+        held: The most messages that can be delivered but unused, if sends never block and the receiver is as slow as
+            possible.
     """
 
     messages: int
@@ -29,10 +33,10 @@ class Arrivals(NamedTuple):
 
 
 def validate(program: Program) -> None:
-    """Every stage computes each microbatch once (F, then B or I and W), time chunks forward in rising and backward in falling order, on its
-    rank, in lists that all come to their end.
+    """Raise ConfigError if the program is incomplete, out of order or deadlocked.
 
-    Raises ConfigError: it names the action, or of lists that wait for one another what each rank waits for.
+    Every stage must compute each micro-batch once on its own rank: F, then either B, or I and W. Time chunks must run
+    in ascending order forward and in descending order backward.
     """
     _check_counts(program)
     run = _Run(program)
@@ -45,7 +49,7 @@ def validate(program: Program) -> None:
 
 
 def channel_order(program: Program) -> dict[Channel, list[Action]]:
-    """What is sent on each channel, as the actions whose outcome it is, in the order in which the sender computes them."""
+    """Return, for each channel, the actions whose results it carries, in sending order."""
     order: dict[Channel, list[Action]] = {}
     for row in program.actions:
         for action in row:
@@ -66,7 +70,10 @@ def arrivals(program: Program) -> dict[Channel, Arrivals]:
 
 
 def in_flight(program: Program) -> tuple[int, ...]:
-    """By stage: of how many pieces (microbatches, or time chunks of such) at once it holds activations, at most. From F until B or W."""
+    """Return, for each stage, the peak number of pieces (micro-batches or time chunks) with live activations.
+
+    Activations are live from F until B or W.
+    """
     now: Counter[int] = Counter()
     most: Counter[int] = Counter()
     for row in program.actions:
@@ -77,20 +84,20 @@ def in_flight(program: Program) -> tuple[int, ...]:
 
 
 class _Run:
-    """A program on ranks and links without speed: each rank goes on while what it needs is there."""
+    """An untimed execution of a program, in which each rank advances while its inputs are available."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
         self.position = [0] * program.ranks
         self.there: set[Input] = set()
-        self._waiting: dict[Input, int] = {}  # what ranks stand still for
+        self._waiting: dict[Input, int] = {}  # the rank that is blocked on each input
 
     @property
     def ended(self) -> bool:
         return all(at == len(row) for at, row in zip(self.position, self.program.actions))
 
     def go_on(self, but: int | None = None) -> list[Action]:
-        """All ranks as far as they come; rank ``but`` stands still. Returns what was computed."""
+        """Advance all ranks except ``but`` until they block or finish, and return the actions that ran."""
         done: list[Action] = []
         ready = [rank for rank in range(self.program.ranks) if rank != but]
         while ready:
@@ -107,7 +114,7 @@ class _Run:
         return done
 
     def step(self, rank: int) -> Input | None:
-        """The rank's next action, whose input is there. Returns what it gives."""
+        """Run the rank's next action, whose input must be available, and return the input that it produces."""
         given = self.program.gives(self.program.actions[rank][self.position[rank]])
         self.position[rank] += 1
         if given is not None:
@@ -166,7 +173,7 @@ def _check_counts(program: Program) -> None:
 
 
 def _most_held(program: Program, receiver: int) -> Counter[Channel]:
-    """All others run as far as they come before the receiver takes each single step."""
+    """Return the peak backlog of each channel into ``receiver``, if all other ranks run as far ahead as they can."""
     run = _Run(program)
     now: Counter[Channel] = Counter()
     most: Counter[Channel] = Counter()

@@ -1,4 +1,4 @@
-"""Which schedule: all that are possible, each cut and simulated, and the one to take, with its reason."""
+"""Ranking of pipeline schedules by partitioning and simulating each one."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import (
     simulate,
 )
 
-#: Steps that differ by less of themselves are equally quick: then the simpler schedule is taken. Predictions are no better than that, and all that they
-#: leave out (a message's work for processors, a backward in two beside another worker) speaks against the less simple.
+#: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
+#: than this, and the costs they omit (CPU time per message, a split backward pass on a busy host) favor simpler
+#: schedules.
 TIE = 0.05
 
 
@@ -31,7 +32,7 @@ class Ranked:
     schedule: Schedule
     partition: Partition
     predicted: Simulation
-    memory_bytes: tuple[float, ...]  # by rank: state and the most activations at once
+    memory_bytes: tuple[float, ...]  # per rank: state plus peak activations
     allowed_bytes: float
 
     @property
@@ -48,12 +49,12 @@ class Ranked:
 
     @property
     def words(self) -> str:
-        """The name, with the stages on each rank where the schedule leaves them open."""
+        """The schedule's name, with the number of stages per rank if the schedule does not fix it."""
         return in_words(self.schedule, self.stages_per_rank)
 
     @property
     def simplicity(self) -> tuple[bool, int, int]:
-        """The less, the simpler: the backward whole, few stages on a rank, then as in SCHEDULES."""
+        """A sort key that prefers an unsplit backward pass, then fewer stages, then the order of ``SCHEDULES``."""
         return self.schedule.splits_backward, self.stages_per_rank, SCHEDULES.index(self.schedule)
 
 
@@ -78,11 +79,19 @@ def rank_schedules(
     sending: Sending = "aside",
     shares: Sequence[Sequence[float]] = (),
 ) -> list[Ranked]:
-    """Those that fit the memory first, of these the quickest. ``schedules``: these only (none: all); each with those of
-    ``stages_per_rank`` that it takes and that the blocks fill. ``memory_bytes``: allowed on each rank. ``shares``: by block, the part of its
-    microbatch that it computes in each time chunk, if there are several. The rest as in ``simulate``.
+    """Partition and simulate each schedule, and sort them by step time, with those that fit in memory first.
 
-    Raises ConfigError if nothing is possible."""
+    Arguments not listed here are passed to ``simulate``.
+
+    Args:
+        schedules: The schedules to consider. If empty, all are considered.
+        stages_per_rank: The stage counts to try, where the schedule and the number of blocks allow them.
+        memory_bytes: The memory limit per rank.
+        shares: For each block, the fraction of its work that falls in each time chunk.
+
+    Raises:
+        ConfigError: If no schedule is possible.
+    """
     chunks = len(shares[0]) if shares else 1
     among = [find(name) for name in schedules] or [s for s in SCHEDULES if chunks == 1 or not s.splits_backward]
     wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
@@ -93,7 +102,7 @@ def rank_schedules(
     possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
     if not possible:
         schedule, v = min(wanted, key=lambda at: at[1])
-        partition(blocks, program(schedule, ranks, 1, v).placement)  # says what to do
+        partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
     cuts = _Cuts(blocks, memory_bytes, sizes, shares)
     found = []
     for schedule, v in possible:
@@ -114,7 +123,10 @@ def rank_schedules(
 
 
 def best(ranked: Sequence[Ranked]) -> Ranked:
-    """What ``auto`` takes: the quickest that fits the memory; of those as quick, the simplest. Raises ConfigError if none fits."""
+    """Return the fastest schedule that fits in memory, preferring the simplest among ties.
+
+    Raise ConfigError if none fits.
+    """
     able = [one for one in ranked if one.fits]
     if not able:
         least = min(ranked, key=lambda one: max(one.memory_bytes))
@@ -127,7 +139,7 @@ def best(ranked: Sequence[Ranked]) -> Ranked:
 
 
 def why(ranked: Sequence[Ranked]) -> str:
-    """One sentence about ``best``: "looped-bfs with 2 stages a rank: step 1.8 s, bubble 9 %; 1f1b 2 s, bubble 16 %, 0.43x the messages"."""
+    """Explain the choice of ``best`` in one line, comparing its step time and bubble with the alternatives."""
     choice = best(ranked)
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
     rest = [one for one in ranked if one is not choice]
@@ -149,7 +161,7 @@ def why(ranked: Sequence[Ranked]) -> str:
 
 
 class _Cuts:
-    """Cuts of the same blocks; each is looked for once."""
+    """A cache of the partitions of one list of blocks."""
 
     def __init__(
         self, blocks: Sequence[Cost], memory_bytes: float, sizes: Sequence[float], shares: Sequence[Sequence[float]]
@@ -161,7 +173,7 @@ class _Cuts:
         self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
 
     def of(self, lists: Program) -> Partition:
-        """The quickest; if that does not fit the memory, the quickest that does; if none, the quickest."""
+        """Return the fastest partition that fits in memory, or the fastest overall if none fits."""
         held = in_flight(lists)
         key = (lists.placement, held)
         if key not in self._known:
@@ -169,7 +181,7 @@ class _Cuts:
         return self._known[key]
 
     def costs(self, cut: Partition) -> list[list[Cost]]:
-        """By time chunk, by stage."""
+        """Return the costs, indexed by time chunk and then by stage."""
         return [by_stage(blocks, cut.stages) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:

@@ -1,4 +1,4 @@
-"""What a block or a stage costs for one microbatch, and what it holds."""
+"""The time and memory costs of blocks and stages."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class Cost:
     input_gradient_s: float
     weight_gradient_s: float
     split_s: float = 0.0
-    output_bytes: float = 0.0  # what goes on to the next block; as much comes back as its gradient
+    output_bytes: float = 0.0  # sent to the next block; its gradient has the same size
     activation_bytes: float = 0.0  # held from F until B or W
-    state_bytes: float = 0.0  # parameters, gradients, optimizer: whatever the microbatch
+    state_bytes: float = 0.0  # parameters, gradients and optimizer state; independent of the micro-batch
 
     def __post_init__(self) -> None:
         for field in fields(self):
@@ -37,7 +37,7 @@ class Cost:
         return self.forward_s + self.input_gradient_s + self.weight_gradient_s
 
     def part(self, share: float) -> Cost:
-        """The cost of the fraction ``share`` of the microbatch; ``state_bytes`` is unchanged."""
+        """Return the cost of the fraction ``share`` of the micro-batch, with ``state_bytes`` unchanged."""
         parts = {field.name: share * getattr(self, field.name) for field in fields(self)}
         return Cost(**{**parts, "state_bytes": self.state_bytes})
 
@@ -47,19 +47,25 @@ class Cost:
 
 
 def total(costs: Iterable[Cost]) -> Cost:
-    """The combined cost of one or more consecutive blocks."""
+    """Return the combined cost of one or more consecutive blocks."""
     return reduce(Cost.__add__, costs)
 
 
 def by_chunk(blocks: Sequence[Cost], shares: Sequence[Sequence[float]]) -> list[list[Cost]]:
-    """``shares``: by block, the part of its microbatch that it computes in each time chunk; none: all in one."""
+    """Return the costs, indexed by time chunk and then by block.
+
+    ``shares`` holds, for each block, the fraction of its work in each chunk. If it is empty, there is one chunk.
+    """
     if not shares:
         return [list(blocks)]
     return [[block.part(share[t]) for block, share in zip(blocks, shares, strict=True)] for t in range(len(shares[0]))]
 
 
 def by_stage(blocks: Sequence[Cost], stages: Sequence[range]) -> list[Cost]:
-    """Nobody waits for a gradient of the first stage's input: its whole backward is that of its weights, and is never in two."""
+    """Return the total cost of each stage.
+
+    The first stage needs no input gradient, so its entire backward pass counts as weight gradient time.
+    """
     first, *rest = [total(blocks[k] for k in stage) for stage in stages]
     whole_s = first.input_gradient_s + first.weight_gradient_s
     return [replace(first, input_gradient_s=0.0, weight_gradient_s=whole_s, split_s=0.0), *rest]

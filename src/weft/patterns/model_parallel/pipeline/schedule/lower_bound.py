@@ -1,4 +1,4 @@
-"""What no number of workers shortens: a recurrent model's time chunk waits for the one before, a layer's for the layer before."""
+"""A lower bound on the step time of a recurrent model, whose time chunks and layers must run in order."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 
 
 def sequential_s(costs: Sequence[Sequence[Cost]], microbatches: int) -> float:
-    """Seconds that a step takes at least, were every block on a worker of its own and all links free. ``costs``: by time chunk, by block, of
-    one microbatch.
+    """Return the minimum step time in seconds, given one worker per block and free communication.
 
-    The longer of: one microbatch's way through the grid of chunks and blocks, forward and back (alike blocks and chunks: chunks + blocks - 1 of
-    them); and all that one block has to compute, from when the first chunk reaches it until the gradient has gone the same way back.
+    ``costs`` holds the costs of one micro-batch, indexed by time chunk and then by block. The bound is the larger of
+    two times. One is a micro-batch's path forward and back through the grid of chunks and blocks, which crosses chunks
+    + blocks - 1 cells each way. The other is a single block's total work, plus the time for the first chunk to reach
+    the block and for its gradient to return.
     """
     last = costs[-1]
 
@@ -28,7 +29,7 @@ def sequential_s(costs: Sequence[Sequence[Cost]], microbatches: int) -> float:
 
 
 def _through(costs: Sequence[Sequence[Cost]], seconds: Callable[[Cost], float]) -> float:
-    """The longest way from the first block's first chunk to the last block's last one."""
+    """Return the longest path from the first chunk of the first block to the last chunk of the last block."""
     ends = [0.0] * len(costs[0])
     for chunk in costs:
         before = 0.0

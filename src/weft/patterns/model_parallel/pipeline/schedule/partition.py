@@ -1,13 +1,17 @@
-"""Where a row of blocks is cut into stages, so that a step of M microbatches on P ranks is short:
+"""Partitioning of blocks into pipeline stages.
 
-    M * pace + (P - 1) * slowest stage        the middle of a step, and the bubble at its ends
+For M micro-batches on P ranks, the objective is the step time
 
-The pace, in seconds for each microbatch, is that of the slowest rank, whose stages add up (one stage on a rank; a V). Round and round
-(looped) all ranks are at their k-th stages together, so that the slowest of each k add up; that is never quicker than the slowest rank.
-Of cuts alike in that: the fewest bytes sent between ranks; then the least memory where it is most (a V: the quickest slowest stage).
+    M * pace + (P - 1) * slowest stage        (steady state + bubble)
 
-All by dynamic programming. One stage on a rank: exact. Several: the quickest pace is exact for each of a few bounds of the slowest stage
-(SLOWEST), and the best of these is taken. Only where memory forbids that and ranks have several stages, it is what moving cuts found.
+The pace is the time per micro-batch. With one stage per rank or a V placement, it is the total time of the slowest
+rank. With a looped placement, all ranks run their k-th stages together, so it is the sum over k of the slowest k-th
+stage. Ties go to the fewest bytes sent between ranks, and then to the lowest peak memory (for a V, to the lowest time
+of the slowest stage).
+
+The search uses dynamic programming and is exact for one stage per rank. With several stages per rank, it finds the best
+pace under each of a few bounds on the slowest stage (``SLOWEST``) and keeps the best result. If that exceeds the memory
+limit, a local search moves the stage boundaries.
 """
 
 from __future__ import annotations
@@ -22,22 +26,22 @@ from weft.errors import ConfigError
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import place
 
-#: Bounds of the slowest stage, as multiples of the least that is possible.
+#: Upper bounds on the slowest stage, as multiples of its minimum possible time.
 SLOWEST = (1.0, 1.1, 1.25, 1.5, 2.0, math.inf)
-SAME = 1 + 1e-9  # sums of the same seconds in another order differ by less
+SAME = 1 + 1e-9  # tolerance for floating-point sums in a different order
 
 
 @dataclass(frozen=True, kw_only=True)
 class Partition:
-    """``stages``: the blocks of each. Seconds are of computing for one microbatch."""
+    """An assignment of blocks to stages. All times are compute times for one micro-batch."""
 
     stages: tuple[range, ...]
     pace_s: float
     slowest_rank_s: float
     slowest_stage_s: float
-    cut_bytes: float  # that one microbatch sends between ranks, forward and back
-    memory_bytes: tuple[float, ...]  # by rank: state, and activations of as many microbatches as were given
-    moved: bool  # for memory, and so not by dynamic programming
+    cut_bytes: float  # sent between ranks per micro-batch, forward and backward
+    memory_bytes: tuple[float, ...]  # per rank: state plus activations of the in-flight micro-batches
+    moved: bool  # whether the local search had to move boundaries to fit in memory
 
 
 def partition(
@@ -48,11 +52,17 @@ def partition(
     memory_bytes: float = math.inf,
     in_flight: Sequence[int] = (),
 ) -> Partition:
-    """``placement``: how many stages, each on a rank of its own; or the rank of each stage, looped or in a V. ``microbatches``: of a
-    step; 0, four for each rank. ``memory_bytes``: what a rank may hold of state and of activations of ``in_flight`` microbatches (by
-    stage; 1 if not given).
+    """Split ``blocks`` into stages that minimize the step time.
 
-    Raises ConfigError if there are fewer blocks than stages, or if no cut that was found fits the memory."""
+    Args:
+        placement: The number of stages, each on its own rank, or the rank of each stage (looped or a V).
+        microbatches: The number of micro-batches per step. 0 means four per rank.
+        memory_bytes: The limit per rank for state and activations.
+        in_flight: The number of micro-batches whose activations each stage holds at once. Defaults to 1.
+
+    Raises:
+        ConfigError: If there are fewer blocks than stages, or no partition was found that fits in memory.
+    """
     ranks = tuple(range(placement)) if isinstance(placement, int) else tuple(placement)
     held = tuple(in_flight) or (1,) * len(ranks)
     num_ranks = len(set(ranks))
@@ -102,13 +112,13 @@ def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
     return f"{blocks} parts (the model's blocks, and what follows the last) cannot fill {ranks * per_rank} stages{each}: {', or '.join(cures)}"
 
 
-Cuts = tuple[int, ...]  # where stages begin, and the number of blocks
-Price = tuple[float, float]  # what adds up, and what counts where it is largest
-Sides = tuple[tuple[int, int], tuple[int, int]]  # of a V: a rank's first stage and its last, each from block, to block
+Cuts = tuple[int, ...]  # the first block of each stage, followed by the number of blocks
+Price = tuple[float, float]  # (term that is summed over stages, term that is maximized over stages)
+Sides = tuple[tuple[int, int], tuple[int, int]]  # the (begin, end) blocks of a rank's two stages in a V
 
 
 class _Table:
-    """Sums over blocks, so that each question about a stage is a subtraction."""
+    """Prefix sums over the blocks, which give the cost of any stage in constant time."""
 
     def __init__(
         self,
@@ -127,7 +137,7 @@ class _Table:
         self._state = [0.0, *accumulate(block.state_bytes for block in blocks)]
         self.outputs = [block.output_bytes for block in blocks]
 
-    # of a stage
+    # Costs of one stage
 
     def seconds(self, begin: int, end: int) -> float:
         return self._seconds[end] - self._seconds[begin]
@@ -137,12 +147,12 @@ class _Table:
         return self._state[end] - self._state[begin] + self.held[stage] * activations
 
     def cut_bytes(self, stage: int, begin: int) -> float:
-        """Between the stage that begins there and the one before."""
+        """Return the bytes exchanged between ``stage``, which starts at block ``begin``, and the previous stage."""
         if stage == 0 or self.ranks[stage] == self.ranks[stage - 1]:
             return 0.0
         return 2 * self.outputs[begin - 1]
 
-    # of all
+    # Costs of a partition
 
     def seconds_by_rank(self, cuts: Cuts) -> list[float]:
         result = [0.0] * self.num_ranks
@@ -172,12 +182,15 @@ class _Table:
         return sum(self.cut_bytes(stage, begin) for stage, begin in enumerate(cuts[:-1]))
 
 
-# A row of stages
+# One stage per rank, and looped placements
 
 
 def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) -> Cuts | None:
-    """The least sum, and of equals the least maximum, over stages of ``price(stage, begin, end)``. None: the stage may not be so, nor
-    any longer one with the same end."""
+    """Return the cuts that minimize the sum of ``price(stage, begin, end)[0]``, or None if none are feasible.
+
+    Ties go to the lowest maximum of the second term. A price of None rules out that stage and every longer one with the
+    same end.
+    """
     best: list[tuple[Price, Cuts] | None] = [((0.0, 0.0), (0,))] + [None] * table.num_blocks  # by end
     for stage in range(len(table.ranks)):
         before, best = best, [None] * (table.num_blocks + 1)
@@ -197,7 +210,10 @@ def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) ->
 
 
 def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cuts:
-    """No stage takes longer than its ``slowest``, none more memory than is allowed; there is such a cut."""
+    """Return the cuts that send the fewest bytes, within each stage's time limit and the ``allowed`` memory.
+
+    Such cuts must exist.
+    """
 
     def price(stage: int, begin: int, end: int) -> Price | None:
         memory = table.memory(stage, begin, end)
@@ -211,7 +227,7 @@ def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cu
 
 
 def _within_memory(table: _Table) -> Cuts:
-    """One stage on each rank. If nothing fits the memory, the least memory."""
+    """Return the fastest cuts for one stage per rank that fit in memory, or else those that use the least."""
 
     def seconds(stage: int, begin: int, end: int) -> Price | None:
         return (0.0, table.seconds(begin, end)) if table.memory(stage, begin, end) <= table.allowed else None
@@ -225,14 +241,14 @@ def _within_memory(table: _Table) -> Cuts:
 
 
 def _bounds(table: _Table) -> list[float]:
-    """The upper bounds to try for the slowest stage's seconds: multiples (SLOWEST) of the best possible."""
+    """Return the upper bounds to try for the slowest stage, in seconds."""
     evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
     assert evenest is not None
     return [table.slowest_stage(evenest) * times * SAME for times in SLOWEST]
 
 
 def _looped(table: _Table) -> Cuts:
-    """Whatever the memory."""
+    """Return the best cuts for a looped placement, ignoring memory."""
     rounds = [_slowest_of_round(table, begin) for begin in range(table.num_blocks)]
     found = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
     slowest = min(found, key=lambda slowest: table.microbatches * sum(slowest) + (table.num_ranks - 1) * max(slowest))
@@ -240,7 +256,10 @@ def _looped(table: _Table) -> Cuts:
 
 
 def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
-    """The slowest stage of each round, for the least sum if none is slower than ``bound``. ``rounds``: by first block and end."""
+    """Return the slowest stage time of each round, minimizing their sum with none above ``bound``.
+
+    ``rounds[begin][end]`` is the best slowest stage time for a round over those blocks.
+    """
     impossible: tuple[float, tuple[float, ...]] = (math.inf, ())
     best = [(0.0, ()), *[impossible] * table.num_blocks]  # by end
     for _ in range(len(table.ranks) // table.num_ranks):
@@ -254,7 +273,10 @@ def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float)
 
 
 def _slowest_of_round(table: _Table, begin: int) -> list[float]:
-    """By end: of the blocks from ``begin`` on, cut into a stage for each rank, the slowest stage at best. inf: too few blocks."""
+    """Return, for each end, the best slowest stage time when the blocks from ``begin`` form one stage per rank.
+
+    The time is infinite where there are too few blocks.
+    """
     best = [math.inf] * (table.num_blocks + 1)
     best[begin] = 0.0
     for stage in range(table.num_ranks):
@@ -268,11 +290,11 @@ def _slowest_of_round(table: _Table, begin: int) -> list[float]:
     return best
 
 
-# A V
+# V placement
 
 
 def _v(table: _Table) -> Cuts:
-    """Whatever the memory."""
+    """Return the best cuts for a V placement, ignoring memory."""
     tried = _looped(table)
 
     def seconds(at: Sides) -> Price:
@@ -291,8 +313,11 @@ def _v(table: _Table) -> Cuts:
 
 
 def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Sides], Price]) -> Cuts:
-    """Each rank takes a stage from the left and one from the right of what is left: the least sum, and of equals the least maximum,
-    over ranks of ``price``. No rank takes longer than ``rank_s``, no stage than ``stage_s``; there is such a cut."""
+    """Return the cuts with the lowest ``price``, where each rank takes one stage from each end of the remaining blocks.
+
+    Prices are compared as in ``_best_cuts``. No rank may exceed ``rank_s`` and no stage ``stage_s``. Such cuts must
+    exist.
+    """
     rank_s, stage_s = rank_s * SAME, stage_s * SAME
     found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
         (0, table.num_blocks): ((0.0, 0.0), (0,), (table.num_blocks,))
@@ -305,7 +330,7 @@ def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Side
                 here = (so_far[0] + added, max(so_far[1], largest))
                 if (a, b) not in found or here < found[a, b][0]:
                     found[a, b] = here, (*left, a), (b, *right)
-    # The innermost rank's stages are neighbours.
+    # The two stages of the innermost rank are adjacent.
     ways = [
         (
             (so_far[0], max(so_far[1], price(((i, m), (m, j)))[1]), max(table.seconds(i, m), table.seconds(m, j))),
@@ -321,7 +346,7 @@ def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Side
 def _both_sides(
     table: _Table, i: int, j: int, ranks_left: int, rank_s: float, stage_s: float
 ) -> Iterator[tuple[int, int]]:
-    """(a, b) such that a rank can take i to a and b to j, and those that are left the rest."""
+    """Yield each ``(a, b)`` for which one rank can take blocks ``i:a`` and ``b:j``, and the others ``a:b``."""
     for a in range(i + 1, j):
         if table.seconds(i, a) > stage_s:
             return
@@ -332,16 +357,16 @@ def _both_sides(
                 yield a, b
 
 
-# Where memory forbids the quickest
+# Local search under a memory limit
 
 
 def _move_cuts(table: _Table, cuts: Cuts) -> Cuts:
-    """Until no move helps, first to fit the memory."""
+    """Move stage boundaries until no move improves the partition. Fitting in memory has the highest priority."""
 
     def rate(cuts: Cuts) -> tuple[float, ...]:
         memory = table.memory_by_rank(cuts)
         excess = sum(max(0.0, nbytes - table.allowed) for nbytes in memory)
-        # Nine digits: sums of the same numbers in another order must be the same.
+        # Round to nine digits, so that sums in a different order compare equal.
         return tuple(float(f"{x:.9g}") for x in (excess, table.step(cuts), table.sent(cuts), max(memory)))
 
     rating = rate(cuts)
@@ -356,7 +381,10 @@ def _move_cuts(table: _Table, cuts: Cuts) -> Cuts:
 
 
 def _moves(cuts: Cuts) -> Iterator[Cuts]:
-    """A block goes from one stage to another, through those between them; or two cuts move, each its own way."""
+    """Yield the neighbors of ``cuts``.
+
+    Either consecutive cuts shift by one block in the same direction, or two cuts shift in opposite directions.
+    """
     inner = range(1, len(cuts) - 1)
     together = [range(a, b + 1) for a in inner for b in inner if a <= b]
     shifts = [dict.fromkeys(at, by) for at in together for by in (-1, 1)]

@@ -1,22 +1,22 @@
-"""Pipeline schedules as programs: what each rank computes, in order, as the papers draw it.
+"""Pipeline schedules, expressed as the ordered list of actions of each rank.
 
-S stages stand on P ranks, v = S / P on each; M microbatches go through all of them forward, then back. A rank runs its list in
-order and waits for inputs; what it has computed for another rank leaves at once. With equal stages and free links, and
-F = I = W = 1/v of a rank's forward, a step of 3M takes longer by
+There are S stages on P ranks, v = S / P per rank, and M micro-batches. Each rank runs its list in order, waits for
+inputs, and sends outputs immediately. Assume equal stages, free communication, and that F, I and W each take 1/v time
+units. A step then takes 3M units plus this bubble:
 
-  gpipe             3 (P-1)        holds M microbatches             Huang et al. 2019
+  gpipe             3 (P-1)        holds M micro-batches            Huang et al. 2019
   1f1b              3 (P-1)        holds at most P                  Narayanan et al. 2021, 2.2.1 (PipeDream-flush)
   interleaved-1f1b  3 (P-1) / v    v times the messages             Narayanan et al. 2021, 2.2.2
-  looped-bfs        3 (P-1) / v    holds M; messages have time      Lamy-Poirier 2022
+  looped-bfs        3 (P-1) / v    holds M; hides latency           Lamy-Poirier 2022
   interleaved-zb    (P-1) / v      W fills the bubble               Qi et al. 2023, ZB-H1 (ZB1P), interleaved
   zbv               (P-1) / 2      V: the last stage is on rank 0   Qi et al. 2024
   dualpipe-v        (P-1) / 2      V; F and B in pairs              DeepSeek-AI 2024, DualPipeV
 
-A test holds the lists against those of torch.distributed.pipelining, action for action.
+A test compares the lists with those of ``torch.distributed.pipelining``, action by action.
 
-A recurrent model's microbatch may go through the stages in T time chunks, a wavefront: a stage takes a chunk with the state that its own chunk
-before has left, forward in rising order and backward, whose gradient of that state comes from the chunk after, in falling order. So what is
-counted in actions are pieces, T to a microbatch.
+A recurrent model can split each micro-batch into T time chunks, which form a wavefront. Each chunk starts from the
+state of the previous one, so chunks run in ascending order forward and in descending order backward. Actions then refer
+to pieces, of which there are T per micro-batch.
 """
 
 from __future__ import annotations
@@ -34,8 +34,11 @@ Placement = Literal["looped", "v"]
 
 
 class Action(NamedTuple):
-    """What ``stage`` computes of a microbatch: F, forward; B, the whole backward; or in its place first I, the gradient of its
-    input, then W, the gradients of its weights. ``microbatch``: with T time chunks, T * microbatch + chunk."""
+    """One unit of work of a stage on a micro-batch.
+
+    ``kind`` is F (forward), B (full backward), I (input gradients only) or W (weight gradients only). With T time
+    chunks, ``microbatch`` holds ``T * microbatch + chunk``.
+    """
 
     stage: int
     kind: Kind
@@ -46,7 +49,7 @@ class Action(NamedTuple):
 
 
 class Input(NamedTuple):
-    """What ``stage`` waits for: before F the output of the stage before it, before B or I the gradient from the stage after it."""
+    """An input that ``stage`` waits for: the previous stage's output for F, or the next stage's gradient for B or I."""
 
     stage: int
     forward: bool
@@ -55,8 +58,13 @@ class Input(NamedTuple):
 
 @dataclass(frozen=True)
 class Program:
-    """``placement``: the rank of each stage. ``actions``: by rank, in the order in which it computes them. ``chunks``: of time, in which each
-    microbatch goes through the stages."""
+    """A schedule expanded into the actions of every rank.
+
+    Attributes:
+        placement: The rank of each stage.
+        actions: The actions of each rank, in execution order.
+        chunks: The number of time chunks per micro-batch.
+    """
 
     schedule: str
     microbatches: int
@@ -66,7 +74,7 @@ class Program:
 
     @property
     def pieces(self) -> int:
-        """What a stage computes forward, one after the other."""
+        """The number of forward actions per stage."""
         return self.microbatches * self.chunks
 
     @property
@@ -82,20 +90,20 @@ class Program:
         return self.stages // self.ranks
 
     def needs(self, action: Action) -> Input | None:
-        """None: nothing from another stage (the first stage's F, the last one's B and I, every W)."""
+        """Return the input that ``action`` needs from another stage, or None."""
         if action.kind == "F":
             return Input(action.stage, True, action.microbatch) if action.stage > 0 else None
         last = action.stage == self.stages - 1
         return None if action.kind == "W" or last else Input(action.stage, False, action.microbatch)
 
     def gives(self, action: Action) -> Input | None:
-        """What another stage waits for, on this rank or another. None: nothing (the last stage's F, the first one's B and I, every W)."""
+        """Return the input that ``action`` produces for another stage, on any rank, or None."""
         if action.kind == "F":
             return Input(action.stage + 1, True, action.microbatch) if action.stage < self.stages - 1 else None
         return None if action.kind == "W" or action.stage == 0 else Input(action.stage - 1, False, action.microbatch)
 
     def sends(self, action: Action) -> tuple[int, int] | None:
-        """The channel (from rank, to rank) that takes what it gives; None if that stays on its rank."""
+        """Return the channel ``(from rank, to rank)`` for the result of ``action``, or None if nothing is sent."""
         given = self.gives(action)
         if given is None or self.placement[given.stage] == self.placement[action.stage]:
             return None
@@ -103,7 +111,7 @@ class Program:
 
 
 def place(placement: Placement, ranks: int, stages_per_rank: int) -> tuple[int, ...]:
-    """The rank of each stage. looped: round the ranks, 0 1 2 0 1 2; v: there and back, 0 1 2 2 1 0."""
+    """Return the rank of each stage, for example 0 1 2 0 1 2 for "looped" and 0 1 2 2 1 0 for "v"."""
     if placement == "v":
         if stages_per_rank != 2:
             raise ConfigError(f"placement v needs 2 stages on each rank, not {stages_per_rank}")
@@ -111,27 +119,30 @@ def place(placement: Placement, ranks: int, stages_per_rank: int) -> tuple[int, 
     return tuple(stage % ranks for stage in range(ranks * stages_per_rank))
 
 
-# The lists. Each function writes one rank's.
+# Each function below generates the actions of one rank.
 
 Order = Callable[[int, int, int, int], Iterator[Action]]  # (rank, ranks, stages per rank, microbatches)
 
 
 def gpipe(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """All forward, then all backward, in the same order as torch does. (The paper's figure goes backward from the last; the time is the same.)"""
+    """Run all forward passes, then all backward passes.
+
+    The backward passes use PyTorch's order. The paper reverses them, which takes the same time.
+    """
     for kind in ("F", "B"):
         for m in range(microbatches):
             yield Action(rank, kind, m)
 
 
 def one_f_one_b(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """A rank runs ahead by as many microbatches as there are ranks after it; then one forward, one backward."""
+    """Warm up with one forward pass per later rank, then alternate forward and backward passes."""
     forwards = [Action(rank, "F", m) for m in range(microbatches)]
     backwards = [Action(rank, "B", m) for m in range(microbatches)]
     return _alternate(forwards, backwards, warm_up=ranks - 1 - rank)
 
 
 def looped_bfs(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Breadth first: each stage takes all microbatches, so that what it sends has long to arrive; then the same backwards."""
+    """Run breadth-first: each stage processes all micro-batches in a row, which gives messages time to arrive."""
     forwards = [Action(stage, "F", m) for stage in _looped(rank, ranks, per_rank) for m in range(microbatches)]
     yield from forwards
     for stage, _, m in reversed(forwards):
@@ -139,7 +150,7 @@ def looped_bfs(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
 
 
 def interleaved_1f1b(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Depth first: a round of microbatches goes through a rank's first stage, then the next; backward the other way round."""
+    """Run depth-first: each round of micro-batches passes through all of a rank's stages before the next round."""
     round_size = _round_size(ranks, microbatches)
     forwards = _by_rounds("F", _looped(rank, ranks, per_rank), microbatches, round_size)
     backwards = _by_rounds("B", _looped(rank, ranks, per_rank)[::-1], microbatches, round_size)
@@ -147,8 +158,11 @@ def interleaved_1f1b(rank: int, ranks: int, per_rank: int, microbatches: int) ->
 
 
 def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """The same with half the head start, for I alone is what the rank before waits for. W follows ``rank`` microbatches behind:
-    the later a rank's first I, the more W are left for its end, where it would otherwise wait."""
+    """Interleave like ``interleaved_1f1b``, but split the backward pass and shorten the warm-up.
+
+    The previous rank waits only for I. W lags ``rank`` micro-batches behind, so later ranks have more W left for the
+    end of the step, when they would otherwise be idle.
+    """
     round_size = _round_size(ranks, microbatches)
     forwards = _by_rounds("F", _looped(rank, ranks, per_rank), microbatches, round_size)
     backwards = _by_rounds("I", _looped(rank, ranks, per_rank)[::-1], microbatches, round_size)
@@ -163,8 +177,10 @@ def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> I
 
 
 def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Down the V and up again: the gradient of the last stage begins on rank 0, whose first stage it reaches last. For at least
-    2 ranks - 1 microbatches."""
+    """Run the zero-bubble V schedule, in which rank 0 holds both the first and the last stage.
+
+    It needs at least ``2 * ranks - 1`` micro-batches.
+    """
     first, last = rank, 2 * ranks - 1 - rank
     row = _Row()
     # warm-up
@@ -177,7 +193,7 @@ def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Act
         row.forward(last)
         row.input_gradient(last)
         row.weight_gradient(last)
-    # stable
+    # steady state
     while row.num_forwards[last] < microbatches:
         if row.num_forwards[first] < microbatches:
             row.forward(first)
@@ -200,8 +216,11 @@ def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Act
 
 
 def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """DualPipe's two directions folded into a V. In the main part each forward of one stage goes with a backward of the other, to
-    hide the messages of the one behind the other. For at least 2 ranks microbatches. Steps as in github.com/deepseek-ai/DualPipe."""
+    """Run DualPipe with its two directions folded into a V.
+
+    In the main phase, each forward pass of one stage is paired with a backward pass of the other, to hide
+    communication. It needs at least ``2 * ranks`` micro-batches. The steps follow github.com/deepseek-ai/DualPipe.
+    """
     first, last = rank, 2 * ranks - 1 - rank
     row = _Row()
     for _ in range(2 * (ranks - 1 - rank)):  # step 1
@@ -213,7 +232,7 @@ def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
         row.input_gradient(last)
         row.weight_gradient()
         row.forward(last)
-    for _ in range(microbatches - 2 * ranks + rank + 1):  # step 4, the main one
+    for _ in range(microbatches - 2 * ranks + rank + 1):  # step 4: main phase
         row.forward(first)
         row.backward(last)
         row.forward(last)
@@ -222,7 +241,7 @@ def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
         row.backward(last)
         row.forward(last)
         row.backward(first)
-    for k in range(2 * (rank + 1)):  # step 6: its second half splits the backward
+    for k in range(2 * (rank + 1)):  # step 6: the second half splits the backward pass
         stage = first if k % 2 else last
         if k <= rank:
             row.backward(stage)
@@ -237,13 +256,13 @@ def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Itera
 
 
 class _Row:
-    """A rank's list, written action by action: each is for the next microbatch of its stage."""
+    """A builder for one rank's actions. Each method appends an action for the stage's next micro-batch."""
 
     def __init__(self) -> None:
         self.actions: list[Action] = []
         self.num_forwards: defaultdict[int, int] = defaultdict(int)  # by stage
         self._num_backwards: defaultdict[int, int] = defaultdict(int)
-        self._waiting: list[Action] = []  # W whose I is done, the oldest first
+        self._waiting: list[Action] = []  # W actions whose I has run, oldest first
 
     def forward(self, stage: int) -> None:
         self.actions.append(Action(stage, "F", self.num_forwards[stage]))
@@ -259,7 +278,7 @@ class _Row:
         self._num_backwards[stage] += 1
 
     def weight_gradient(self, stage: int | None = None) -> None:
-        """The oldest that waits, of ``stage`` or of any; nothing if none does."""
+        """Append the oldest pending W of ``stage`` (of any stage if None), if there is one."""
         for action in self._waiting:
             if stage in (None, action.stage):
                 self._waiting.remove(action)
@@ -268,7 +287,7 @@ class _Row:
 
 
 def _alternate(forwards: Sequence[Action], backwards: Sequence[Action], warm_up: int) -> Iterator[Action]:
-    """Forwards first, then one of each, then what is left of the backwards."""
+    """Yield ``warm_up`` forward passes, then alternate, and finish with the remaining backward passes."""
     warm_up = min(warm_up, len(forwards))
     yield from forwards[:warm_up]
     for forward, backward in zip(forwards[warm_up:], backwards):
@@ -282,8 +301,11 @@ def _looped(rank: int, ranks: int, per_rank: int) -> list[int]:
 
 
 def _round_size(ranks: int, microbatches: int) -> int:
-    """A round has at least as many microbatches as there are ranks, where there are so many: else a rank would wait for the first
-    to come round."""
+    """Return the number of micro-batches per round.
+
+    It is at least ``ranks`` if there are enough micro-batches. Otherwise a rank would wait for the first one to loop
+    back.
+    """
     return microbatches // max(1, microbatches // ranks)
 
 
@@ -296,12 +318,15 @@ def _by_rounds(kind: Kind, stages: Sequence[int], microbatches: int, round_size:
     ]
 
 
-# What there is
+# Registry of schedules
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """What a schedule is and asks for. ``least_stages``, ``most_stages``: on each rank (0: any number)."""
+    """A pipeline schedule and its requirements.
+
+    ``least_stages`` and ``most_stages`` bound the stages per rank. A ``most_stages`` of 0 means no limit.
+    """
 
     name: str
     torch_name: str
@@ -312,11 +337,11 @@ class Schedule:
     most_stages: int
     splits_backward: bool
     order: Order
-    #: (ranks, microbatches) -> the number, as many or more, for which ``order`` is written
+    #: Maps (ranks, microbatches) to the smallest count, at least ``microbatches``, that ``order`` supports.
     whole: Callable[[int, int], int]
 
     def stages_per_rank(self, asked: int = 0) -> int:
-        """``asked`` if it can be so; 0: the fewest."""
+        """Validate and return ``asked`` stages per rank. If it is 0, return the minimum."""
         per_rank = asked or self.least_stages
         if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
@@ -330,7 +355,7 @@ class Schedule:
         return per_rank >= self.least_stages and (not self.most_stages or per_rank <= self.most_stages)
 
     def fills_from(self, ranks: int) -> int:
-        """The fewest microbatches that keep all ranks busy in the middle of a step; with fewer it runs, with a larger bubble."""
+        """Return the fewest micro-batches that keep all ranks busy in the steady state. Fewer enlarge the bubble."""
         return max(ranks, self.whole(ranks, 1))
 
     @cached_property
@@ -345,7 +370,7 @@ def _any(ranks: int, microbatches: int) -> int:
 
 
 def _rounds(ranks: int, microbatches: int) -> int:
-    """The next number that is a multiple of its rounds."""
+    """Round ``microbatches`` up until it divides evenly into rounds."""
     while microbatches % max(1, microbatches // ranks):
         microbatches += 1
     return microbatches
@@ -445,7 +470,7 @@ def names() -> list[str]:
 
 
 def find(name: str) -> Schedule:
-    """By our name or torch's, in any case."""
+    """Return the schedule with this Weft or PyTorch name, ignoring case."""
     for schedule in SCHEDULES:
         if name.lower() in (schedule.name, schedule.torch_name.lower()):
             return schedule
@@ -455,10 +480,10 @@ def find(name: str) -> Schedule:
 def program(
     schedule: str | Schedule, ranks: int, microbatches: int, stages_per_rank: int = 0, chunks: int = 1
 ) -> Program:
-    """``stages_per_rank``: 0, the fewest that the schedule takes. ``chunks``: of time.
+    """Expand a schedule into a ``Program``. A ``stages_per_rank`` of 0 selects the schedule's minimum.
 
-    Any number of microbatches goes: where an order is written for others (rounds; a V that must be filled), it is that for the next
-    such number, without those that are too many. A list that runs still does when a microbatch is left out.
+    Any number of micro-batches works. If the schedule needs more, the actions are generated for the next supported
+    count and the extra ones are dropped, which cannot cause a deadlock.
     """
     spec = schedule if isinstance(schedule, Schedule) else find(schedule)
     if ranks < 1 or microbatches < 1:
@@ -490,7 +515,10 @@ def program(
 
 
 def _in_chunks(action: Action, chunks: int) -> Iterator[Action]:
-    """Each in place of one, so that no list waits for more than before: what another stage needs of a chunk is done no later."""
+    """Expand ``action`` into one action per time chunk.
+
+    This cannot cause a deadlock, because every chunk finishes no later than the original action would have.
+    """
     order = range(chunks) if action.kind == "F" else reversed(range(chunks))
     return (action._replace(microbatch=chunks * action.microbatch + chunk) for chunk in order)
 

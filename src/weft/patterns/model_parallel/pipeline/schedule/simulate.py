@@ -1,8 +1,8 @@
-"""Seconds and memory of a program, before anybody runs it.
+"""Discrete-event simulation of a pipeline program's time and memory.
 
-Each rank computes its list in order, as soon as what an action needs has come (list scheduling). A message of n bytes leaves when it
-is computed and its channel is free, keeps the channel for n / bytes_per_s, and is there latency_s later: one message at a time in each
-direction. Ranks that share fewer cores share them evenly at every moment (processor sharing).
+Each rank runs its actions in order, as soon as their inputs have arrived (list scheduling). A channel carries one
+message at a time. A message of n bytes occupies it for n / bytes_per_s and arrives latency_s later. If there are fewer
+cores than ranks, the busy ranks share them evenly (processor sharing).
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Inp
 
 FREE = LinkSpeed(latency_s=0.0, bytes_per_s=math.inf)
 
-#: By stage, of a microbatch of size 1, which its time chunks share evenly; or the same of each time chunk.
+#: The cost of each stage for a micro-batch of size 1, split evenly over time chunks, or one such list per chunk.
 Costs = Sequence[Cost] | Sequence[Sequence[Cost]]
 
-#: aside: a message travels while its sender computes on. blocks: the sender copies it first, as between processes of one host.
+#: With "aside", sends overlap with computation. With "blocks", the sender first copies the message, as it does between
+#: processes on one host.
 Sending = Literal["aside", "blocks"]
 
 
@@ -44,20 +45,20 @@ class Simulation:
 
     program: Program
     step_s: float
-    busy_s: tuple[float, ...]  # of computing, by the clock
+    busy_s: tuple[float, ...]  # wall-clock time spent computing
     timeline: tuple[tuple[Span, ...], ...]
-    activation_bytes: tuple[float, ...]  # at most at once
+    activation_bytes: tuple[float, ...]  # peak
     messages: int
     bytes_sent: float
 
     @property
     def bubbles(self) -> tuple[float, ...]:
-        """The share of the step in which a rank does not compute."""
+        """The fraction of the step that each rank spends idle."""
         return tuple(1 - busy / self.step_s if self.step_s else 0.0 for busy in self.busy_s)
 
     @property
     def bubble(self) -> float:
-        """1 - busy / (ranks * step)."""
+        """The mean idle fraction over all ranks."""
         return sum(self.bubbles) / len(self.bubbles)
 
 
@@ -71,8 +72,17 @@ def simulate(
     cores: float = math.inf,
     sending: Sending = "aside",
 ) -> Simulation:
-    """``sizes``: by microbatch, if they are not all 1; ``action_s``: what each action takes besides (starting it). ``link``: one speed, or one for each channel. ``cores``: those that the ranks have together, if fewer
-    than ranks; each computes on one at most. Raises ConfigError for a program that does not run."""
+    """Simulate one step of ``program``.
+
+    Args:
+        link: One speed for all channels, or one per channel.
+        sizes: The relative size of each micro-batch. Defaults to 1.
+        action_s: The fixed overhead per action.
+        cores: The number of cores that the ranks share. Each rank uses at most one.
+
+    Raises:
+        ConfigError: If the program deadlocks or an argument is invalid.
+    """
     sizes = sizes or (1.0,) * program.microbatches
     _check(program, costs, link, sizes, cores, action_s, sending)
     run = _Simulator(program, of_chunks(program, costs), link, sizes, action_s, cores, blocks=sending == "blocks")
@@ -90,7 +100,7 @@ def simulate(
 
 
 def of_chunks(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
-    """By time chunk, by stage."""
+    """Return the costs, indexed by time chunk and then by stage."""
     if costs and isinstance(costs[0], Cost):
         stages = cast(Sequence[Cost], costs)
         return by_chunk(stages, [[1 / program.chunks] * program.chunks] * len(stages))
@@ -98,8 +108,10 @@ def of_chunks(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
 
 
 def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()) -> tuple[float, ...]:
-    """By rank, the most bytes of activations at once. The lists alone decide it, not how fast anybody is. What has arrived and is not
-    yet used comes on top (``channels.arrivals``)."""
+    """Return the peak bytes of activations on each rank, which depend only on the order of actions.
+
+    Messages that were received but not yet used are not included (see ``channels.arrivals``).
+    """
     peaks, chunked = [], of_chunks(program, costs)
     for row in program.actions:
         now = most = 0.0
@@ -113,8 +125,11 @@ def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()
 
 
 class _Simulator:
-    """The clock stands at ``now``. ``worked``: the seconds of work that a rank has done which has computed since the start; it runs
-    slower than the clock while ranks share cores, so that each job's end is known in it beforehand."""
+    """The event loop of the simulation.
+
+    ``now`` is the wall-clock time. ``worked`` is the virtual time: the work that a continuously busy rank would have
+    done. It runs slower than ``now`` while ranks share cores, so each job's end is known in advance in virtual time.
+    """
 
     def __init__(
         self,
@@ -135,8 +150,8 @@ class _Simulator:
         self.idle = [True] * program.ranks
         self.there: set[Input] = set()
         self.channel_free_s: defaultdict[Channel, float] = defaultdict(float)
-        self.jobs: list[tuple[float, int, bool]] = []  # (where `worked` stands at its end, rank, copies a message)
-        self.flying: list[tuple[float, int, Input]] = []  # (when it arrives, to rank, what)
+        self.jobs: list[tuple[float, int, bool]] = []  # (virtual end time, rank, whether it copies a message)
+        self.flying: list[tuple[float, int, Input]] = []  # (arrival time, receiving rank, input)
 
     def go(self) -> None:
         for rank in range(self.program.ranks):
@@ -157,7 +172,7 @@ class _Simulator:
                 self.finish(rank, copied)
 
     def begin(self, rank: int) -> None:
-        """The rank's next action, if it does nothing and what it needs is there."""
+        """Start the rank's next action if the rank is idle and the input has arrived."""
         if self.idle[rank] and self.position[rank] < len(self.program.actions[rank]):
             action = self.program.actions[rank][self.position[rank]]
             needed = self.program.needs(action)
@@ -199,7 +214,7 @@ class _Simulator:
         return self.action_s + seconds[action.kind] * self.sizes[m]
 
     def bytes_of(self, action: Action) -> float:
-        """An output, or the gradient of an input, which is as large as the output of the stage before."""
+        """Return the size of the action's output, or for a backward action, of the previous stage's output."""
         source = action.stage if action.kind == "F" else action.stage - 1
         m, chunk = divmod(action.microbatch, self.program.chunks)
         return self.costs[chunk][source].output_bytes * self.sizes[m]
