@@ -331,10 +331,10 @@ DGC = {"compress": "dgc:0.1"}
 @pytest.mark.parametrize(
     ("task", "pattern", "options", "kind", "says"),
     [
-        (By(optim.SGD), "allreduce", DGC, Incompatible, "SGD has none that could be: it is 0"),
+        (By(optim.SGD), "allreduce", DGC, Incompatible, "not possible with the task's SGD: it is 0"),
         (By(optim.SGD, momentum=0.9, nesterov=True), "allreduce", DGC, Incompatible, "its nesterov, dampening or"),
         (By(optim.Adam, weight_decay=0.1), "allreduce", DGC, Incompatible, "its weight_decay goes into the momentum"),
-        (By(optim.RMSprop), "allreduce", DGC, Incompatible, "RMSprop has none that could be: it is none of"),
+        (By(optim.RMSprop), "allreduce", DGC, Incompatible, "not possible with the task's RMSprop: it is none of"),
         (Odd(), "allreduce", DGC, Incompatible, "some gradients are sparse"),
         (Cycled("one cycle", "adamw"), "allreduce", DGC, Incompatible, "OneCycleLR sets it during the run"),
         (Regression(), "allreduce", DGC | {"clip_norm": 1.0}, Incompatible, "clip_norm bounds gradients"),
@@ -344,7 +344,7 @@ DGC = {"compress": "dgc:0.1"}
             "localsgd",
             {"compress": "powersgd:4:0.1"},
             Incompatible,
-            "nothing warms up for averaging rounds",
+            "too few averaging rounds for a warm-up",
         ),
         (Regression(), "localsgd", {"within": {"compress": "int8"}}, Incompatible, "compress=int8"),
         (Regression(), "allreduce", {"compress": "topkk:1"}, UnknownName, "Did you mean 'topk'"),

@@ -334,7 +334,7 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
         (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "do not mix under rule=adpsgd"),
         (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "do not mix under compress=int8"),
         (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "nobody can lie under localsgd"),
-        (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, and there are 5"),
+        (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, but the run has 5"),
     ],
 )
 def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str, Any], cause: str) -> None:

@@ -114,7 +114,7 @@ def test_a_period_longer_than_the_run_is_one_meeting_at_the_end_and_the_plan_say
     truth = train_apart(Odd(), workers=3, every=steps, steps=steps, batch=17, run_seed=3)
     got = train(tmp_path, Odd(), 3, pattern=LocalSGD(every=every), steps=steps, batch=17)
     assert distance(got, truth) <= EQUAL
-    assert "they average only at the end" in (tmp_path / "run" / "plan.json").read_text()
+    assert "workers average only at the end" in (tmp_path / "run" / "plan.json").read_text()
 
 
 @pytest.mark.parametrize("every", rest_full([5, 1, 14]))
@@ -197,7 +197,7 @@ class Constant(Regression):
 
 
 def test_a_rate_that_never_drops_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="never brings the learning rate to half"):
+    with pytest.raises(ConfigError, match="does not halve the learning rate"):
         apart(tmp_path, Constant(), 2, LocalSGD(every=4, start="lr_drop"), batch=24)
 
 
@@ -368,13 +368,13 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"every": "0"}, "every=0 is not possible: give a whole number of 1 or more"),
+        ({"every": "0"}, "every=0 is invalid. Use an integer of 1 or more"),
         ({"every": "never"}, "every='never' of pattern 'localsgd' is not possible: give int|epoch"),
         ({"every": "2.5"}, "every='2.5' of pattern 'localsgd' is not possible: give int|epoch"),
-        ({"every": "2", "start": "14"}, "start=14 is not before the end of the run of 14 steps"),
-        ({"every": "2", "start": "-1"}, "start=-1 is not possible"),
+        ({"every": "2", "start": "14"}, "start=14 is not before the end of the run (14 steps)"),
+        ({"every": "2", "start": "-1"}, "start=-1 is invalid"),
         ({"every": "2", "island": "2"}, "island=2 does not divide the 3 workers"),
-        ({"every": "2", "island": "0"}, "island=0 is not possible"),
+        ({"every": "2", "island": "0"}, "island=0 is invalid"),
         ({"every": "2", "outer": "dilco"}, "Did you mean 'diloco'"),
         ({"every": "2", "outer": {"lr": "0"}}, "outer.lr=0.0 is not possible"),
         ({"every": "2", "outer": {"momentum": "1"}}, "outer.momentum=1.0 is not possible"),

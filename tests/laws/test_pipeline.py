@@ -282,10 +282,10 @@ def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
     ("options", "says"),
     [
         ({"schedule": "fast"}, "unknown schedule 'fast'"),
-        ({"schedule": "1f1b", "stages_per_worker": 2}, "1f1b takes 1 stage on each rank, not 2"),
-        ({"microbatches": -1}, "microbatches=-1 is not possible"),
-        ({"accumulate": 2}, "use -o microbatches=2"),
-        ({"stages": 0}, "stages=0 is not possible"),
+        ({"schedule": "1f1b", "stages_per_worker": 2}, "1f1b needs 1 stage per rank, not 2"),
+        ({"microbatches": -1}, "microbatches=-1 is invalid"),
+        ({"accumulate": 2}, "Use -o microbatches=2"),
+        ({"stages": 0}, "stages=0 is invalid"),
     ],
 )
 def test_options_that_cannot_be(options: dict[str, Any], says: str) -> None:

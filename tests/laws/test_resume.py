@@ -407,7 +407,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
             (LocalSGD(every=2, outer=SLOWMO, compress="int8"), 3),
             (AllReduce(), 3),
             [
-                "the optimizers of the 3 workers are joined: all begin with the mean of their states",
+                "the optimizers of the 3 workers are merged: all resume with the mean of their states",
                 "the momentum of the outer optimizer is dropped",
                 "what int8 held back of parameter deltas is dropped",
             ],
@@ -517,7 +517,7 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
         ({"pattern_options": {"evry": "2"}}, UnknownName, "evry"),
         ({"pattern": AllReduce(), "pattern_options": {"accumulate": 2}}, ConfigError, "set them on the pattern itself"),
         ({"pattern": "localsgd", "pattern_options": {"start": "99"}}, ConfigError, "start=99 is not before the end"),
-        ({"pattern": "sharded"}, Incompatible, "use --cluster local"),
+        ({"pattern": "sharded"}, Incompatible, "Use --cluster local"),
         ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "leave --balance out"),
     ],
 )

@@ -66,7 +66,7 @@ class Taught(Regression):
 
 
 def test_assigning_data_is_refused_where_tensors_are_cut() -> None:
-    with pytest.raises(Incompatible, match=r"assigns to \.data"):
+    with pytest.raises(Incompatible, match=r"assigns to the \.data"):
         prepare(Taught(), weft.Tensor(), workers=2)
 
 

@@ -109,8 +109,8 @@ def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layou
 @pytest.mark.parametrize(
     ("settings", "kind", "says"),
     [
-        ({"pattern": Sharded(replicas=2)}, ConfigError, "replicas=2 does not divide 3 workers: give one of 1, 3."),
-        ({"cluster": "inprocess"}, Incompatible, "needs a process for each worker"),
+        ({"pattern": Sharded(replicas=2)}, ConfigError, "replicas=2 does not divide 3 workers. Use one of 1, 3."),
+        ({"cluster": "inprocess"}, Incompatible, "needs one process per worker"),
     ],
 )
 def test_what_cannot_be_is_refused(tmp_path: Path, settings: dict[str, Any], kind: type[Exception], says: str) -> None:

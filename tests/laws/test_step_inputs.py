@@ -117,7 +117,7 @@ def test_a_step_that_workers_would_make_in_different_ways_is_refused(
 
 @pytest.mark.unit
 def test_a_random_step_is_rejected_for_replicated_shards() -> None:
-    with pytest.raises(WeftError, match="draws random numbers"):
+    with pytest.raises(WeftError, match="samples random numbers"):
         prepare(Task(), Mesh(data=2, sharded=1), workers=2)
 
 

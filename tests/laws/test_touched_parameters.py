@@ -155,11 +155,11 @@ REFUSED = {
     ),
     "sharded": (
         ("clamp", "restore", "assigning step", "flat memory", "teacher by a hook"),
-        "also writes to|uses parameter|writes to parameter|assigns a new tensor to parameter|looks at each parameter as a whole",
+        "also writes to|uses parameter|writes to parameter|assigns a new tensor to parameter|needs full parameters",
     ),
     "pipeline": (
         ("clamp", "frozen", "assigning step", "teacher by a hook", "rate"),
-        "sets 'lr' of the optimizer|also writes to|hooks round its steps|writes to parameter|does not run block|freezes parameter|assigns a new tensor to parameter",
+        "sets 'lr' of the optimizer|also writes to|has step hooks|writes to parameter|does not run block|freezes parameter|assigns a new tensor to parameter",
     ),
 }
 

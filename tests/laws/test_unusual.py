@@ -204,7 +204,7 @@ class Chosen(Stacked):
 def test_workers_that_gather_other_blocks_are_told_and_no_step_is_made(tmp_path: Path, how: str) -> None:
     """Blocks of one size: what each gathers would fit the other's."""
     with pytest.raises(
-        MemberFailed, match="so all must run the same blocks at each step: let a block's forward decide"
+        MemberFailed, match="must run the same blocks in each step. Move random or data-dependent choices"
     ):
         train(tmp_path / "run", Chosen(how), Sharded(), 2, steps=20)
 

@@ -107,8 +107,8 @@ def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> No
     ("task", "pattern", "words"),
     [
         (Smooth(), weft.Sharded(), "takes a gradient itself"),
-        (Hooked(), weft.Tensor(), "has a hook on its gradient"),
-        (Hooked(), weft.Pipeline(), "has a hook on its gradient"),
+        (Hooked(), weft.Tensor(), "has a gradient hook"),
+        (Hooked(), weft.Pipeline(), "has a gradient hook"),
         pytest.param(Compiled(), weft.Sharded(), "torch.compile", marks=pytest.mark.full),
     ],
     ids=["Smooth", "Hooked-tensor", "Hooked-pipeline", "Compiled"],

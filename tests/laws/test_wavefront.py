@@ -99,7 +99,7 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
     assert known.chunks == [3, 3, 3, 2]
     staged = StagedModel(task, model, list(find_blocks(task, model)))
     wave = Wave(staged, range(3), known.through_time, 4)
-    with pytest.raises(TaskError, match="chunks=4 is more than the 3 time steps that Sequences's model is given"):
+    with pytest.raises(TaskError, match="chunks=4 is more than the 3 time steps in the input of Sequences's model"):
         wave.forward(0, None, lambda: task.loss(model, [batch[0][:, :3], batch[1]]))
     staged.undo()
 
@@ -114,17 +114,17 @@ def test_a_shorter_sequence_than_was_looked_at() -> None:
             BothWays,
             4,
             Incompatible,
-            "block 'first' of Sequences's model is bidirectional: .* Use -o chunks=1, or make it of one direction",
+            "block 'first' of Sequences's model is bidirectional, .* Use -o chunks=1, or make the block unidirectional",
         ),
         (MaskedNet, 4, Incompatible, "no block of Sequences's model carries state through time"),
         (
             Plain,
             TIME + 1,
             TaskError,
-            f"chunks={TIME + 1} is more than the {TIME} time steps .* use at most -o chunks={TIME}",
+            f"chunks={TIME + 1} is more than the {TIME} time steps .* Use at most -o chunks={TIME}",
         ),
-        (Reversed, 4, TaskError, "makes something else than of the whole sequence"),
-        (Positions, 4, TaskError, "cannot be run in time chunks from block 'first' to 'second': The size of tensor"),
+        (Reversed, 4, TaskError, "computes a different result in time chunks"),
+        (Positions, 4, TaskError, "cannot run in time chunks from block 'first' to 'second': The size of tensor"),
     ],
 )
 def test_what_cannot_be_is_refused_with_the_cure(
@@ -142,11 +142,11 @@ def test_what_cannot_be_is_refused_with_the_cure(
 @pytest.mark.parametrize(
     ("options", "kind", "says"),
     [
-        ({"chunks": TIME + 1}, TaskError, f"use at most -o chunks={TIME}"),
+        ({"chunks": TIME + 1}, TaskError, f"Use at most -o chunks={TIME}"),
         (
             {"schedule": "zbv"},
             ConfigError,
-            r"schedule=zbv splits the backward, which torch cannot do of this model \(in second: .* use -o schedule=auto, or one of 1f1b",
+            r"schedule=zbv splits the backward pass, which PyTorch cannot do for this model \(in second: .* Use -o schedule=auto, or one of 1f1b",
         ),
     ],
 )
@@ -156,12 +156,13 @@ def test_that_is_before_step_1(tmp_path: Path, options: dict[str, Any], kind: ty
 
 
 def test_options_that_cannot_be() -> None:
-    with pytest.raises(ConfigError, match="chunks=0 is not possible: 1 .* or more"):
+    with pytest.raises(ConfigError, match="chunks=0 is invalid. Use 1 .* or more"):
         Pipeline(chunks=0)
     with pytest.raises(
-        ConfigError, match="schedule zbv splits the backward, .* choose 1f1b, gpipe, interleaved-1f1b or looped-bfs"
+        ConfigError,
+        match="Schedule zbv splits the backward pass, .* Choose 1f1b, gpipe, interleaved-1f1b or looped-bfs",
     ):
         Pipeline(chunks=2, schedule="zbv")
-    with pytest.raises(Incompatible, match="chunks and trial are of a pipeline"):
+    with pytest.raises(Incompatible, match="chunks and trial require a pipeline"):
         Mesh(data=2, chunks=2)
     assert program("1f1b", 2, 1, chunks=3).pieces == 3

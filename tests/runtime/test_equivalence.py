@@ -420,9 +420,9 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
             (
                 {"pattern": LocalSGD(every=2)},
                 Incompatible,
-                "from step 1 on localsgd's workers step by their own gradients",
+                "from step 1 on, localsgd workers step with their own gradients",
             ),
-            ({"pattern": LocalSGD(every=2, start=2)}, Incompatible, "from step 3 on .* check --pattern allreduce"),
+            ({"pattern": LocalSGD(every=2, start=2)}, Incompatible, "from step 3 on, .* Check --pattern allreduce"),
         ],
         keep=7,
     ),

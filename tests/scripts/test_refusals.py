@@ -75,7 +75,7 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
             )
             for pattern in ("allreduce", "sharded")
         ),
-        ({"end": "model[0].bias.data = model[0].bias.data.clamp(0)", "pattern": "sharded"}, "write in place"),
+        ({"end": "model[0].bias.data = model[0].bias.data.clamp(0)", "pattern": "sharded"}, "Write in place"),
         ({"end": "run.is_main and run.save()"}, "rank 0 calls run.save"),
         ({"within": "optimizer.param_groups[0]['lr'] = 1e-7 * (1 + run.rank)"}, "learning rates"),
         ({"within": "model[0].bias.data += torch.randn(2)"}, "models differ"),

@@ -225,11 +225,11 @@ def test_no_worker_ever_holds_the_whole_model(tmp_path: Path) -> None:
     settings = {"workers": 2, "cluster": "local", "pattern": Sharded(), "batch": 4, "steps": 1}
     weft.run(Wide(tmp_path / "a", room_mb=100), run_dir=tmp_path / "run", **settings)
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert any("no worker ever holds the whole" in note for note in plan["notes"])
+    assert any("no worker ever holds all of it" in note for note in plan["notes"])
     with pytest.raises(MemberFailed, match="allocate memory"):
         weft.run(Wide(tmp_path / "b", room_mb=100, looks=True), run_dir=tmp_path / "whole", **settings)
     plan = json.loads((tmp_path / "whole" / "plan.json").read_text())
-    assert any("makes the model whole" in note and "_local_scalar_dense" in note for note in plan["notes"])
+    assert any("builds the full model" in note and "_local_scalar_dense" in note for note in plan["notes"])
 
 
 # -- the prediction

@@ -281,7 +281,7 @@ def test_seconds_are_told_as_if_all_had_run_at_one_pace() -> None:
 
 
 def test_it_is_of_pipelines() -> None:
-    with pytest.raises(Incompatible, match="trial are of a pipeline"):
+    with pytest.raises(Incompatible, match="trial require a pipeline"):
         Mesh(data=2, trial="always")
     with pytest.raises(ConfigError, match="always"):
         weft.run("regression", "pipeline", pattern_options={"trial": "sometimes"}, workers=2, steps=2)

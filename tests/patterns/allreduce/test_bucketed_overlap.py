@@ -196,7 +196,7 @@ def test_it_leaves_as_many_bytes_as_planned_and_some_of_them_early(tmp_path: Pat
     run_dir = tmp_path / "on" / "run"
     plan = json.loads((run_dir / "plan.json").read_text())
     ticks = [e.values for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks" and e.member == 0]
-    assert plan["choices"]["overlap"] == "on (asked for; 5 buckets, the last parameters' first)"
+    assert plan["choices"]["overlap"] == "on (requested; 5 buckets, last layers first)"
     assert (ticks[0]["first"], ticks[0]["last"]) == (1, 1)
     assert ticks[0]["bytes_sent"] == pytest.approx(plan["links"][0]["bytes_per_step"], abs=64), (
         "a chunk may be a line longer"
@@ -227,7 +227,7 @@ def _raise(grad: Tensor) -> None:
 @pytest.mark.multiprocess
 @pytest.mark.parametrize(
     ("make", "words"),
-    [(Reentrant, "rare.* came a second time in one backward"), (Breaks, "broken in mid-backward")],
+    [(Reentrant, "rare.* was accumulated again after it had been sent"), (Breaks, "broken in mid-backward")],
 )
 def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: type[weft.Task], words: str) -> None:
     with pytest.raises(MemberFailed, match=words):
@@ -240,9 +240,14 @@ def test_an_error_in_backward_ends_the_run_with_its_cause(tmp_path: Path, make: 
 @pytest.mark.parametrize(
     ("cluster", "transport", "compress", "words"),
     [
-        ("local", "shm", "none", "overlap=on is not possible: inside a host.* Use --link tcp, or"),
-        ("inprocess", "inproc", "none", "link 'inproc' .* backward. Use --cluster local --link tcp, or"),
-        ("local", "tcp", "int8", "compress=int8 leaves little to hide. Leave it out"),
+        (
+            "local",
+            "shm",
+            "none",
+            "overlap=on is not supported here: it gains nothing within a host.* Use --link tcp, or",
+        ),
+        ("inprocess", "inproc", "none", "link 'inproc' .* backward pass. Use --cluster local --link tcp, or"),
+        ("local", "tcp", "int8", "compress=int8 leaves little communication to hide. Leave it at auto"),
     ],
 )
 def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress: str, words: str) -> None:
@@ -256,9 +261,9 @@ def test_where_it_cannot_be_it_is_refused(cluster: str, transport: str, compress
 @pytest.mark.parametrize(
     ("between_hosts", "size", "why"),
     [
-        (True, 1 << 20, "on (2 buckets, the last parameters' first)"),
+        (True, 1 << 20, "on (2 buckets, last layers first)"),
         (True, 1 << 19, "off (all gradients fit into one bucket)"),
-        (False, 1 << 20, "off (the workers stand on one host, where it gains nothing)"),
+        (False, 1 << 20, "off (all workers run on one host, where it gains nothing)"),
     ],
 )
 def test_auto_is_on_between_hosts(between_hosts: bool, size: int, why: str) -> None:

@@ -446,10 +446,10 @@ class Overlapping(Regression):
         (MaxNorm(), "MaxNorm.loss writes to parameter 0.weight"),
         (Swaps(), "Swaps.evaluate writes to parameter 0.weight"),
         (Hooked(), "SGD has hooks"),
-        (Subclassed(), "MySGD is not known to treat each number by itself, as torch's SGD, Adam, "),
+        (Subclassed(), "MySGD is not known to be elementwise, unlike PyTorch's SGD, Adam, "),
         (Odd(), "some gradients are sparse"),
-        (Scheduled(), "the step of HalvingAtTheEnd is not torch's"),
-        (Overlapping(), "parameter 2.bias is a part of other memory"),
+        (Scheduled(), "HalvingAtTheEnd has a custom step"),
+        (Overlapping(), "parameter 2.bias is a view of a larger tensor"),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, weft.Task) else "",
 )
@@ -458,18 +458,18 @@ def test_where_it_would_be_another_step_each_steps_for_itself(task: weft.Task, w
     facts = preflight(task, AllReduce(), config)
     assert facts.allreduce.why_not_shared_step.startswith(why)
     assert why in AllReduce().resolver.choices(facts, config, "shm")["shared_step"]
-    with pytest.raises(Incompatible, match=f"shared_step=on is not possible: {why}"):
+    with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: {why}"):
         AllReduce(shared_step="on").resolver.choices(facts, config, "shm")
 
 
 @pytest.mark.parametrize(
     ("transport", "cluster", "compress", "end"),
     [
-        ("tcp", "local", "none", "no memory that all see. Use --link shm, or leave it out"),
-        ("inproc", "inprocess", "none", "no memory that all see. Use --cluster local, or leave it out"),
-        ("gloo", "torchrun", "none", "no memory that all see. Leave it out"),
-        ("nccl", "local", "none", "no memory that all see. Leave it out"),
-        ("shm", "local", "int8", "joins the gradients its own way. Leave it out"),
+        ("tcp", "local", "none", "no shared memory. Use --link shm, or leave it at auto"),
+        ("inproc", "inprocess", "none", "no shared memory. Use --cluster local, or leave it at auto"),
+        ("gloo", "torchrun", "none", "no shared memory. Leave it at auto"),
+        ("nccl", "local", "none", "no shared memory. Leave it at auto"),
+        ("shm", "local", "int8", "averages the gradients itself. Leave it at auto"),
     ],
 )
 def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compress: str, end: str) -> None:
@@ -477,7 +477,7 @@ def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compres
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5, cluster=cluster)
     facts = preflight(Regression(), AllReduce(), config)
     assert AllReduce(compress=compress).unshared(facts, 2, transport)
-    with pytest.raises(Incompatible, match=f"shared_step=on is not possible: .*{end}"):
+    with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: .*{end}"):
         AllReduce(compress=compress, shared_step="on").resolver.choices(facts, config, transport)
 
 
@@ -486,7 +486,7 @@ def test_one_worker_is_told_that_it_has_nobody_to_share_with() -> None:
     pattern = AllReduce(shared_step="on")
     facts = preflight(Regression(), pattern, config)
     assert pattern.resolver.choices(facts, config, "none") == {}
-    assert pattern.notes(facts, config) == ["shared_step=on: one worker has nobody to share it with"]
+    assert pattern.notes(facts, config) == ["shared_step=on has no effect with one worker."]
 
 
 @here
@@ -502,7 +502,7 @@ def test_lookups_that_write_equal_one_process() -> None:
 @pytest.mark.parametrize(("method", "way"), [("loss", "in place"), ("evaluate", "moved")])
 def test_who_writes_later_to_what_all_read_is_told(method: str, way: str) -> None:
     task = WritesLate(method, way)
-    told = f"WritesLate.{method} wrote to parameter '0.weight' .*use -o shared_step=off"
+    told = f"WritesLate.{method} wrote to parameter '0.weight' .*Use -o shared_step=off"
     with pytest.raises(TaskError, match=told):
         in_ranks(task, 2, 24, AllReduce())
     task.calls = 0
@@ -510,7 +510,7 @@ def test_who_writes_later_to_what_all_read_is_told(method: str, way: str) -> Non
 
 
 def test_workers_apart_cannot_share() -> None:
-    with pytest.raises(Incompatible, match="leave it out"):
+    with pytest.raises(Incompatible, match="Remove the option"):
         weft.LocalSGD(within=AllReduce(shared_step="on"))
     with pytest.raises(ConfigError, match="shared_step"):
         weft.run(Regression(), pattern="allreduce", pattern_options={"shared_step": "perhaps"}, cluster="inprocess")
@@ -557,7 +557,7 @@ def test_a_worker_killed_within_the_step_is_brought_back(tmp_path: Path) -> None
     }
     weft.run(KilledInTheStep(tmp_path / "mark"), run_dir=tmp_path / "run", **settings)
     assert (tmp_path / "mark").exists()
-    assert "parameters live once for all workers" in (tmp_path / "run" / "plan.json").read_text()
+    assert "parameters are in shared memory" in (tmp_path / "run" / "plan.json").read_text()
     assert [e.kind for e in read_events(RunFolder(tmp_path / "run").events) if e.kind == "restarted"]
     truth = in_ranks(Undisturbed(), 2, 17, AllReduce(shared_step="off"))
     assert_equal(final_parameters(tmp_path / "run"), parameters(truth))

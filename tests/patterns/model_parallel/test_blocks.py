@@ -75,9 +75,9 @@ def test_what_the_task_says_is_taken_in_its_order() -> None:
 @pytest.mark.parametrize(
     ("blocks", "says"),
     [
-        (lambda m: "stages", "returned str: return modules of the model"),
-        (lambda m: [nn.Linear(1, 1)], "a Linear that is no part of the model"),
-        (lambda m: [m.stages, m.stages[0]], "'stages.0' lies in 'stages'"),
+        (lambda m: "stages", "returned str. Return a list of the model's submodules"),
+        (lambda m: [nn.Linear(1, 1)], "a Linear that is not part of the model"),
+        (lambda m: [m.stages, m.stages[0]], "'stages.0', which is nested in 'stages'"),
         (lambda m: [m.stem, m.stem], "a module twice"),
         (lambda m: [m.stages[0][0].inner[1]], "'stages.0.0.inner.1', which has no parameters"),
     ],

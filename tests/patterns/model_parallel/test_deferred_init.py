@@ -109,10 +109,10 @@ def test_tied_parameters_stay_one() -> None:
     ("make", "says"),
     [
         (looks, "_local_scalar_dense"),
-        (from_numpy, "outside torch"),
+        (from_numpy, "outside PyTorch"),
         (orthogonal, "orthogonal_"),
         (lambda: nn.LSTM(256, 256), "weakref"),
-        (shares_memory, "share their memory"),
+        (shares_memory, "share storage"),
     ],
 )
 def test_what_cannot_be_late_is_found_out(make: Callable[[], nn.Module], says: str) -> None:

@@ -63,6 +63,6 @@ def test_groups_that_stand_on_several_hosts_are_found() -> None:
 def test_a_world_that_does_not_fill_it_is_refused() -> None:
     with pytest.raises(
         ConfigError,
-        match="7 workers cannot hold tensor=2 x pipeline|7 workers cannot hold pipeline=2 x tensor=2, which takes 4",
+        match=r"\(pipeline=2 x tensor=2\) needs 4 workers, but the run has 7",
     ):
         Layout(pipeline=2, tensor=2).check(7)

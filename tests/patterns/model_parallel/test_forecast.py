@@ -139,9 +139,9 @@ def test_tensor_across_hosts_is_said_in_the_plan(pattern: SplitPattern) -> None:
     workers = pattern.layout(2 if pattern.name == "tensor" else 4).world
     config = config_of(pattern, workers)
     across = facts_of(tensor=2, between_hosts=True, per_host=1)
-    assert any("tensor=2 goes across hosts (workers 0 and 1" in note for note in pattern.notes(across, config))
+    assert any("tensor=2 spans hosts (workers 0 and 1" in note for note in pattern.notes(across, config))
     inside = facts_of(tensor=2, between_hosts=True, per_host=2)
-    assert not any("across" in note for note in pattern.notes(inside, config))
+    assert not any("spans hosts" in note for note in pattern.notes(inside, config))
 
 
 def test_who_was_not_measured_predicts_nothing() -> None:

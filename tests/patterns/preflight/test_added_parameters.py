@@ -107,7 +107,7 @@ def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regressi
         pytest.param(
             "sharded",
             "local",
-            "step 4 gives ByCallback's optimizer another group of parameters",
+            "Step 4 adds a parameter group to ByCallback's optimizer",
             marks=pytest.mark.multiprocess,
         ),
     ],

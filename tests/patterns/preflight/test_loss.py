@@ -453,13 +453,13 @@ def test_what_cannot_be_trained_so_is_refused_before_training(
 @pytest.mark.parametrize(
     ("pattern", "said"),
     [
-        (weft.Sharded(), "where each worker has only a part of it"),
-        (weft.Pipeline(), "and in a pipeline each stage runs loss several times"),
+        (weft.Sharded(), "when each worker holds only a shard of it"),
+        (weft.Pipeline(), "but each pipeline stage calls loss several times"),
     ],
     ids=["sharded", "pipeline"],
 )
 def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern, said: str) -> None:
-    with pytest.raises((TaskError, Incompatible), match=f"freezes parameter .* in training, {said}"):
+    with pytest.raises((TaskError, Incompatible), match=f"freezes parameter .* training, {said}"):
         prepare(Freezes(), pattern, 2, batch=16)
 
 

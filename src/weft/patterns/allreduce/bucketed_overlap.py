@@ -68,8 +68,8 @@ class BucketBuffers(FlatBuffers):
         if number < self.num_left:
             self.watching = False
             raise TaskError(
-                f"the gradient of {name} came a second time in one backward, after it had been sent (as reentrant checkpointing "
-                "does): use -o overlap=off, or checkpoint with use_reentrant=False."
+                f"The gradient of {name} was accumulated again after it had been sent, which happens with reentrant "
+                "checkpointing. Use -o overlap=off, or checkpoint with use_reentrant=False."
             )
         self.views[name].copy_(p.grad)
         if name in self.arrived:

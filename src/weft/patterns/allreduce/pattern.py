@@ -48,7 +48,7 @@ def refusal(option: str, why: str, config: Config, transport: str, transports: S
     """Return the error for an ``option`` that cannot be turned on. ``transports`` lists those that support it."""
     helps = ALLOWING[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
     return Incompatible(
-        f"{option}=on is not possible: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it out (auto)."
+        f"{option}=on is not supported here: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it at auto."
     )
 
 
@@ -89,39 +89,50 @@ class AllReduce(Pattern):
         auto_codecs=("bf16", "int8", "powersgd:4", "topk:0.01"),
     )
     summary: ClassVar[str] = (
-        "synchronous data parallelism: same result as one process on the global batch; fast links, equal workers"
+        "synchronous data parallelism: same result as a single process on the global batch; for fast links and "
+        "equally fast workers"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on every worker; where those of a host share the step, once in its memory",
-        "who talks to whom": "all workers with all",
-        "when": "each step, after backward, or already during it (overlap)",
+        "where do parameters live": "on every worker; with shared_step, once per host in shared memory",
+        "who talks to whom": "every worker with every other",
+        "when": "every step, after the backward pass or during it (overlap)",
         "what travels": "gradients",
         "how combined": "mean weighted by examples, summed in rank order",
     }
 
-    accumulate: int = field(default=1, metadata={"doc": "micro-batches per step: less memory, same result"})
-    clip_norm: float | None = field(default=None, metadata={"doc": "largest global L2 norm of the averaged gradient"})
+    accumulate: int = field(
+        default=1,
+        metadata={"doc": "Number of micro-batches per step. More use less memory and give the same result."},
+    )
+    clip_norm: float | None = field(default=None, metadata={"doc": "Maximum global L2 norm of the averaged gradient."})
     autocast: Literal["none", "bf16"] = field(
-        default="none", metadata={"doc": "compute in bfloat16 where torch holds it safe"}
+        default="none", metadata={"doc": "Use bfloat16 autocast for the forward pass."}
     )
 
-    compress: str = field(
-        default=NONE, metadata={"doc": "fewer bytes for the gradients: none, auto, " + ", ".join(usages())}
-    )
+    compress: str = field(default=NONE, metadata={"doc": f"Gradient compression: none, auto, {', '.join(usages())}."})
 
     combine: Combine = field(
-        default=Combine(), metadata={"doc": "in place of the mean, where workers may lie; or combine.f= and so on"}
+        default=Combine(),
+        metadata={
+            "doc": (
+                "Robust aggregation rule that replaces the mean, to tolerate Byzantine workers. Configure it with "
+                "combine.f= and so on."
+            )
+        },
     )
     shared_step: Literal["auto", "on", "off"] = field(
         default="auto",
         metadata={
-            "doc": "one optimizer step for the workers of a host: each steps its part of parameters that live in the memory of all"
+            "doc": "Keep the parameters in shared memory, and let each worker on the host update one slice of them."
         },
     )
     overlap: Literal["auto", "on", "off"] = field(
         default="auto",
         metadata={
-            "doc": "gradients leave in buckets while backward goes on: auto where workers stand on several hosts"
+            "doc": (
+                "Send gradients in buckets during the backward pass. With auto, this is on when workers run on "
+                "several hosts."
+            )
         },
     )
 
@@ -129,69 +140,77 @@ class AllReduce(Pattern):
         if self.compress not in (NONE, AUTO):
             parse(self.compress)
         if self.accumulate < 1:
-            raise ConfigError(f"accumulate={self.accumulate} is not possible: 1 (no accumulation) or more.")
+            raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
         check_clip_norm(self.clip_norm)
         if self.combine.robust and self.compress != NONE:
             raise Incompatible(
-                f"compress={self.compress} adds gradients up on their way, and combine={self.combine.rule} looks at each by itself: use one of them."
+                f"compress={self.compress} sums gradients in transit, but combine={self.combine.rule} needs each "
+                "worker's gradient separately. Use only one of them."
             )
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        return (self.worker_role(workers, "holds the whole model, trains on its share of each batch"),)
+        return (self.worker_role(workers, "holds the full model, trains on its local batch"),)
 
     def check(self, facts: Facts, config: Config) -> None:
         check_autocast(self.autocast, config.dtype)
         chosen = self.compress not in (NONE, AUTO)  # for auto, candidates_of picks only codecs that suit the optimizer
         if chosen and facts.optimizer.momentum is None and parse(self.compress).choice.needs_momentum:
             raise Incompatible(
-                f"compress={self.compress} takes the momentum before the choice, and the task's {facts.optimizer.name} has none that could be: "
-                f"{facts.optimizer.why_no_momentum}. Use topk:RATIO, which goes with every optimizer."
+                f"compress={self.compress} needs to take over the optimizer's momentum, which is not possible with "
+                f"the task's {facts.optimizer.name}: {facts.optimizer.why_no_momentum}. Use topk:RATIO, which works "
+                "with every optimizer."
             )
         if self.combine.robust and config.workers < max(3, self.combine.least):
             raise ConfigError(
-                f"combine={self.combine} needs {max(3, self.combine.least)} workers, and there are {config.workers}: use more --workers, or a smaller combine.f."
+                f"combine={self.combine} needs {max(3, self.combine.least)} workers, but the run has "
+                f"{config.workers}. Use more --workers, or a smaller combine.f."
             )
         if (self.combine.robust or config.attackers) and (sparse := [p.name for p in facts.params if p.sparse]):
             raise Incompatible(
-                f"combine={self.combine.rule} compares whole gradients, and that of {sparse[0]!r} is sparse: make it dense (sparse=False)."
+                f"combine={self.combine.rule} compares dense gradients, but the gradient of {sparse[0]!r} is sparse. "
+                "Make it dense (sparse=False)."
             )
         check_accumulate(self.accumulate, config.batch, config.workers)
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        return f"combine={self.combine.rule} is no mean" if self.combine.robust else differs_by(self.compress)
+        return (
+            f"combine={self.combine.rule} does not compute the mean"
+            if self.combine.robust
+            else differs_by(self.compress)
+        )
 
     def unshared(self, facts: Facts, workers: int, transport: str) -> str:
         """Explain why the workers cannot share the optimizer step, or return "" if they share it."""
         if self.shared_step == "off":
-            return "asked for"
+            return "requested"
         if workers == 1:
-            return "there is one worker"
+            return "there is only one worker"
         if transport not in SHARING:
-            return f"link {transport!r} gives workers no memory that all see"
+            return f"link {transport!r} provides no shared memory"
         if self.compress != NONE:
-            return f"compress={self.compress} joins the gradients its own way"
+            return f"compress={self.compress} averages the gradients itself"
         if self.combine.robust:
-            return f"combine={self.combine.rule} looks at each worker's gradient by itself"
+            return f"combine={self.combine.rule} needs each worker's gradient separately"
         return facts.allreduce.why_not_shared_step
 
     def unoverlapped(self, facts: Facts, config: Config, transport: str) -> str:
         """Explain why the all-reduce does not overlap with the backward pass, or return "" if it does."""
         if self.overlap == "off":
-            return "asked for"
+            return "requested"
         if config.workers == 1:
-            return "there is one worker"
+            return "there is only one worker"
         if transport == "shm":
-            return "inside a host it gains nothing: those who compute have no cores to spare"
+            return "it gains nothing within a host, where the workers have no spare cores"
         if transport not in OVERLAPPING:
-            return f"link {transport!r} cannot be used beside backward"
+            return f"link {transport!r} cannot be used during the backward pass"
         if self.compress != NONE:
-            return f"compress={self.compress} leaves little to hide"
+            return f"compress={self.compress} leaves little communication to hide"
         if self.combine.robust:
-            return f"combine={self.combine.rule} needs whole gradients"
+            return f"combine={self.combine.rule} needs complete gradients"
         if self.overlap == "on":
             return ""
         if not facts.between_hosts:
-            return "the workers stand on one host, where it gains nothing"
+            return "all workers run on one host, where it gains nothing"
         return "" if len(self.buckets(facts, config)) > 1 else "all gradients fit into one bucket"
 
     def alone(self) -> AllReduce:
@@ -231,18 +250,18 @@ class AllReduce(Pattern):
         integers = sum(b.nbytes for b in facts.running if not b.dtype.startswith(("float", "bfloat")))
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
-            what += f", of each worker to each, combined by {self.combine}"
+            what += f", all-gathered and combined by {self.combine}"
         elif self.compress == NONE:
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
             beside = running - integers + tail
             nbytes = CompressionPlan(self.compress, facts).bytes_sent(beside, workers, bytes_for, transport, steps)
-            what += f", compressed by {self.compress} but for small tensors"
+            what += f", compressed by {self.compress} except for small tensors"
         if integers:
             nbytes += bytes_for(integers, workers)
         if any(p.sparse for p in facts.params):
-            what += "; beside these the touched rows of sparse parameters, which are not counted here"
+            what += "; plus the touched rows of sparse parameters (not counted)"
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
     def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
@@ -259,7 +278,7 @@ class AllReduce(Pattern):
         nbytes = gradients + bytes_for(beside, workers)
         nbytes += bytes_for(integers, workers) if integers else 0
         nbytes += bytes_for(8, workers) if self.clip_norm is not None else 0
-        what = f"gradients ({dtype}) of its slice, which each worker reads, and the updated slice, which it writes back"
+        what = f"gradients ({dtype}) of the worker's slice (read) and the updated slice (written)"
         what += ", running buffers" if running else ""
         return LinkPlan(
             members=f"{workers} workers with shared parameters", transport=transport, bytes_per_step=nbytes, what=what
@@ -276,32 +295,39 @@ class AllReduce(Pattern):
         result = []
         if facts.running:
             result.append(
-                "running buffers (BatchNorm): each worker normalises by its own share; statistics are averaged over "
-                "workers, weighted by examples, at each step (integer ones: the largest)"
+                "Running buffers (BatchNorm): each worker normalizes over its local batch. The statistics are "
+                "averaged at every step, weighted by examples. Integer buffers take the maximum."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             result.append(
-                f"sparse gradients ({', '.join(sparse)}): only touched rows travel, gathered from all workers"
+                f"Sparse gradients ({', '.join(sparse)}): only the touched rows are sent, with an all-gather."
             )
         if self.compress != NONE:
             result += CompressionPlan(self.compress, facts).notes(config.workers)
         if self.combine.robust and config.workers > 1:
             result.append(
-                f"combine={self.combine.rule}: each worker sends the momentum of its gradients, in place of the optimizer's, since in noise liars are hard to tell"
+                (
+                    f"combine={self.combine.rule}: each worker applies the optimizer's momentum before sending its "
+                    "gradients, because noise makes Byzantine workers hard to detect."
+                )
                 if facts.optimizer.momentum is not None
-                else f"combine={self.combine.rule}: workers send plain gradients, in whose noise liars are hard to tell; momentum would help, and {facts.optimizer.name} has none to take "
-                f"({facts.optimizer.why_no_momentum})"
+                else (
+                    f"combine={self.combine.rule}: workers send raw gradients, whose noise makes Byzantine workers "
+                    f"hard to detect. Momentum would help, but it cannot be taken from {facts.optimizer.name} "
+                    f"({facts.optimizer.why_no_momentum})."
+                )
             )
         if self.combine.robust and (facts.train_examples or 0) % config.batch:
             result.append(
-                f"combine={self.combine.rule}: where the last batch of an epoch has examples for too few workers, the model stays as it is"
+                f"combine={self.combine.rule}: if the last batch of an epoch has examples for too few workers, that "
+                "step uses a zero gradient."
             )
         if self.shared_step == "on" and config.workers == 1:
-            result.append("shared_step=on: one worker has nobody to share it with")
+            result.append("shared_step=on has no effect with one worker.")
         if self.overlap == "on" and config.workers == 1:
-            result.append("overlap=on: one worker sends nothing")
+            result.append("overlap=on has no effect with one worker.")
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s): not exchanged, not optimised")
+            result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
         return result
 
     @property
@@ -359,7 +385,7 @@ class AllReduceRecovery(Recovery[AllReduce]):
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         if pattern.combine.robust and workers > 1:
-            joined = f"the momenta of the {workers} workers are joined: the optimizer goes on with their mean"
+            joined = f"the momentum buffers of the {workers} workers are merged: the optimizer resumes with their mean"
             return [
                 ExtraState(HELD_BACK, f"momentum of {workers}{' clipped' * pattern.resolver.clips_gradients}", joined)
             ]
@@ -399,8 +425,14 @@ class AllReduceResolver(OptionResolver[AllReduce]):
             raise refusal("shared_step", alone, config, transport, SHARING)
         if after and pattern.overlap == "on":
             raise refusal("overlap", after, config, transport, OVERLAPPING)
-        shared = f"on ({'asked for; ' * (pattern.shared_step == 'on')}parameters live once for all workers, each of which steps its part)"
-        overlapped = f"on ({'asked for; ' * (pattern.overlap == 'on')}{len(pattern.buckets(facts, config))} buckets, the last parameters' first)"
+        shared = (
+            f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "
+            "updates one slice)"
+        )
+        overlapped = (
+            f"on ({'requested; ' * (pattern.overlap == 'on')}{len(pattern.buckets(facts, config))} buckets, last "
+            "layers first)"
+        )
         return {
             "shared_step": f"off ({alone})" if alone else shared,
             "overlap": f"off ({after})" if after else overlapped,

@@ -40,24 +40,24 @@ def why_not(model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRSche
     if sparse:
         return "some gradients are sparse"
     if any(p.device.type != "cpu" for p in params.values()):
-        return "parameters are not in main memory"
+        return "the parameters are not on the CPU"
     if len(dtypes := sorted({str(p.dtype).removeprefix("torch.") for p in params.values()})) > 1:
-        return f"parameters are of several types ({', '.join(dtypes)})"
+        return f"the parameters have several dtypes ({', '.join(dtypes)})"
     if part := next((name for name, p in params.items() if not fills_its_memory(p)), ""):
-        return f"parameter {part} is a part of other memory, or not contiguous"
+        return f"parameter {part} is a view of a larger tensor, or not contiguous"
     if len(movable(params)) < len(params):
-        return "two parameters share their memory"
+        return "two parameters share storage"
     held = {id(p) for group in optimizer.param_groups for p in group["params"]}
     if left_out := next((name for name, p in params.items() if id(p) not in held), ""):
-        return f"{type(optimizer).__name__} does not hold parameter {left_out}, and may be given it later"
+        return f"{type(optimizer).__name__} does not include parameter {left_out}, which might be added later"
     if type(optimizer) not in ELEMENTWISE:
         known = ", ".join(kind.__name__ for kind in ELEMENTWISE)
-        return f"{type(optimizer).__name__} is not known to treat each number by itself, as torch's {known} are"
+        return f"{type(optimizer).__name__} is not known to be elementwise, unlike PyTorch's {known}"
     if has_hooks(optimizer):
-        return f"{type(optimizer).__name__} has hooks, which would see a part of the parameters only"
+        return f"{type(optimizer).__name__} has hooks, which would see only a slice of the parameters"
     for each in (schedule, *getattr(schedule, "_schedulers", ())):
         if each is not None and not type(each).step.__module__.startswith("torch."):
-            return f"the step of {type(each).__name__} is not torch's, and may write to parameters"
+            return f"{type(each).__name__} has a custom step(), which might write to parameters"
     return ""
 
 
@@ -86,7 +86,7 @@ class SharedBuffers(FlatBuffers):
         shared = link.views(flat_buffer(link, numel, first.dtype, first.device))
         if not (self.all_grads and shared):
             raise RuntimeError(
-                f"no room for {numel} numbers in memory that all ranks see"
+                f"Cannot allocate {numel} elements in shared memory."
             )  # Pattern.groups should have reserved the space
         self.shared = shared[0]
         self.views = {n: own[s : s + params[n].numel()].view(params[n].shape) for n, s in self.starts.items()}
@@ -198,8 +198,9 @@ class SharedMean(GradientAllReduce):
         for (name, p), version, place in kept:
             if p._version != version or p.data_ptr() != place:
                 raise TaskError(
-                    f"{type(self.replica.task).__name__}.{method} wrote to parameter {name!r} (or gave it other memory) while the other "
-                    "workers of this host read it, who have it in common: use -o shared_step=off, or write to a copy."
+                    f"{type(self.replica.task).__name__}.{method} wrote to parameter {name!r} or replaced its "
+                    "storage. The other workers on this host read the same memory. Use -o shared_step=off, or write "
+                    "to a copy."
                 )
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:

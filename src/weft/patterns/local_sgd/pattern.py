@@ -77,69 +77,87 @@ class LocalSGD(Pattern):
         step_may_write=("model",), step_may_read=("calls", "loss"), saves_attributes=True, auto_codecs=("bf16", "int8")
     )
     summary: ClassVar[str] = (
-        "workers train alone for some steps, then average (local SGD, SlowMo, DiLoCo): slow links, or uneven workers"
+        "workers train independently and average periodically (local SGD, SlowMo, DiLoCo): for slow links or workers "
+        "of uneven speed"
     )
     answers: ClassVar[dict[str, str]] = {
         "where do parameters live": "on every worker",
-        "who talks to whom": "all workers with all; inside an island, its workers at each step",
-        "when": "after some steps of its own (`every`)",
-        "what travels": "how far each worker's parameters moved",
+        "who talks to whom": "every worker with every other; workers in an island also at every step",
+        "when": "after a number of local steps (`every`)",
+        "what travels": "each worker's parameter deltas",
         "how combined": "mean weighted by examples, then a step of the outer optimizer",
     }
     nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {
-        "within": (("allreduce",), "the workers of an island must hold equal replicas after each step")
+        "within": (("allreduce",), "the workers of an island must hold identical replicas after each step")
     }
 
-    every: int | Literal["epoch"] = field(default=20, metadata={"doc": "steps between exchanges"})
-    outer: Outer = field(default=Outer(), metadata={"doc": "what is done with the mean; or outer.lr= and so on"})
+    every: int | Literal["epoch"] = field(default=20, metadata={"doc": "Number of steps between averaging rounds."})
+    outer: Outer = field(
+        default=Outer(),
+        metadata={
+            "doc": "Outer optimizer, applied to the mean parameter delta. Configure it with outer.lr= and so on."
+        },
+    )
     start: int | Literal["lr_drop"] = field(
         default=0,
         metadata={
-            "doc": "until then gradients are averaged at each step (post-local SGD); lr_drop: until the rate is half its highest"
+            "doc": (
+                "All-reduce gradients until this step (post-local SGD). With lr_drop, do so until the learning rate "
+                "falls to half of its peak."
+            )
         },
     )
-    island: int = field(default=1, metadata={"doc": "workers next to each other that train as one"})
+    island: int = field(
+        default=1, metadata={"doc": "Number of adjacent workers that all-reduce their gradients at every step."}
+    )
     compress: str = field(
         default=NONE,
-        metadata={"doc": "fewer bytes for an averaging round: none, auto, " + ", ".join(usages(of_gradients=False))},
+        metadata={"doc": f"Compression of parameter deltas: none, auto, {', '.join(usages(of_gradients=False))}."},
     )
-    within: Pattern = field(default=AllReduce(), metadata={"doc": "how an island trains; within.clip_norm= and so on"})
+    within: Pattern = field(
+        default=AllReduce(),
+        metadata={"doc": "Pattern used within an island. Configure it with within.clip_norm= and so on."},
+    )
 
     def __post_init__(self) -> None:
         if self.compress not in (NONE, AUTO):
             spec = parse(self.compress)
             if spec.choice.needs_momentum:
                 raise Incompatible(
-                    f"{spec.name} corrects the momentum of gradients, and an averaging round exchanges parameters: use topk:RATIO."
+                    f"{spec.name} applies momentum correction to gradients, but an averaging round exchanges "
+                    "parameters. Use topk:RATIO."
                 )
             if spec.asks_for_warmup:
                 raise Incompatible(
-                    f"compress={self.compress}: nothing warms up for averaging rounds, which are few; leave the warm-up out, or write 0."
+                    f"compress={self.compress} is not supported with localsgd, which has too few averaging rounds for "
+                    "a warm-up. Remove the warm-up, or set it to 0."
                 )
         if isinstance(self.within, AllReduce) and self.within.compress != NONE:
             raise Incompatible(
-                f"within.compress={self.within.compress} would compress the quick links inside an island: compress the averaging rounds, "
-                f"compress={self.within.compress}."
+                f"within.compress={self.within.compress} would compress the fast links inside an island. Compress the "
+                f"averaging rounds instead, with compress={self.within.compress}."
             )
         if isinstance(self.within, AllReduce) and self.within.combine.robust:
             raise Incompatible(
-                f"within.combine={self.within.combine.rule} would look for liars inside an island, which trains as one: use --pattern gossip, whose peers bear them."
+                f"within.combine={self.within.combine.rule} is not supported, because an island trains as a single "
+                "replica. Use --pattern gossip to tolerate Byzantine workers."
             )
         if isinstance(self.within, AllReduce) and self.within.shared_step == "on":
             raise Incompatible(
-                "within.shared_step=on: workers who train apart cannot have one memory for their parameters; leave it out."
+                "within.shared_step=on is not supported, because workers that train independently cannot share their "
+                "parameters. Remove the option."
             )
         if isinstance(self.within, AllReduce) and self.within.overlap == "on":
             raise Incompatible(
-                "within.overlap=on would send the gradients of an island during backward, and inside a host that gains nothing: "
-                "leave it out."
+                "within.overlap=on is not supported, because overlap gains nothing for an island within a host. "
+                "Remove the option."
             )
         for name, value, least in (("every", self.every, 1), ("start", self.start, 0), ("island", self.island, 1)):
             if isinstance(value, int) and value < least:
-                raise ConfigError(f"{name}={value} is not possible: give a whole number of {least} or more.")
+                raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "holds the whole model, trains on its share of each batch, averages with the others now and then"
+        does = "holds the full model, trains on its local batch, averages periodically"
         return (self.worker_role(workers, does),)
 
     def begins(self, facts: Facts) -> int:
@@ -150,30 +168,32 @@ class LocalSGD(Pattern):
         if self.begins(facts) >= steps:
             return ""
         return (
-            f"from step {self.begins(facts) + 1} on localsgd's workers step by their own gradients (every={self.every}), "
-            "which is another algorithm than one process's: check --pattern allreduce"
+            f"from step {self.begins(facts) + 1} on, localsgd workers step with their own gradients "
+            f"(every={self.every}), unlike a single process. Check --pattern allreduce instead"
         )
 
     def check(self, facts: Facts, config: Config) -> None:
         self.within.check(facts, config)
         if config.workers % self.island:
             raise ConfigError(
-                f"island={self.island} does not divide the {config.workers} workers: all islands have the same number."
+                f"island={self.island} does not divide the {config.workers} workers. All islands must have the same "
+                "size."
             )
         total = config.total_steps(facts.train_examples)
         if self.every == "epoch" and facts.train_examples is None:
             raise ConfigError(
-                "every=epoch needs a training set of known length, and this stream tells none: give a number."
+                "every=epoch needs a training set of known length, but this stream has no length. Set every to a "
+                "number of steps."
             )
         if self.resolver.needs_lr_drop and facts.optimizer.lr_drop_step is None:
             raise ConfigError(
-                f"start=lr_drop: in the {total} steps of this run the task's schedule never brings the learning rate to half of its "
-                "highest, so the workers would never part. Give a number of steps, start=N."
+                "start=lr_drop would never start local training, because the task's schedule does not halve the "
+                f"learning rate within the {total} steps of this run. Use a number of steps instead: start=N."
             )
         if isinstance(self.start, int) and self.start >= total:
             raise ConfigError(
-                f"start={self.start} is not before the end of the run of {total} steps: it would be plain allreduce. "
-                "Give a smaller start, or --pattern allreduce."
+                f"start={self.start} is not before the end of the run ({total} steps), so local training would never "
+                "start. Use a smaller start, or --pattern allreduce."
             )
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
@@ -205,36 +225,36 @@ class LocalSGD(Pattern):
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
         if begins := self.begins(facts):
-            why = " (then the learning rate is half of its highest, or less)" if self.resolver.needs_lr_drop else ""
-            result.append(f"together, as allreduce, until step {begins}{why}; then apart")
+            why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
+            result.append(f"Workers all-reduce gradients until step {begins}{why}, and then train independently.")
         if facts.running:
-            result.append(
-                "running buffers (BatchNorm): averaged over workers, weighted by examples, in each averaging round"
-            )
+            result.append("Running buffers (BatchNorm) are averaged in each averaging round, weighted by examples.")
         if any(p.sparse for p in facts.params):
-            result.append("sparse parameters travel whole in each averaging round, as the others do")
+            result.append("Sparse parameters are sent in full in each averaging round, like dense ones.")
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s): not exchanged, not optimised")
+            result.append(f"{frozen} frozen parameter(s) are neither exchanged nor optimized.")
         if self.compress != NONE:
             result += CompressionPlan(self.compress, facts, of_gradients=False).notes(config.workers)
         if self.island == config.workers and self.outer == Outer.presets["average"]:
             result.append(
-                "all workers train as one: averaging changes nothing, --pattern allreduce does the same and sends less"
+                "All workers are in one island, so averaging changes nothing. --pattern allreduce gives the same "
+                "result with less traffic."
             )
         period = self.recovery.sync_period(facts, config)
         if self.begins(facts) + period > (total := config.total_steps(facts.train_examples)):
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
-                f"every={self.every}{long} does not end before the {total} steps of this run do: they average only at the end"
+                f"every={self.every}{long} ends after the last of the {total} steps of this run, so workers average "
+                "only at the end."
             )
-        asked = {"evaluations": config.eval_every, "checkpoints": config.save_every or 0}
+        asked = {"Validations": config.eval_every, "Checkpoints": config.save_every or 0}
         for what, steps in asked.items():
             if steps and steps % period:
                 result.append(
-                    f"{what} every {steps} steps fall between the averaging rounds: there the workers average, too, and count anew, so "
-                    "that the result depends on them"
+                    f"{what} every {steps} steps fall between averaging rounds. Each one adds a round and restarts "
+                    "the period, which affects the result."
                 )
-        result.append("Ctrl-C takes effect at the next averaging round (twice: at once)")
+        result.append("Ctrl-C takes effect at the next averaging round. Press it twice to stop immediately.")
         return result
 
     @property
@@ -282,13 +302,13 @@ class LocalSGDCosts(CostModel[LocalSGD]):
                 beside, workers, bytes_for, transport
             )
         dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.params if p.trainable))
-        how = f", compressed by {pattern.compress} but for small tensors" if pattern.compress != NONE else ""
+        how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
         what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
         sent = once * rounds
         if (begins := pattern.begins(facts)) and (
             together := pattern.inner.among(facts, workers, bytes_for, transport)
         ):
-            what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes a step"
+            what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes per step"
             sent += together.bytes_per_step * begins
         return [
             *result,
@@ -334,7 +354,7 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         apart, kept = workers // pattern.island, []
         if apart > 1:
             who = "workers" if pattern.island == 1 else "islands"
-            joined = f"the optimizers of the {apart} {who} are joined: all begin with the mean of their states"
+            joined = f"the optimizers of the {apart} {who} are merged: all resume with the mean of their states"
             kept.append(ExtraState(INNER, f"{apart} of {pattern.island}", joined))
         if pattern.outer.momentum:
             kept.append(ExtraState(OUTER, "by name", "the momentum of the outer optimizer is dropped"))

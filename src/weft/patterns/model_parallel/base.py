@@ -67,13 +67,15 @@ class SplitPattern(Pattern):
     capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, supports_gpus=False)
 
     accumulate: int = field(
-        default=1, kw_only=True, metadata={"doc": "micro-batches per step: less memory, same result"}
+        default=1,
+        kw_only=True,
+        metadata={"doc": "Number of micro-batches per step. More use less memory and give the same result."},
     )
     clip_norm: float | None = field(
-        default=None, kw_only=True, metadata={"doc": "largest global L2 norm of the averaged gradient"}
+        default=None, kw_only=True, metadata={"doc": "Maximum global L2 norm of the averaged gradient."}
     )
     autocast: Literal["none", "bf16"] = field(
-        default="none", kw_only=True, metadata={"doc": "compute in bfloat16 where torch holds it safe"}
+        default="none", kw_only=True, metadata={"doc": "Use bfloat16 autocast for the forward pass."}
     )
 
     def __post_init__(self) -> None:
@@ -82,7 +84,7 @@ class SplitPattern(Pattern):
 
     def _at_least_one(self, option: str, one_is: str) -> None:
         if (value := getattr(self, option)) < 1:
-            raise ConfigError(f"{option}={value} is not possible: 1 ({one_is}) or more.")
+            raise ConfigError(f"{option}={value} is invalid. Use 1 ({one_is}) or more.")
 
     @abstractmethod
     def layout(self, workers: int) -> Layout:
@@ -118,8 +120,8 @@ class SplitPattern(Pattern):
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)
-        holds = "its part of the model" if layout.world > layout.data else "the whole model"
-        return (self.worker_role(workers, f"holds {holds}, trains on its share of each batch"),)
+        holds = "its part of the model" if layout.world > layout.data else "the full model"
+        return (self.worker_role(workers, f"holds {holds}, trains on its local batch"),)
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return groups(self.split(facts, workers))
@@ -225,7 +227,7 @@ class SplitResolver(OptionResolver[SplitPattern]):
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         if (chosen := self.pattern.chosen(facts, config.workers)) is None:
             return {}
-        how = "auto" if self.pattern.pipelined.schedule == AUTO else "asked for"
+        how = "auto" if self.pattern.pipelined.schedule == AUTO else "requested"
         return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
 
     @property
@@ -251,8 +253,8 @@ class SplitPlacement(Placement[SplitPattern]):
             return ""
         asked, pipeline = self.pattern.pipelined, facts.pipeline
         return (
-            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, schedule={asked.schedule}, "
-            f"stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
+            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, "
+            f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 
     def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:

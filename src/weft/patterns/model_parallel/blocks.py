@@ -11,7 +11,7 @@ from weft.errors import TaskError
 from weft.task import Task
 
 EXAMPLE = """    def blocks(self, model):
-        return list(model.layers)  # modules of the model, in the order in which they compute"""
+        return list(model.layers)  # submodules of the model, in execution order"""
 
 
 def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, nn.Module]:
@@ -29,8 +29,8 @@ def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, n
         return with_own_parameters(model, blocks)
     if apart and (shared := shared_parameter(blocks)):
         raise TaskError(
-            f"parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]} of {type(task).__name__}, which would each hold "
-            f"a copy of its own: make one block of them, or leave both out. Write:\n{EXAMPLE}"
+            f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]} of {type(task).__name__}, so "
+            f"each would train a separate copy. Merge them into one block, or omit both. For example:\n{EXAMPLE}"
         )
     return blocks
 
@@ -40,18 +40,25 @@ def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Mo
     if isinstance(given, nn.ModuleList | nn.Sequential):
         given = list(given)
     if not isinstance(given, list | tuple) or not all(isinstance(block, nn.Module) for block in given):
-        raise TaskError(f"{who} returned {type(given).__name__}: return modules of the model. Write:\n{EXAMPLE}")
+        raise TaskError(
+            f"{who} returned {type(given).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
+        )
     for block in given:
         if block not in names:
-            raise TaskError(f"{who} returned a {type(block).__name__} that is no part of the model. Write:\n{EXAMPLE}")
+            raise TaskError(
+                f"{who} returned a {type(block).__name__} that is not part of the model. Return the model's own "
+                f"submodules. For example:\n{EXAMPLE}"
+            )
         if not any(True for _ in block.parameters()):
-            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters: leave it out.")
+            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters. Remove it from the list.")
     for inner in given:
         for outer in given:
             if inner is not outer and names[inner].startswith(f"{names[outer]}."):
-                raise TaskError(f"{who}: {names[inner]!r} lies in {names[outer]!r}: return the one or the other.")
+                raise TaskError(
+                    f"{who} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
+                )
     if len({id(block) for block in given}) < len(given):
-        raise TaskError(f"{who} returned a module twice: return each once.")
+        raise TaskError(f"{who} returned a module twice. Return each module once.")
     return list(given)
 
 

@@ -18,7 +18,10 @@ DATA, PIPELINE, SHARDED, TENSOR = "data", "pipeline", "sharded", "tensor"
 AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first
 #: Metadata of the ``sequence`` option, shared by the patterns that support tensor parallelism.
 SEQUENCE = {
-    "doc": "with tensor: also split activations along the sequence (sequence parallelism): less memory for activations, more exchanges"
+    "doc": (
+        "With tensor parallelism, also split activations along the sequence (sequence parallelism). This uses less "
+        "activation memory and more collectives."
+    )
 }
 
 
@@ -83,9 +86,11 @@ class Layout:
         if workers != self.world == 1:
             axes = ", ".join(f"-o {axis}={workers}" for axis in AXES)
             raise ConfigError(
-                f"nothing says how {workers} workers stand: give degrees that multiply to {workers} ({axes}, or several of them)."
+                f"No mesh layout was specified for the {workers} workers. Set degrees that multiply to {workers} "
+                f"({axes}, or a combination)."
             )
         if workers != self.world:
             raise ConfigError(
-                f"{workers} workers cannot hold {self}, which takes {self.world}: use --workers {self.world}, or other degrees."
+                f"The layout ({self}) needs {self.world} workers, but the run has {workers}. Use --workers "
+                f"{self.world}, or other degrees."
             )

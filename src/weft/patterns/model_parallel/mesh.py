@@ -57,23 +57,32 @@ class Mesh(SplitPattern):
 
     name: ClassVar[str] = "mesh"
     summary: ClassVar[str] = (
-        "data, sharded, tensor and pipeline parallelism combined: same result as one process; for models too large for one of them"
+        "data, sharded, tensor and pipeline parallelism combined: same result as a single process; for models too "
+        "large for any one of them"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "in parts over the axes tensor, sharded and pipeline, as far as these have several workers; on data, copies",
-        "who talks to whom": "those that differ in their place on one axis",
-        "when": "tensor: within blocks; sharded: at each block; data: once a step",
+        "where do parameters live": "split along the tensor, sharded and pipeline axes; replicated along the data axis",
+        "who talks to whom": "workers along the same mesh axis",
+        "when": "tensor: within blocks; sharded: at each block; data: once per step",
         "what travels": "activations (tensor), parameters and gradients (sharded), gradients (data)",
         "how combined": "mean weighted by examples",
     }
 
-    data: int = field(default=1, metadata={"doc": "copies of the model"})
-    tensor: int = field(default=1, metadata={"doc": "workers that hold each tensor together, side by side in a host"})
-    pipeline: int = field(default=1, metadata={"doc": "workers in a row of stages"})
-    sharded: int = field(default=1, metadata={"doc": "workers over which every parameter is spread"})
+    data: int = field(default=1, metadata={"doc": "Number of data-parallel replicas."})
+    tensor: int = field(
+        default=1,
+        metadata={"doc": "Tensor-parallel degree. These workers have adjacent ranks and should share a host."},
+    )
+    pipeline: int = field(default=1, metadata={"doc": "Number of workers in each pipeline."})
+    sharded: int = field(default=1, metadata={"doc": "Number of workers that each parameter is sharded across."})
     reshard: bool = field(
         default=True,
-        metadata={"doc": "with sharded: let a block go between forward and backward: less memory, more travels"},
+        metadata={
+            "doc": (
+                "With sharded, free a block's parameters between forward and backward. This uses less memory and more "
+                "traffic."
+            )
+        },
     )
     sequence: bool = field(default=False, metadata=SEQUENCE)
 
@@ -88,22 +97,23 @@ class Mesh(SplitPattern):
     def __post_init__(self) -> None:
         super().__post_init__()
         for axis in AXES:
-            self._at_least_one(axis, "nothing on this axis")
+            self._at_least_one(axis, "no parallelism on this axis")
         check_codec(self.compress, "data", self.data)
         if self.sequence and self.tensor == 1:
             raise Incompatible(
-                "sequence=true is of tensors that are cut, and tensor=1 cuts none: add -o tensor=2, or leave it out."
+                "sequence=true requires tensor parallelism, but tensor=1. Add -o tensor=2, or remove the option."
             )
         if self.pipeline > 1:
             check_pipelined(self.pipelined, self.accumulate)
         elif self.pipelined._replace(tensor=1) != Pipelined() or self.trial != "auto":
             raise Incompatible(
-                "schedule, microbatches, stages_per_worker, chunks and trial are of a pipeline: add -o pipeline=2, or leave them out."
+                "schedule, microbatches, stages_per_worker, chunks and trial require a pipeline. Add -o pipeline=2, "
+                "or remove these options."
             )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
-                f"pipeline={self.pipeline} with sharded={self.sharded}: a stage's blocks would be gathered anew for each micro-batch. Use data= beside "
-                "pipeline=, or sharded= with tensor=."
+                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because a stage's blocks "
+                "would be gathered again for every micro-batch. Use data= with pipeline=, or sharded= with tensor=."
             )
 
     @property

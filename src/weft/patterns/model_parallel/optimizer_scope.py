@@ -45,8 +45,9 @@ def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
         return
     if any(is_far(part[key], whole[key]) for part in parts if part is not None for key in part):
         raise Incompatible(
-            f"each step of {type(optimizer).__name__} goes by the gradients of all parameters together (their norm, or a learning rate made of them), and in a pipeline "
-            "each worker has only those of its own stages: bound the norm by -o clip_norm=, or use --pattern sharded or allreduce."
+            f"{type(optimizer).__name__} uses the gradients of all parameters together (their norm, or a learning "
+            "rate derived from them), but a pipeline worker has only those of its own stages. Clip with -o "
+            "clip_norm=, or use --pattern sharded or allreduce."
         )
 
 

@@ -49,9 +49,9 @@ def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
             raise
         except Exception as error:  # DTensor can raise any exception type
             raise Incompatible(
-                f"{name or f'the optimizer of {type(task).__name__}'} looks at each parameter as a whole, and here every worker has a part of it. torch says of its "
-                f"step: {one_line(error)}. Take an optimizer that treats each number by itself (SGD, Adam, AdamW, RMSprop, ...), or a layout that "
-                "leaves parameters whole: --pattern pipeline, or allreduce."
+                f"{name or f'The optimizer of {type(task).__name__}'} needs full parameters, but each worker holds "
+                f"only a shard. Its step failed with: {one_line(error)}. Use an elementwise optimizer (SGD, Adam, "
+                "AdamW, RMSprop, ...), or a pattern that does not split parameters: --pattern pipeline, or allreduce."
             ) from error
 
 
@@ -81,16 +81,16 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
     """
     who = type(task).__name__
     if name := hooked_parameter(model):
-        seen = "every worker has a part of it" if in_parts else "the hook would run for each micro-batch"
+        seen = "each worker holds only a shard of it" if in_parts else "the hook would run for each micro-batch"
         raise Incompatible(
-            f"parameter {name!r} of {who}'s model has a hook on its gradient, and here {seen}: clip by -o clip_norm=, scale by a learning rate of its own (a "
-            "parameter group), or use --pattern allreduce."
+            f"Parameter {name!r} of {who}'s model has a gradient hook, but {seen}. Clip with -o clip_norm=, scale "
+            "with a separate learning rate (a parameter group), or use --pattern allreduce."
         )
     optimizer = task.optimizer(trained(model))
     if has_hooks(optimizer):
         raise Incompatible(
-            f"{who}'s {type(optimizer).__name__} has hooks round its steps, which would see one worker's part of the parameters: clip by -o clip_norm=, or use "
-            "--pattern allreduce."
+            f"{who}'s {type(optimizer).__name__} has step hooks, which would see only one worker's part of the "
+            "parameters. Clip with -o clip_norm=, or use --pattern allreduce."
         )
 
 
@@ -109,8 +109,8 @@ def check_frozen(task: Task, model: nn.Module) -> None:
         name = next((n for n, p in model.named_parameters() if not p.requires_grad and p.is_floating_point()), "")
     if name:
         raise Incompatible(
-            f"{type(task).__name__}.optimizer freezes parameter {name!r}, and in a pipeline it is settled before which parameters are trained: freeze it in model(), or use "
-            "--pattern sharded or allreduce."
+            f"{type(task).__name__}.optimizer freezes parameter {name!r}, but a pipeline determines the trainable "
+            "parameters before it creates the optimizer. Freeze it in model(), or use --pattern sharded or allreduce."
         )
 
 
@@ -132,8 +132,9 @@ def check_modes(task: Task, model: nn.Module) -> None:
     if written:
         kind = type(model.get_submodule(written[0].rpartition(".")[0])).__name__
         raise Incompatible(
-            f"eval() and train() of {kind} write to parameter {written[0]!r} of {type(task).__name__}'s model, as those of LoRA layers do that merge their product into a weight, and here "
-            "each worker has a part of it: leave it unmerged (merge_weights=False of loralib), or use --pattern pipeline or allreduce."
+            f"eval() and train() of {kind} write to parameter {written[0]!r} of {type(task).__name__}'s model, but "
+            "each worker holds only a shard of it. LoRA layers do this when they merge their weights. Disable "
+            "merging (merge_weights=False in loralib), or use --pattern pipeline or allreduce."
         )
 
 
@@ -148,8 +149,9 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
     for name, p in model.named_parameters():
         if p.dim() == 0:
             raise Incompatible(
-                f"parameter {name!r} of {who}'s model is a single number without dimensions, which torch's fully_shard does not take: give it "
-                "one (torch.tensor([x]) in place of torch.tensor(x)), or use --pattern allreduce, tensor or pipeline."
+                f"Parameter {name!r} of {who}'s model is a scalar, which fully_shard does not support. Give it one "
+                "dimension (torch.tensor([x]) instead of torch.tensor(x)), or use --pattern allreduce, tensor or "
+                "pipeline."
             )
     blocks = find_blocks(task, model)
     inner = {id(m): name for name, block in reversed(blocks.items()) for m in block.modules()}
@@ -160,8 +162,9 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
             name, home = found.setdefault(id(p), (last, unit))
             if home != unit:
                 raise TaskError(
-                    f"{who}'s model uses one parameter in two parts that are gathered at different times: {name!r} and {last!r}. Make one block of them (the "
-                    "task's blocks(model)), or use --pattern allreduce, tensor or pipeline."
+                    f"{who}'s model shares one parameter between two modules that are gathered at different times: "
+                    f"{name!r} and {last!r}. Put them in one block (see the task's blocks(model)), or use --pattern "
+                    "allreduce, tensor or pipeline."
                 )
     inside: set[str] = set()
     handles = []
@@ -186,8 +189,9 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
             handle.remove()
     if "" not in inside:
         raise Incompatible(
-            f"{who}.loss calls parts of its model, and never model(...) itself ({type(model).__name__}), by which torch's fully_shard knows that a step begins: give the model a "
-            "forward that does it all, and call that; or use --pattern allreduce, tensor or pipeline."
+            f"{who}.loss calls submodules of its model ({type(model).__name__}) but never model(...) itself, which "
+            "fully_shard needs to detect the start of a step. Move the computation into the model's forward and call "
+            "the model, or use --pattern allreduce, tensor or pipeline."
         )
 
 
@@ -228,21 +232,28 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
             p.grad = grad
     if missed:
         raise TaskError(
-            f"backward needs the parameters of block {missed[0]!r} of {who}'s model before a gradient has reached what that block returned, so they would not be "
-            "gathered by then. That happens where a block returns an object of a class of its own, keeps a result aside (an auxiliary loss in an attribute), or returns a "
-            "view (.view, .transpose, a slice, a Linear's result of three dimensions) that is then changed in place, as by ReLU(inplace=True). Return all results, as "
-            "tensors or in tuples, dicts or dataclasses, leave out inplace=True, and write x = x + y in place of x += y; or use -o reshard=false, or --pattern allreduce."
+            f"The backward pass needs the parameters of block {missed[0]!r} of {who}'s model before a gradient "
+            "reaches the block's output, so they would not be gathered yet. This happens if a block returns a custom "
+            "object, stores a result elsewhere (such as an auxiliary loss in an attribute), or returns a view "
+            "(.view, .transpose, a slice, or the 3D output of a Linear) that is then modified in place, for example "
+            "by ReLU(inplace=True). Return all results as tensors or in tuples, dicts or dataclasses, remove "
+            "inplace=True, and write x = x + y instead of x += y. Alternatively, use -o reshard=false, or --pattern "
+            "allreduce."
         )
 
 
 def outside(who: str, name: str, unit: str, func: Any) -> str:
     if func is Tensor.requires_grad_:
-        return f"{who}.loss freezes parameter {name!r} in training, where each worker has only a part of it: freeze it in model(), for the whole run, or use --pattern allreduce."
-    where = f"the forward of block {unit!r}" if unit else "the model's forward"
+        return (
+            f"{who}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "
+            "Freeze it in model() for the whole run, or use --pattern allreduce."
+        )
+    where = f"the forward pass of block {unit!r}" if unit else "the model's forward pass"
     by = getattr(func, "__name__", str(func))
     if by == "__get__":  # a property, such as .data
         by = f".{func.__self__.__name__}"
     return (
-        f"{who} uses parameter {name!r} outside {where} ({by}), where each worker has only a part of it. Use it inside (a penalty "
-        "can be made there and returned), let the optimizer do it (weight_decay for an L2 penalty), or use --pattern allreduce."
+        f"{who} uses parameter {name!r} outside {where} ({by}), where each worker holds only a shard of it. Use it "
+        "inside forward (which can compute and return a penalty), leave it to the optimizer (weight_decay for an L2 "
+        "penalty), or use --pattern allreduce."
     )

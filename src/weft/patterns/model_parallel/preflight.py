@@ -74,8 +74,8 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     if layout.tensor > 1:
         if pattern.spreads and not blocks:
             raise Incompatible(
-                f"sequence=true: {type(task).__name__}'s model has no blocks after which activations become whole again: give the task blocks(model), or "
-                "leave sequence=true out."
+                f"sequence=true needs blocks after which activations are gathered, but {type(task).__name__}'s model "
+                "has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
         by_sequence = BySequence(list(blocks), ends, held_out) if pattern.spreads else None

@@ -42,20 +42,28 @@ class Sharded(SplitPattern):
     name: ClassVar[str] = "sharded"
     capabilities: ClassVar[Capabilities] = replace(SplitPattern.capabilities, step_may_read=("calls",))
     summary: ClassVar[str] = (
-        "fully sharded data parallelism (FSDP): same result as one process; for models whose parameters, gradients and optimizer do not "
-        "fit into one worker"
+        "fully sharded data parallelism (FSDP): same result as a single process; for models whose parameters, "
+        "gradients and optimizer state do not fit on one worker"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "in parts, one on each worker; a block's are gathered as its turn comes",
-        "who talks to whom": "all workers of a copy of the model with all; with replicas, holders of the same part with each other",
-        "when": "inside the step: before each block, forward and backward, and after each block's backward",
+        "where do parameters live": "sharded across the workers; each block is gathered when it runs",
+        "who talks to whom": (
+            "all workers of a replica; with several replicas, also the workers that hold the same shard"
+        ),
+        "when": "within the step: before each block's forward and backward pass, and after its backward pass",
         "what travels": "parameters, gradients",
-        "how combined": "mean weighted by examples, added up where the part lives",
+        "how combined": "mean weighted by examples, summed on the worker that holds the shard",
     }
 
-    replicas: int = field(default=1, metadata={"doc": "copies of the model, each held by workers / replicas (HSDP)"})
+    replicas: int = field(
+        default=1,
+        metadata={"doc": "Number of model replicas, each sharded across workers / replicas workers (HSDP)."},
+    )
     reshard: bool = field(
-        default=True, metadata={"doc": "let a block go between forward and backward: less memory, more travels"}
+        default=True,
+        metadata={
+            "doc": "Free a block's parameters between forward and backward. This uses less memory and more traffic."
+        },
     )
 
     compress: str = field(default=NONE, metadata=COMPRESS)
@@ -69,7 +77,7 @@ class Sharded(SplitPattern):
         if workers % self.replicas:
             fit = [n for n in range(1, workers + 1) if workers % n == 0]
             raise ConfigError(
-                f"replicas={self.replicas} does not divide {workers} workers: give one of {', '.join(map(str, fit))}."
+                f"replicas={self.replicas} does not divide {workers} workers. Use one of {', '.join(map(str, fit))}."
             )
         return Layout(data=self.replicas, sharded=workers // self.replicas)
 

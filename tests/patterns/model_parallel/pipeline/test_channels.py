@@ -28,15 +28,18 @@ TWO = program("1f1b", 2, 2)
 
 def test_what_cannot_run_is_refused() -> None:
     wrong = {
-        ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1"): "stage 1 computes of microbatch 1 F: it needs F and B, or F, I and W",
-        ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1I1"): "of microbatch 1 F, I: it needs",
-        ("0F0 0F1 0B0", "1F0 1B0 1F1 1B1"): "stage 0 computes of microbatch 1 F",
-        ("0F0 0F1 0B0 0B1", "1F0 1B0 1B1 1F1"): "rank 1 would compute 1B1, before 1F1",
-        ("0F0 0F1 0B0 0B1", "1F0 1W0 1I0 1F1 1B1"): "rank 1 would compute 1W0, before 1I0",
-        ("0F0 0F1 0B0 0B1", "1F0 1I0 1B0 1F1 1B1"): "rank 1 would compute 1B0, after the other",
-        ("0F0 0F1 0F0 0B0 0B1", "1F0 1B0 1F1 1B1"): "rank 0 would compute 0F0, for the second time",
-        ("0F0 0F1 0B0 0B1 1F0", "1B0 1F1 1B1"): "rank 0 would compute 1F0, stage 1 stands on rank 1",
-        ("0F0 0F1 0B0 0B1 0F2", "1F0 1B0 1F1 1B1"): "rank 0 would compute 0F2, there are 2 stages and 2 microbatches",
+        ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1"): "stage 1 computes F for micro-batch 1. It needs F and B, or F, I and W",
+        ("0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1I1"): "F, I for micro-batch 1. It needs",
+        ("0F0 0F1 0B0", "1F0 1B0 1F1 1B1"): "stage 0 computes F for micro-batch 1",
+        ("0F0 0F1 0B0 0B1", "1F0 1B0 1B1 1F1"): "rank 1 would compute 1B1 before 1F1",
+        ("0F0 0F1 0B0 0B1", "1F0 1W0 1I0 1F1 1B1"): "rank 1 would compute 1W0 before 1I0",
+        ("0F0 0F1 0B0 0B1", "1F0 1I0 1B0 1F1 1B1"): "rank 1 would compute 1B0 but a backward pass must be either full",
+        ("0F0 0F1 0F0 0B0 0B1", "1F0 1B0 1F1 1B1"): "rank 0 would compute 0F0 for the second time",
+        ("0F0 0F1 0B0 0B1 1F0", "1B0 1F1 1B1"): "rank 0 would compute 1F0 but stage 1 runs on rank 1",
+        (
+            "0F0 0F1 0B0 0B1 0F2",
+            "1F0 1B0 1F1 1B1",
+        ): "rank 0 would compute 0F2 but there are 2 stages and 2 micro-batches",
     }
     for rows, message in wrong.items():
         with pytest.raises(ConfigError, match=message):
@@ -46,7 +49,7 @@ def test_what_cannot_run_is_refused() -> None:
 def test_lists_that_wait_for_one_another_are_refused() -> None:
     with pytest.raises(
         ConfigError,
-        match="never end: rank 0 waits before 0B0 for 1B or I of microbatch 0; rank 1 waits before 1F1 for 0F of microbatch 1",
+        match="deadlocks: rank 0 waits before 0B0 for 1B or I of micro-batch 0; rank 1 waits before 1F1 for 0F of micro-batch 1",
     ):
         validate(with_rows(TWO, "0F0 0B0 0F1 0B1", "1F0 1F1 1B0 1B1"))
 

@@ -42,7 +42,7 @@ def test_all_that_are_possible_are_there_sorted() -> None:
     assert names(rank_schedules(BLOCKS, 4, 16, stages_per_rank=[1])) == {
         "1f1b",
         "gpipe",
-        "interleaved-zb with 1 stage a rank",
+        "interleaved-zb with 1 stage per rank",
     }
 
 
@@ -63,10 +63,10 @@ def test_what_does_not_fit_comes_last_and_is_not_taken() -> None:
     assert all((max(one.memory_bytes) <= 1.2e9) == one.fits for one in ranked)
     assert best(ranked).fits
     assert not next(one for one in ranked if one.words == "gpipe").fits, "6 blocks a rank, 16 microbatches: 2.5 GB"
-    assert re.search(r"; gpipe would take .* s, and 2.52 GB of memory where 1.2 GB are allowed$", why(ranked))
+    assert re.search(r"; gpipe would take .* s but needs 2.52 GB of memory \(limit 1.2 GB\)$", why(ranked))
     with pytest.raises(
         ConfigError,
-        match=r"no schedule fits 700 MB on each rank. 1f1b comes nearest, with 1.08 GB where it is cut for speed: use",
+        match=r"No schedule fits in 700 MB per rank. The closest is 1f1b, which needs 1.08 GB when partitioned for speed. Use",
     ):
         best(rank_schedules(BLOCKS, 4, 16, memory_bytes=7e8, schedules=["1f1b", "gpipe"]))
 
@@ -92,14 +92,14 @@ def test_of_equals_the_simpler_is_taken() -> None:
     assert taken.step_s <= ranked[0].step_s * (1 + TIE)
     assert all(one.simplicity > taken.simplicity for one in ranked if one.step_s < taken.step_s)
     assert any(one.step_s < taken.step_s for one in ranked), "the case is there"
-    assert "is less than 5 % quicker and less simple" in why(ranked)
+    assert "is less than 5 % faster and more complex" in why(ranked)
 
 
 def test_the_sentence() -> None:
     assert why(rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"])) == "1f1b: step 3.42 s, bubble 16 %"
     assert (
         why(rank_schedules(BLOCKS, 4, 16, schedules=["1f1b", "looped-bfs", "zbv"], stages_per_rank=[1, 2]))
-        == "zbv: step 2.97 s, bubble 3 %; looped-bfs with 2 stages a rank 3.15 s, bubble 8.6 %, 1.2x the messages; "
+        == "zbv: step 2.97 s, bubble 3 %; looped-bfs with 2 stages per rank 3.15 s, bubble 8.6 %, 1.2x the messages; "
         "1f1b 3.42 s, bubble 16 %, 0.5x the messages"
     )
     assert why(rank_schedules(BLOCKS, 4, 16, SLOW, schedules=["1f1b", "gpipe"])).startswith("gpipe: step ")
@@ -130,11 +130,13 @@ def test_the_first_stage_waits_for_no_gradient_of_its_input() -> None:
 
 
 def test_refusals() -> None:
-    with pytest.raises(ConfigError, match="3 parts .* cannot fill 4 stages: at most 3 ranks"):
+    with pytest.raises(ConfigError, match="3 parts .* cannot fill 4 stages. Use at most 3 ranks"):
         rank_schedules(BLOCKS[:3], 4, 16)
-    with pytest.raises(ConfigError, match=r"7 parts .* cannot fill 8 stages \(2 on each of 4 ranks\): at most 3 ranks"):
+    with pytest.raises(
+        ConfigError, match=r"7 parts .* cannot fill 8 stages \(2 on each of 4 ranks\). Use at most 3 ranks"
+    ):
         rank_schedules(BLOCKS[:7], 4, 16, schedules=["zbv"])
-    with pytest.raises(ConfigError, match="zbv takes 2 stages on each rank, and 3 is asked for"):
+    with pytest.raises(ConfigError, match="zbv needs 2 stages per rank, but 3 was requested"):
         rank_schedules(BLOCKS, 4, 16, schedules=["zbv"], stages_per_rank=[3])
     with pytest.raises(ConfigError, match="unknown schedule 'pipedream'"):
         rank_schedules(BLOCKS, 4, 16, schedules=["pipedream"])

@@ -95,7 +95,7 @@ def test_one_stage_on_a_rank_within_memory_is_as_quick_as_any_that_fits(
     if not fit:
         least = min(max(w["memory"]) for w in ways)
         with pytest.raises(
-            ConfigError, match=f"need {least:g} B of memory on the fullest rank, however they are cut, and"
+            ConfigError, match=f"need {least:g} B of memory on the fullest rank with the best partition, but"
         ):
             partition(blocks, stages, memory_bytes=allowed)
         return
@@ -138,7 +138,7 @@ def test_several_stages_on_a_rank_within_memory(
     ranks = place(*shape)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= allowed]
     if not fit:
-        with pytest.raises(ConfigError, match="as far as was tried"):
+        with pytest.raises(ConfigError, match="with the best partition found"):
             partition(blocks, ranks, memory_bytes=allowed)
         return
     try:
@@ -180,21 +180,21 @@ def test_narrow_places_are_cut_first() -> None:
 def test_refusals() -> None:
     with pytest.raises(
         ConfigError,
-        match=r"3 parts .* cannot fill 4 stages: at most 3 ranks, or let the task give more, smaller blocks",
+        match=r"3 parts .* cannot fill 4 stages. Use at most 3 ranks, or more and smaller blocks",
     ):
         partition(even(3), 4)
     with pytest.raises(
         ConfigError,
-        match=r"7 parts .* cannot fill 12 stages \(3 on each of 4 ranks\): at most 2 ranks, or at most 1 on each rank, or let",
+        match=r"7 parts .* cannot fill 12 stages \(3 on each of 4 ranks\). Use at most 2 ranks, or at most 1 stage\(s\) per rank, or more",
     ):
         partition(even(7), place("looped", 4, 3))
-    with pytest.raises(ConfigError, match="every block costs 0 seconds"):
+    with pytest.raises(ConfigError, match="Every block costs 0 seconds"):
         partition([Cost(forward_s=0, input_gradient_s=0, weight_gradient_s=0)] * 4, 2)
     with pytest.raises(ConfigError, match="neither looped .* nor a V"):
         partition(even(8), [0, 0, 1, 1])
     with pytest.raises(ConfigError, match="neither looped"):
         partition(even(8), 0)
-    with pytest.raises(ConfigError, match="in_flight has 1 numbers for 2 stages"):
+    with pytest.raises(ConfigError, match="in_flight has 1 values for 2 stages"):
         partition(even(8), 2, in_flight=[3])
 
 

@@ -257,7 +257,7 @@ def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
 
 def test_where_nothing_fits_it_is_what_comes_nearest_and_says_so() -> None:
     chosen = choose(facts_of(microbatches=8, memory_left=MB), Pipelined(), 2)
-    assert "nearest to 262 kB of memory a worker" in chosen.why
+    assert "closest to the limit of 262 kB per worker" in chosen.why
     known = Known(facts_of(microbatches=8), Pipelined())
     ranked = rank_schedules(known.costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=4.0)
     assert max(chosen.activation_bytes) + NUM_BLOCKS / 2 * 40 * MB == min(max(one.memory_bytes) for one in ranked)

@@ -108,14 +108,14 @@ def test_from_how_many_microbatches_on_it_is_full() -> None:
 
 def test_refusals() -> None:
     with pytest.raises(
-        ConfigError, match="zbv takes 2 stages on each rank, not 3: ask for that, or choose interl.* or interleaved-zb"
+        ConfigError, match="zbv needs 2 stages per rank, not 3. Use that number, or choose interl.* or interleaved-zb"
     ):
         program("zbv", 2, 4, 3)
-    with pytest.raises(ConfigError, match="1f1b takes 1 stage on each rank, not 2"):
+    with pytest.raises(ConfigError, match="1f1b needs 1 stage per rank, not 2"):
         program("1f1b", 2, 4, 2)
-    with pytest.raises(ConfigError, match="looped-bfs takes 2 or more stages on each rank, not 1"):
+    with pytest.raises(ConfigError, match="looped-bfs needs 2 or more stages per rank, not 1"):
         program("looped-bfs", 2, 4, 1)
-    with pytest.raises(ConfigError, match="needs a rank and a microbatch, not 2 and 0"):
+    with pytest.raises(ConfigError, match="needs at least one rank and one micro-batch, not 2 and 0"):
         program("gpipe", 2, 0)
-    with pytest.raises(ConfigError, match="placement v needs 2 stages"):
+    with pytest.raises(ConfigError, match="Placement v needs 2 stages"):
         place("v", 2, 3)

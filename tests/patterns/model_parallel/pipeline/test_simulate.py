@@ -244,21 +244,21 @@ def test_refusals() -> None:
     lists, costs = program("gpipe", 2, 2), [even_costs(1)] * 2
     with pytest.raises(ConfigError, match="1 costs for 2 stages"):
         simulate(lists, costs[:1])
-    with pytest.raises(ConfigError, match="give 2 positive numbers, one for each microbatch"):
+    with pytest.raises(ConfigError, match="Use 2 positive numbers, one per micro-batch"):
         simulate(lists, costs, sizes=[1.0])
     with pytest.raises(ConfigError, match="cores=0"):
         simulate(lists, costs, cores=0)
     with pytest.raises(ConfigError, match="action_s=-1"):
         simulate(lists, costs, action_s=-1)
-    with pytest.raises(ConfigError, match="no speed is given from rank 1 to 0, which gpipe uses"):
+    with pytest.raises(ConfigError, match="No link speed was given from rank 1 to 0, but gpipe uses"):
         simulate(lists, costs, {(0, 1): FREE})
-    with pytest.raises(ConfigError, match="is no speed of a link"):
+    with pytest.raises(ConfigError, match="is invalid. A link needs"):
         simulate(lists, costs, LinkSpeed(0.0, 0.0))
     with pytest.raises(ConfigError, match="sending='asid'"):
         simulate(lists, costs, sending="asid")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="forward_s=nan is no cost"):
+    with pytest.raises(ConfigError, match="forward_s=nan is invalid"):
         Cost(forward_s=math.nan, input_gradient_s=0, weight_gradient_s=0)
-    with pytest.raises(ConfigError, match="computes of microbatch 1 nothing"):
+    with pytest.raises(ConfigError, match="computes nothing for micro-batch 1"):
         simulate(
             replace(lists, actions=tuple(tuple(a for a in row if a.microbatch == 0) for row in lists.actions)), costs
         )

@@ -45,7 +45,10 @@ def test_all_run_and_go_through_time_and_back(schedule, ranks: int, microbatches
 def test_a_chunk_before_its_state_is_no_program() -> None:
     lists = program("1f1b", 2, 1, chunks=2)
     row = lists.actions[0]
-    for at, says in ((0, "0F1, before 0F0, whose state"), (2, "0B0, before 0B1, from which the gradient")):
+    for at, says in (
+        (0, "0F1 before 0F0, which produces the initial state"),
+        (2, "0B0 before 0B1, which produces the gradient"),
+    ):
         turned = [*row[:at], row[at + 1], row[at], *row[at + 2 :]]
         with pytest.raises(ConfigError, match=says):
             validate(replace(lists, actions=(tuple(turned), lists.actions[1])))
@@ -98,5 +101,5 @@ def test_the_choice_knows_of_chunks() -> None:
     found = rank_schedules([ONE] * 4, 2, 1, shares=[[0.25] * 4] * 4)
     assert found[0].step_s < 0.7 * whole[0].step_s
     assert not any(one.schedule.splits_backward for one in found)
-    with pytest.raises(ConfigError, match="costs of 2 time chunks for 3"):
+    with pytest.raises(ConfigError, match="costs for 2 time chunks instead of 3"):
         simulate(program("1f1b", 2, 1, chunks=3), [[ONE] * 2] * 2)

@@ -14,36 +14,42 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
     check_autocast(autocast, config.dtype)
     if config.cluster == "inprocess" and config.workers > 1:
         raise Incompatible(
-            f"{pattern} needs a process for each worker (torch keeps process groups in globals): use --cluster local."
+            f"{pattern} needs one process per worker, because PyTorch's process groups are global. Use --cluster local."
         )
     if facts.device != "cpu":
         raise Incompatible(
-            f"{pattern} runs on CPUs so far, and the device is a GPU: use --device cpu, or --pattern allreduce."
+            f"{pattern} supports only CPUs, but the device is a GPU. Use --device cpu, or --pattern allreduce."
         )
     if sparse := [p.name for p in facts.params if p.sparse]:
         raise Incompatible(
-            f"{pattern} cannot take the sparse gradients of {', '.join(sparse)}: make them dense (sparse=False), or use --pattern allreduce."
+            f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "
+            "or use --pattern allreduce."
         )
     if not split.gathers_twice and layout.sharded == 1 < config.workers:
         raise Incompatible(
-            f"reshard=false is of parameters that are spread over workers, and {layout} spreads none: leave it out, or add workers on that axis."
+            f"reshard=false applies to sharded parameters, but {layout} shards none. Remove the option, or add "
+            "workers on the sharded axis."
         )
     if facts.side_effects.writes_parameter and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.side_effects.writes_parameter}, of which a worker has a part here, or one copy of several: let the optimizer do it (a step of your own). {OTHER_WRITES}"
+            f"{facts.side_effects.writes_parameter}, but here each worker holds only a shard or one of several copies "
+            f"of it. Do the write in a custom optimizer step. {OTHER_WRITES}"
         )
     if facts.side_effects.sets_optimizer_option and layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.side_effects.sets_optimizer_option}, and in a pipeline each stage runs loss several times in a step: {SET_BY_STEPS}"
+            f"{facts.side_effects.sets_optimizer_option}, but each pipeline stage calls loss several times per step: "
+            f"{SET_BY_STEPS}"
         )
     if facts.side_effects.freezes_parameter and layout.pipeline > 1:
         raise Incompatible(
-            f"{facts.side_effects.freezes_parameter}, and in a pipeline each stage runs loss several times in a step: freeze it in model(), for the whole run, or use --pattern allreduce."
+            f"{facts.side_effects.freezes_parameter}, but each pipeline stage calls loss several times per step. "
+            "Freeze it in model() for the whole run, or use --pattern allreduce."
         )
     if facts.optimizer.is_random and layout.sharded < config.workers:
         raise Incompatible(
-            f"each step of {facts.optimizer.name} draws random numbers, and {layout} has several workers step copies of one parameter: use --pattern sharded, or --pattern allreduce."
+            f"{facts.optimizer.name} samples random numbers in each step, so the copies of a parameter that {layout} "
+            "keeps on several workers would diverge. Use --pattern sharded, or --pattern allreduce."
         )
     if reassigns := facts.side_effects.moves_parameter or facts.side_effects.reassigns_parameter:
-        raise Incompatible(f"{reassigns}, and {pattern} keeps it where it is: {WRITE_IN_PLACE}")
+        raise Incompatible(f"{reassigns}, but {pattern} keeps using the original storage: {WRITE_IN_PLACE}")
     check_accumulate(split.accumulate, config.batch, layout.shares)

@@ -28,7 +28,7 @@ def notes(split: ModelSplit) -> list[str]:
 def why_made_whole(split: ModelSplit) -> str:
     """Explain why each worker must build the full model first, or return "" if it does not have to."""
     return (
-        "stages are told apart once all of it is there"
+        "pipeline stages are separated after initialization"
         if split.layout.pipeline > 1
         else split.facts.sharding.why_not_deferred
     )
@@ -38,24 +38,27 @@ def _stages(split: ModelSplit) -> Iterator[str]:
     chosen, pipeline = split.chosen, split.facts.pipeline
     if chosen is None:
         if split.pipelined._replace(tensor=1) != NOTHING_ASKED:
-            yield "one worker runs no pipeline: schedule, microbatches, stages_per_worker and chunks have no effect"
+            yield "One worker runs no pipeline, so schedule, microbatches, stages_per_worker and chunks have no effect."
         return
     assert pipeline is not None
     for stage, items in enumerate(chosen.stages):
         first, last = pipeline.items[items.start].name, pipeline.items[items.stop - 1].name
         between = first if first == last else f"{first} to {last}"
-        yield f"stage {stage}, on worker {chosen.program.placement[stage]} of the pipeline: {between}"
+        yield f"Stage {stage} runs on pipeline worker {chosen.program.placement[stage]}: {between}."
     num = pipeline.microbatches
     flow = "micro-batches of {} examples flow" if num > 1 else "micro-batch of {} examples flows"
-    yield f"{num} {flow.format(pipeline.examples)} through the stages" + _time_chunks(pipeline.chunks)
+    yield f"{num} {flow.format(pipeline.examples)} through the stages{_time_chunks(pipeline.chunks)}."
     if limit_s := at_least_s(pipeline):
         alone_s = compute_s(split.facts, 1)
         text = (
-            f"each time step waits for the one before: with chunks={len(pipeline.chunks) or 1} a step computes for at least "
-            f"{format_time(limit_s)}, however many workers"
+            f"Time steps are sequential, so with chunks={len(pipeline.chunks) or 1} a step computes for at least "
+            f"{format_time(limit_s)} on any number of workers."
         )
         if alone_s > 0:
-            text += f": at most {alone_s / limit_s:.2g}x as quick as one worker with as many examples, which computes for {format_time(alone_s)}"
+            text += (
+                f" The speedup is at most {alone_s / limit_s:.2g}x over one worker, which computes for "
+                f"{format_time(alone_s)} on the same examples."
+            )
         yield text
 
 
@@ -63,7 +66,7 @@ def _time_chunks(steps: Sequence[int]) -> str:
     if not steps:
         return ""
     each = str(steps[0]) if steps[0] == steps[-1] else f"{steps[0]} or {steps[-1]}"
-    return f", each in {len(steps)} time chunks of {each} steps, a wavefront"
+    return f", each in {len(steps)} time chunks of {each} steps (a wavefront)"
 
 
 def _cut_tensors(split: ModelSplit) -> Iterator[str]:
@@ -73,8 +76,8 @@ def _cut_tensors(split: ModelSplit) -> Iterator[str]:
     if across := layout.crossing(TENSOR, facts.together):
         workers = " and ".join(str(rank) for rank in across[0])
         yield (
-            f"tensor={layout.tensor} goes across hosts (workers {workers} stand on several): each block waits for the network; take a degree "
-            "that divides the workers of every host"
+            f"tensor={layout.tensor} spans hosts (workers {workers}), so every block waits for the network. Use a "
+            "degree that divides the number of workers on each host."
         )
 
 
@@ -84,18 +87,21 @@ def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
     names = list(split.facts.sharding.block_bytes)
     if names:
         shown = ", ".join(names[:3]) + (f", ... {names[-1]}" if len(names) > 3 else "")
-        yield f"gathered block by block: {len(names)} blocks ({shown}); parameters outside them are gathered once a step"
+        yield (
+            f"Parameters are gathered block by block: {len(names)} blocks ({shown}). Parameters outside them are "
+            "gathered once per step."
+        )
     else:
-        yield "the model has no blocks: it is gathered as a whole at each step. Give the task blocks(model)"
+        yield "The model has no blocks, so it is gathered in full at every step. Define blocks(model) on the task."
 
 
 def _initialisation(split: ModelSplit) -> Iterator[str]:
     if split.layout.world == split.layout.data:
         return
     if why := why_made_whole(split):
-        yield f"each worker makes the model whole before it keeps its part: {why}"
+        yield f"Each worker builds the full model before it keeps its part: {why}."
     else:
-        yield "the model is made block by block: no worker ever holds the whole"
+        yield "The model is initialized block by block, so no worker ever holds all of it."
 
 
 def _compression(split: ModelSplit) -> Iterator[str]:
@@ -104,15 +110,24 @@ def _compression(split: ModelSplit) -> Iterator[str]:
     yield from compression(split, split.facts.params).notes(split.layout.data)
     large = {p.name for p in split.facts.params if is_compressed(split.held_part(p).shape)}
     if several := sorted(large & split.held_by_several):
-        yield f"compress={split.codec} leaves whole what several workers hold alike: {summed_up(several)}"
+        yield (
+            f"compress={split.codec} does not apply to parameters that are duplicated within a replica: "
+            f"{summed_up(several)}."
+        )
 
 
 def _running_buffers(split: ModelSplit) -> Iterator[str]:
     layout = split.layout
     if not split.facts.running or layout.shares == layout.pipeline == 1:
         return
-    piece = "micro-batch by itself" if layout.pipeline > 1 else "worker's share by itself"
-    text = f"running buffers (BatchNorm): each {piece} is normalised, so this is not the model that one process trains"
+    piece = "micro-batch" if layout.pipeline > 1 else "local batch"
+    text = (
+        f"Running buffers (BatchNorm): each {piece} is normalized separately, so the result differs from that of a "
+        "single process."
+    )
     if layout.shares > 1:
-        text += "; statistics are averaged over shares, weighted by examples, at each step (integer ones: the largest)"
+        text += (
+            " The statistics are averaged over local batches at every step, weighted by examples. Integer buffers "
+            "take the maximum."
+        )
     yield text

@@ -19,7 +19,7 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit, traina
 from weft.patterns.training.compression_plan import CompressionPlan
 
 COMPRESS: dict[str, Any] = {
-    "doc": "fewer bytes for the gradients that copies exchange: none, " + ", ".join(usages(of_gradients=False))
+    "doc": f"Compression of the gradients that replicas exchange: none, {', '.join(usages(of_gradients=False))}."
 }
 
 
@@ -29,24 +29,26 @@ def check_codec(compress: str, copies: str, number: int) -> None:
         return
     if compress == AUTO:
         raise Incompatible(
-            "compress=auto asks what pays on the link of all workers, and here copies of each part exchange on links of their own: choose a "
-            f"codec ({', '.join(usages(of_gradients=False))}), or leave it out."
+            "compress=auto is not supported here. It evaluates the link among all workers, but replicas exchange "
+            f"each shard over a separate link. Choose a codec ({', '.join(usages(of_gradients=False))}), or remove "
+            "the option."
         )
     if parse(compress).choice.needs_momentum:
         raise Incompatible(
-            f"compress={compress} takes the momentum over from the optimizer, and here each worker's optimizer keeps that of its part: use "
-            "topk:RATIO, which leaves it there."
+            f"compress={compress} needs to take over the optimizer's momentum, but here each worker's optimizer keeps "
+            "the momentum of its own shard. Use topk:RATIO, which leaves the momentum in the optimizer."
         )
     if number == 1:
         raise Incompatible(
-            f"compress={compress} is for what copies of the model exchange, and there is one: use {copies}=2 or more, or compress=none."
+            f"compress={compress} applies to traffic between replicas of the model, but there is only one. Use "
+            f"{copies}=2 or more, or compress=none."
         )
 
 
 def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPlan:
     """Return the compression plan for one worker's shards of ``params``."""
     parts = [split.held_part(p) for p in trainable(params) if p.name not in split.held_by_several]
-    stays = "each worker's keeps that of its part"
+    stays = "each worker's optimizer keeps the momentum of its own shard"
     optimizer = msgspec.structs.replace(split.facts.optimizer, momentum=None, why_no_momentum=stays)
     facts = msgspec.structs.replace(split.facts, params=parts, optimizer=optimizer)
     return CompressionPlan(split.codec, facts)

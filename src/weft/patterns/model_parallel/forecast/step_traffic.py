@@ -95,17 +95,17 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
     plans = [plan(WORLD, f"{config.workers} workers", told, sent[WORLD].nbytes)]
     if layout.tensor > 1:
         assert facts.tensor is not None
-        members = f"{layout.tensor} workers that hold each tensor together"
-        what = f"activations, forward and backward, in {facts.tensor.exchanges} exchanges"
+        members = f"{layout.tensor} tensor-parallel workers"
+        what = f"activations, forward and backward, in {facts.tensor.exchanges} collectives"
         plans.append(plan(TENSOR, members, what, sent[TENSOR].nbytes))
     if layout.sharded > 1:
         when = "before forward and again before backward" if split.gathers_twice else "once"
-        members = f"{layout.sharded} workers that hold a model together"
+        members = f"{layout.sharded} workers that shard one replica"
         plans.append(plan(SHARDED, members, f"parameters ({dtypes}), gathered {when}; gradients", sent[SHARDED].nbytes))
     plans += _between_stages(split, transport_aside(transport, config.link))
     if layout.data > 1:
         members = f"{layout.data} workers that hold the same part"
-        compressed = f", compressed by {split.codec} but for small tensors" if split.codec != NONE else ""
+        compressed = f", compressed by {split.codec} except for small tensors" if split.codec != NONE else ""
         steps = config.total_steps(facts.train_examples)
         for params in split.by_stage_worker:
             nbytes = _gradients(split, params, bytes_for, transport, steps).nbytes
@@ -122,7 +122,7 @@ def _between_stages(split: ModelSplit, transport: str) -> list[LinkPlan]:
             members=f"pipeline worker {k} of {split.layout.pipeline}",
             transport=transport,
             bytes_per_step=nbytes,
-            what="activations to the next stage, gradients to the one before",
+            what="activations to the next stage, gradients to the previous one",
             group=PIPELINE,
         )
         for k, nbytes in enumerate(sent_bytes(split.chosen, split.facts.pipeline))

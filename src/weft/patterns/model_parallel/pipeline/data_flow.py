@@ -94,21 +94,22 @@ class WatchDataFlow(TorchFunctionMode):
         who, born = f"{type(self.staged.task).__name__}'s model", self._born.get(memory, now)
         if memory in self._passed:
             raise TaskError(
-                f"after block {names[self._passed[memory]]!r}, {who} changes in place what that block returned ({how}): a pipeline may send it to another "
-                f"worker there, and needs it as it was. {OUT_OF_PLACE}"
+                f"{who} modifies the output of block {names[self._passed[memory]]!r} in place ({how}). A pipeline may "
+                f"send that output to another worker and needs it unchanged. {OUT_OF_PLACE}"
             )
         if born == BEFORE:
             raise TaskError(
-                f"{who} changes its batch in place ({how}), and each stage of a pipeline takes the batch up anew. {OUT_OF_PLACE}"
+                f"{who} modifies its batch in place ({how}), but every pipeline stage reads the batch again. "
+                f"{OUT_OF_PLACE}"
             )
         if born is not None and born < now:
             raise TaskError(
-                f"after block {names[now - 1]!r}, {who} changes in place what it made before that block ended ({how}): another worker's stage would not "
-                f"see the change. {OUT_OF_PLACE}"
+                f"After block {names[now - 1]!r}, {who} modifies a tensor in place that was created before that block "
+                f"ended ({how}). A stage on another worker would not see the change. {OUT_OF_PLACE}"
             )
 
 
-OUT_OF_PLACE = "Make a new tensor: x = x + y in place of x += y, ReLU() in place of ReLU(inplace=True)."
+OUT_OF_PLACE = "Create a new tensor: use x = x + y instead of x += y, and ReLU() instead of ReLU(inplace=True)."
 
 
 BEFORE = -1  # precedes every item
@@ -176,8 +177,9 @@ def follow_data(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
                 watched.run(lambda: task.loss(model, held_out), held_out)
         if differ := [k for k, (a, b) in enumerate(zip(made, made_then, strict=True)) if a != b]:
             raise Incompatible(
-                f"block {staged.names[differ[0]]!r} of {type(task).__name__}'s model returns one thing in training and another in evaluation (so many tensors, or one by "
-                "itself): a pipeline passes on the same at all times. Return the same in both."
+                f"Block {staged.names[differ[0]]!r} of {type(task).__name__}'s model returns a different structure in "
+                "training than in validation. A pipeline always sends the same number of tensors. Return the same "
+                "structure in both modes."
             )
         uses = {n: sorted(at) or [home(staged, n)] for n, at in watched.flow.found.items()}
         check_written(staged, written, uses)
@@ -201,7 +203,8 @@ class WatchedRun:
             returned = self.staged.run(code, 0, len(self.staged.blocks) + 1, None)
         if len(self._kinds) < len(self.staged.blocks):
             raise Incompatible(
-                f"{self._who} does not run block {self.staged.names[len(self._kinds)]!r} in each loss and evaluate: leave it out of the task's blocks(model)."
+                f"{self._who} does not run block {self.staged.names[len(self._kinds)]!r} in every call of loss and "
+                "evaluate. Remove it from the task's blocks(model)."
             )
         return list(self._kinds), returned
 
@@ -210,8 +213,9 @@ class WatchedRun:
         self._kinds.append(made_of(made))
         if self._kinds[-1] is None:
             raise Incompatible(
-                f"block {self.staged.names[k]!r} of {self._who}'s model returns a {kind_of(made)}: a pipeline passes on a tensor, or a plain tuple of tensors. "
-                "Return that (a tuple may hold a None), or choose other blocks by the task's blocks(model)."
+                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {kind_of(made)}, but a pipeline can "
+                "send only a tensor or a plain tuple of tensors. Return one of these (a tuple may contain None), or "
+                "choose other blocks in the task's blocks(model)."
             )
         self.flow.passes(k, made)
         return made
@@ -222,9 +226,10 @@ def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[
     for name in written:
         if len(uses[name]) > 1:
             raise TaskError(
-                f"{type(staged.task).__name__}'s model writes to buffer {name!r} in a training step, and uses it before and after the end of block "
-                f"{staged.names[uses[name][0]]!r}: a pipeline may cut there, and each side would have its own. Give each block a buffer of its own, or make "
-                "one block of those that share it (the task's blocks(model))."
+                f"{type(staged.task).__name__}'s model writes to buffer {name!r} in a training step, and uses it both "
+                f"before and after the end of block {staged.names[uses[name][0]]!r}. A pipeline that splits there "
+                "would keep two separate copies. Give each block its own buffer, or merge the blocks that share it "
+                "in the task's blocks(model)."
             )
 
 

@@ -166,7 +166,7 @@ class PipelineWork:
 
     def close(self) -> None:
         error = sys.exc_info()[1]  # forward a communication error, so that peers learn which rank failed
-        left = PeerLost(f"rank {self.rank} ended within a step", (self.rank,))
+        left = PeerLost(f"rank {self.rank} exited during a step", (self.rank,))
         close_all(self.channels, error if isinstance(error, CommError) else left)
 
 

@@ -50,28 +50,33 @@ class Pipeline(SplitPattern):
 
     name: ClassVar[str] = "pipeline"
     summary: ClassVar[str] = (
-        "pipeline parallelism: same result as one process; for models too large for one worker, over links that are slow"
+        "pipeline parallelism: same result as a single process; for models too large for one worker, even over slow "
+        "links"
     )
     answers: ClassVar[dict[str, str]] = {
         "where do parameters live": "each on the worker whose stage uses it",
-        "who talks to whom": "neighbours in the row of stages",
-        "when": "inside the step: after each stage of each micro-batch, forward and backward",
+        "who talks to whom": "adjacent pipeline stages",
+        "when": "within the step: after each stage of each micro-batch, forward and backward",
         "what travels": "activations and their gradients",
-        "how combined": "nothing to combine: gradients of micro-batches add up where the parameter lives",
+        "how combined": "not combined: micro-batch gradients accumulate on the worker that holds the parameter",
     }
 
-    stages: int | None = field(default=None, metadata={"doc": "workers in the row; all of them"})
+    stages: int | None = field(
+        default=None, metadata={"doc": "Number of workers in the pipeline. Defaults to all workers."}
+    )
     schedule: str = field(default="auto", metadata=SCHEDULE)
     microbatches: int = field(default=0, metadata=MICROBATCHES)
     stages_per_worker: int = field(default=0, metadata=PER_WORKER)
     chunks: int = field(default=1, metadata=CHUNKS)
     trial: Trials = field(default="auto", metadata=TRIAL)
-    accumulate: int = field(default=1, kw_only=True, metadata={"doc": "1: a pipeline's pieces are its microbatches"})
+    accumulate: int = field(
+        default=1, kw_only=True, metadata={"doc": "Must be 1. A pipeline uses microbatches instead."}
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.stages is not None:
-            self._at_least_one("stages", "nothing is cut")
+            self._at_least_one("stages", "no pipeline")
         check_pipelined(self.pipelined, self.accumulate)
 
     @property
@@ -85,7 +90,8 @@ class Pipeline(SplitPattern):
     def layout(self, workers: int) -> Layout:
         if self.stages not in (None, workers):
             raise ConfigError(
-                f"stages={self.stages} takes as many workers, and there are {workers}: use --workers {self.stages}, -o stages_per_worker= for "
-                f"several stages on each, or --pattern mesh -o pipeline={self.stages} with copies of the model (-o data=)."
+                f"stages={self.stages} needs {self.stages} workers, but the run has {workers}. Use --workers "
+                f"{self.stages}, -o stages_per_worker= for several stages on each worker, or --pattern mesh -o "
+                f"pipeline={self.stages} with replicas of the model (-o data=)."
             )
         return Layout(pipeline=workers)

@@ -35,16 +35,24 @@ WORTH = 0.05  # links are measured only if that could save more than this fracti
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
 MICROBATCHES_PER_WORKER = 4  # the default, which keeps the bubble below 20%
 
-SCHEDULE: dict[str, Any] = {"doc": f"{AUTO} (what is predicted to be quickest), or one of {', '.join(names())}"}
-MICROBATCHES: dict[str, Any] = {
-    "doc": f"pieces of a share that flow through the stages; 0: {MICROBATCHES_PER_WORKER} for each worker"
+SCHEDULE: dict[str, Any] = {
+    "doc": f"Pipeline schedule: {AUTO} (the one predicted to be fastest), or one of {', '.join(names())}."
 }
-PER_WORKER: dict[str, Any] = {"doc": "stages on each worker; 0: what the schedule takes"}
+MICROBATCHES: dict[str, Any] = {
+    "doc": f"Number of micro-batches per local batch. 0 selects up to {MICROBATCHES_PER_WORKER} per worker."
+}
+PER_WORKER: dict[str, Any] = {"doc": "Number of stages on each worker. 0 selects it automatically."}
 TRIAL: dict[str, Any] = {
-    "doc": "before the run, steps of each schedule that may be quickest, in its place; auto: where that takes less than a twentieth of the run"
+    "doc": (
+        "Time a few steps of the most promising schedules before training. With auto, do so if it takes less than 5% "
+        "of the run."
+    )
 }
 CHUNKS: dict[str, Any] = {
-    "doc": "pieces of time in which a recurrent model takes each sequence, so that its layers work on it at once; 1: none"
+    "doc": (
+        "Number of time chunks per sequence, which lets the layers of a recurrent model run concurrently. 1 disables "
+        "chunking."
+    )
 }
 
 
@@ -119,12 +127,13 @@ def check_pipelined(asked: Pipelined, accumulate: int) -> None:
         find(asked.schedule).stages_per_rank(asked.per_worker)
     for option, value in (("microbatches", asked.microbatches), ("stages_per_worker", asked.per_worker)):
         if value < 0:
-            raise ConfigError(f"{option}={value} is not possible: give 1 or more, or 0 to leave it to the schedule.")
+            raise ConfigError(f"{option}={value} is invalid. Use 1 or more, or 0 to select it automatically.")
     if asked.chunks != 1:
         program("gpipe" if asked.schedule == AUTO else asked.schedule, 1, 1, chunks=asked.chunks)
     if accumulate > 1:
         raise ConfigError(
-            f"accumulate={accumulate}: a pipeline's pieces are its microbatches: use -o microbatches={accumulate}."
+            f"accumulate={accumulate} is not supported in a pipeline, which has its own micro-batches. Use -o "
+            f"microbatches={accumulate}."
         )
 
 
@@ -135,7 +144,8 @@ def num_microbatches(asked: Pipelined, workers: int, share: int, least: int = 1)
     """
     if asked.microbatches > share:
         raise ConfigError(
-            f"microbatches={asked.microbatches} is more than the {share} examples of a share: use at most {share}, or a larger --batch."
+            f"microbatches={asked.microbatches} is more than the {share} examples in a local batch. Use at most "
+            f"{share}, or a larger --batch."
         )
     return asked.microbatches or min(-(-MICROBATCHES_PER_WORKER * workers // asked.chunks), max(1, share // least))
 
@@ -206,7 +216,9 @@ def _why(ranked: Sequence[Ranked]) -> str:
     one = _best(ranked)
     if one.fits:
         return why(ranked).removeprefix(f"{one.words}: ")
-    return f"of all the nearest to {format_size(one.allowed_bytes)} of memory a worker, with {format_size(max(one.memory_bytes))}"
+    return (
+        f"closest to the limit of {format_size(one.allowed_bytes)} per worker, at {format_size(max(one.memory_bytes))}"
+    )
 
 
 def goes_by_link(facts: Facts, asked: Pipelined, workers: int, far: bool) -> bool:
@@ -310,8 +322,8 @@ def _rank(known: Known, asked: Pipelined, workers: int) -> list[Ranked]:
         whole = tuple(name for name in names() if not find(name).splits_backward)
         if among and find(asked.schedule).splits_backward:
             raise ConfigError(
-                f"schedule={asked.schedule} splits the backward, which torch cannot do of this model ({known.pipeline.unsplit}): use "
-                f"-o schedule={AUTO}, or one of {', '.join(whole)}."
+                f"schedule={asked.schedule} splits the backward pass, which PyTorch cannot do for this model "
+                f"({known.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(whole)}."
             )
         among = among or whole
     return rank_schedules(

@@ -73,8 +73,9 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
     for one, other in zip(whole, parts, strict=True):
         if not torch.allclose(one, other, rtol=SAME, atol=SAME, equal_nan=True):
             raise Incompatible(
-                f"{who}.{method} gives {shown(one)} with the whole model and {shown(other)} with its blocks in stages: something passes from one block to another "
-                "beside what blocks return (an attribute of a module, a list), or changes from call to call. Let the blocks return it, or use --pattern sharded."
+                f"{who}.{method} returns {shown(one)} with the full model but {shown(other)} in stages. Either data "
+                "passes between blocks other than through their outputs (in a module attribute or a list, for "
+                "example), or it changes between calls. Return that data from the blocks, or use --pattern sharded."
             )
 
 
@@ -89,10 +90,11 @@ def in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: st
         except WeftError:
             raise
         except Exception as error:  # the task's code can raise anything on the meta device
-            after = f"after block {staged.names[item - 1]!r}" if item else f"up to the end of block {staged.names[0]!r}"
+            after = f"begins after block {staged.names[item - 1]!r}" if item else f"ends with block {staged.names[0]!r}"
             raise Incompatible(
-                f"{type(staged.task).__name__}.{method} cannot be run as a stage that begins {after}: what comes before is computed there without numbers (on torch's "
-                f"meta device), and that ends in {type(error).__name__}: {str(error).strip().partition(chr(10))[0][:300]}. Change that code, or use --pattern sharded."
+                f"{type(staged.task).__name__}.{method} cannot run as a stage that {after}. The code of other stages "
+                f"runs there on the meta device, without values, and it raised {type(error).__name__}: "
+                f"{str(error).strip().partition(chr(10))[0][:300]}. Change that code, or use --pattern sharded."
             ) from error
     return made
 
@@ -104,4 +106,4 @@ def values_of(made: Any) -> list[Tensor]:
 
 
 def shown(tensor: Tensor) -> str:
-    return f"{tensor.item():.6g}" if tensor.numel() == 1 else "some numbers"
+    return f"{tensor.item():.6g}" if tensor.numel() == 1 else "a tensor of values"

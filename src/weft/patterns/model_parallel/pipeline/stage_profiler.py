@@ -86,7 +86,8 @@ def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection
     blocks = [name for name in find_blocks(task, model) if name not in parted]
     if not blocks:
         raise Incompatible(
-            f"{type(task).__name__}'s model has no blocks that run one after the other, so there is nothing to cut: give the task blocks(model), or use --pattern sharded."
+            f"{type(task).__name__}'s model has no blocks that run in sequence, so it cannot be split into stages. "
+            "Define blocks(model) on the task, or use --pattern sharded."
         )
     if type(task).blocks is not Task.blocks:
         return blocks

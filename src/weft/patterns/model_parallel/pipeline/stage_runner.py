@@ -77,8 +77,9 @@ class StagedModel:
         def run(*args: Any, **kwargs: Any) -> Any:
             if torch._C._current_graph_task_id() >= 0:
                 raise TaskError(
-                    f"backward runs block {self.names[k]!r} once more (activation checkpointing round it), and a stage of a pipeline has not all that it is "
-                    "given there: put the checkpoint inside the block, in its forward."
+                    f"The backward pass runs block {self.names[k]!r} again because activation checkpointing wraps it, "
+                    "but a pipeline stage does not have all its inputs at that point. Move the checkpoint inside the "
+                    "block's forward."
                 )
             if k != self.reached:
                 raise TaskError(out_of_order(self.task, self.names, k, self.reached))
@@ -292,9 +293,10 @@ READS_VALUES = {
 def reads_too_early(staged: StagedModel, end: int, func: Any) -> str:
     """Return the error message for code that reads tensor values before the stage that starts at item ``end``."""
     return (
-        f"before the end of block {staged.names[end - 1]!r}, {type(staged.task).__name__}'s code looks at numbers that its model has computed "
-        f"({getattr(func, '__name__', func)}): a later stage of a pipeline runs that code, too, and has no numbers there. Look at them after the last "
-        "block, or at the batch's alone."
+        f"{type(staged.task).__name__}'s code reads values that its model computed "
+        f"({getattr(func, '__name__', func)}) before the end of block {staged.names[end - 1]!r}. Later pipeline "
+        "stages also run that code, but without values. Read them after the last block, or read only values from the "
+        "batch."
     )
 
 
@@ -302,10 +304,14 @@ def out_of_order(task: Task, names: Sequence[str], now: int, reached: int) -> st
     who = type(task).__name__
     if now < reached:
         return (
-            f"{who}'s model runs block {names[now]!r} twice in one loss or evaluate: a pipeline needs each block once. Compute all from one run of the "
-            "model, or make one block of what runs between."
+            f"{who}'s model runs block {names[now]!r} twice in one call of loss or evaluate, but a pipeline needs "
+            "each block to run once. Compute everything from one call of the model, or merge the repeated part into "
+            "one block."
         )
-    return f"{who}'s model runs block {names[now]!r} before {names[reached]!r}: a pipeline needs them in the order of blocks(model), one after the other."
+    return (
+        f"{who}'s model runs block {names[now]!r} before {names[reached]!r}, but a pipeline needs the blocks to run "
+        "in the order of blocks(model)."
+    )
 
 
 def least_examples(model: nn.Module) -> int:
@@ -360,7 +366,7 @@ def ignore(item: int) -> None: ...
 
 def skips_a_block(staged: StagedModel, item: int, func: Any) -> str:
     return (
-        f"after block {staged.names[item - 1]!r}, {type(staged.task).__name__}'s model uses what it computed before that block ended, beside the "
-        f"block's own result ({getattr(func, '__name__', func)}). A pipeline passes on only what a block returns: let the blocks return that, too, or "
-        "make one block of those it skips (the task's blocks(model))."
+        f"After block {staged.names[item - 1]!r}, {type(staged.task).__name__}'s model uses an earlier tensor that is "
+        f"not that block's output ({getattr(func, '__name__', func)}). A pipeline sends only the outputs of blocks. "
+        "Return that tensor from the blocks too, or merge the blocks that it skips in the task's blocks(model)."
     )

@@ -188,8 +188,8 @@ def even(length: int, chunks: int, staged: StagedModel) -> list[int]:
     """Return the number of time steps in each chunk. The first chunks may have one more than the others."""
     if length < chunks:
         raise TaskError(
-            f"chunks={chunks} is more than the {length} time steps that {type(staged.task).__name__}'s model is given: use at most "
-            f"-o chunks={length}."
+            f"chunks={chunks} is more than the {length} time steps in the input of {type(staged.task).__name__}'s "
+            f"model. Use at most -o chunks={length}."
         )
     return [length // chunks + (k < length % chunks) for k in range(chunks)]
 
@@ -214,14 +214,15 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
     who = f"{type(staged.task).__name__}'s model"
     if not carrying:
         raise Incompatible(
-            f"chunks={chunks}: no block of {who} carries state through time, so nothing goes on from one chunk to the next. {CURE}; or let its "
-            "blocks (the task's blocks(model)) be nn.RNN, nn.GRU or nn.LSTM, or modules with time_dim and forward(x, state) -> (y, state)."
+            f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {CURE}, or "
+            "have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
+            "forward(x, state) -> (y, state)."
         )
     for name, block in zip(staged.names, staged.blocks, strict=True):
         if getattr(block, "bidirectional", False):
             raise Incompatible(
-                f"chunks={chunks}: block {name!r} of {who} is bidirectional: backward in time it begins with the last step, so no chunk can be computed "
-                f"before all of the sequence is there. {CURE}, or make it of one direction."
+                f"chunks={chunks}: block {name!r} of {who} is bidirectional, so it needs the full sequence before it "
+                f"can compute any chunk. {CURE}, or make the block unidirectional."
             )
 
 
@@ -248,8 +249,8 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
             if not isinstance(x, Tensor) or dim is None or x.dim() < 3:
                 what = f"a tensor of {x.dim()} dimensions" if isinstance(x, Tensor) else f"a {type(x).__name__}"
                 raise Incompatible(
-                    f"chunks={chunks}: block {first!r} of {who} is given {what}, and time chunks are cut of a tensor of three (batch, time, "
-                    f"width): pad sequences to one length. {CURE}"
+                    f"chunks={chunks}: block {first!r} of {who} receives {what}, but time chunks need a 3D tensor "
+                    f"(batch, time, width). {CURE}, or pad the sequences to the same length."
                 )
             lengths.extend(even(x.shape[dim], chunks, staged))
         return forward(*args, **kwargs)
@@ -270,14 +271,15 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
                 )
             except (RuntimeError, ValueError, TypeError, IndexError) as error:
                 raise TaskError(
-                    f"chunks={chunks}: {who} cannot be run in time chunks from block {first!r} to {last!r}: {error}. What stands between these blocks must "
-                    f"take a part of the sequence as it takes the whole. {CURE}"
+                    f"chunks={chunks}: {who} cannot run in time chunks from block {first!r} to {last!r}: {error}. The "
+                    f"code between these blocks must accept a partial sequence. {CURE}."
                 ) from error
     finally:
         staged.model.train(training)
     if not off <= SAME:
         raise TaskError(
-            f"chunks={chunks}: in time chunks, {who} makes something else than of the whole sequence (block {last!r}, by {off:.2g} of its largest number): "
-            f"between block {first!r} and {last!r} something looks from one time step at others, beside the state that blocks hand on. {CURE}"
+            f"chunks={chunks}: {who} computes a different result in time chunks than on the full sequence (the output "
+            f"of block {last!r} differs by {off:.2g} of its largest value). The code between blocks {first!r} and "
+            f"{last!r} mixes time steps other than through the recurrent state. {CURE}."
         )
     return lengths

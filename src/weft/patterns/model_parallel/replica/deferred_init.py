@@ -53,7 +53,7 @@ class RecordedOp(NamedTuple):
 class DeferredInit(TorchDispatchMode):
     """A dispatch mode that creates large tensors on the meta device and records how to compute them.
 
-    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialise(tensors)``.
+    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialise``.
     """
 
     def __init__(self) -> None:
@@ -116,12 +116,12 @@ class DeferredInit(TorchDispatchMode):
 
     def _small(self, tensor: Tensor) -> Tensor:
         if tensor.nbytes >= LARGE_BYTES:
-            raise CannotDefer("a large tensor is made outside torch")
+            raise CannotDefer("a large tensor is created outside PyTorch")
         return tensor.clone()
 
     def _known(self, tensor: Tensor) -> int:
         if tensor.untyped_storage()._cdata not in self._keys:
-            raise CannotDefer("a tensor is on the meta device by itself")
+            raise CannotDefer("a tensor was already on the meta device")
         return self._key(tensor)
 
     def _key(self, tensor: Tensor) -> int:
@@ -139,7 +139,7 @@ class DeferredInit(TorchDispatchMode):
         with torch.no_grad():
             for tensor in {id(t): t for t in tensors if t.is_meta}.values():
                 if (key := self._key(tensor)) in self._given:
-                    raise CannotDefer("two of its tensors share their memory")
+                    raise CannotDefer("two of the model's tensors share storage")
                 self._given.add(key)
                 real = self._values(tensor)
                 own: Tensor = nn.Parameter(real, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else real
@@ -179,7 +179,7 @@ def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
     for index, made in done.makes:
         result = results[index]
         if result.stride() != made.stride or result.storage_offset() != made.offset:
-            raise CannotDefer(f"{done.op} lays out what it makes in another way than it says")
+            raise CannotDefer(f"{done.op} returns a different memory layout than on the meta device")
         memory[made.key] = result.untyped_storage()
 
 
@@ -193,7 +193,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
             other = make()
         names, mine = dict(all_tensors(other)), dict(all_tensors(model))
         if names.keys() != mine.keys():
-            return "it is made in another way each time"
+            return "the model has different tensors each time it is built"
         for name, tensor in names.items():
             waited = tensor.is_meta
             deferred.materialise([tensor])
@@ -201,9 +201,15 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
             if waited:
                 tensor.untyped_storage().resize_(0)  # free each tensor before materializing the next
             if not equal:
-                return f"{name} comes out otherwise if it is to wait (as with from_pretrained, or with torch's orthogonal_ and trunc_normal_, which look at what they fill)"
+                return (
+                    f"{name} gets different values with deferred initialization (as with from_pretrained, or with "
+                    "orthogonal_ and trunc_normal_, which inspect the tensor they fill)"
+                )
     except Exception as error:
-        return f"it needs numbers, or places in memory, while it is made ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
+        return (
+            f"building it needs real tensor values or addresses ({type(error).__name__}: "
+            f"{str(error).partition(chr(10))[0]})"
+        )
     return ""
 
 

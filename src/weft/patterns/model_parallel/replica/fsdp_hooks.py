@@ -18,9 +18,9 @@ from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import Layout
 
 SAME_BLOCKS = (
-    "All workers gather a block's parameters together, so all must run the same blocks at each step: let a block's forward decide what depends on chance or "
-    "on examples (return x + keep * f(x)), have the task's blocks(model) return the modules that hold experts in place of the experts, or use "
-    "--pattern allreduce"
+    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step. Move "
+    "random or data-dependent choices into the block's forward (return x + keep * f(x)), have the task's "
+    "blocks(model) return the modules that contain experts instead of the experts, or use --pattern allreduce"
 )
 
 
@@ -32,7 +32,7 @@ def explain_mismatch(layout: Layout) -> Iterator[None]:
     except Mismatch as error:
         if layout.sharded == 1:
             raise
-        raise Mismatch(f"{SAME_BLOCKS}. Here {error.message}", error.ranks) from error
+        raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
 
 
 class GatherLog:

@@ -80,7 +80,9 @@ class SplitMean(GradientAllReduce):
         by_rank = order.tolist()
         for ranks in layout.groups(SHARDED):
             if len({by_rank[rank] for rank in ranks}) > 1:
-                raise Mismatch(f"workers {list(ranks)} disagree in step {replica.step + 1}. {SAME_BLOCKS}", ranks)
+                raise Mismatch(
+                    f"Workers {list(ranks)} gathered different blocks in step {replica.step + 1}. {SAME_BLOCKS}.", ranks
+                )
         if self.copies.world > 1:
             self.flat.all_reduce(self.copies, [], replica.step)
 

@@ -29,8 +29,9 @@ class ReplacedParameter(nn.Parameter):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         raise Incompatible(
-            "the script uses a parameter that it took from the model before run.prepare, and `sharded` has put parts in its place: ask model.parameters() after "
-            "run.prepare, and give each optimizer to it."
+            "The script uses a parameter that it took from the model before run.prepare, but `sharded` has replaced "
+            "that parameter with a shard. Call model.parameters() after run.prepare, and pass every optimizer to "
+            "run.prepare."
         )
 
 
@@ -92,22 +93,23 @@ def check(model: nn.Module) -> None:
     cure = "or use --pattern allreduce"
     if any(isinstance(m, torch.jit.ScriptModule) or hasattr(m, "_orig_mod") for m in model.modules()):
         raise Incompatible(
-            f"`sharded` takes the model apart, and it is compiled: give run.prepare the plain one, {cure}."
+            f"`sharded` cannot shard a compiled model. Pass the uncompiled model to run.prepare, {cure}."
         )
     if type(model).forward is nn.Module.forward:
         raise Incompatible(
-            f"`sharded` gathers parameters when their model is called, and {type(model).__name__} has no forward: put it into one that has, {cure}."
+            f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward. Wrap "
+            f"it in a module that has one, {cure}."
         )
     if any(getattr(module, "sparse", False) is True for module in model.modules()):
-        raise Incompatible(f"`sharded` cannot cut sparse gradients: write sparse=False, {cure}.")
+        raise Incompatible(f"`sharded` does not support sparse gradients. Set sparse=False, {cure}.")
     for name, p in model.named_parameters():
         if p.device.type != "cpu":
             raise Incompatible(
-                f"`sharded` runs on CPUs so far, and {name!r} lies on {p.device}: leave it on the CPU, {cure}."
+                f"`sharded` supports only CPUs, but {name!r} is on {p.device}. Keep it on the CPU, {cure}."
             )
         if not p.dim():
             raise Incompatible(
-                f"`sharded` cuts parameters by rows, and {name!r} has none: give it the shape (1,), {cure}."
+                f"`sharded` splits parameters by rows, but {name!r} is a scalar. Give it the shape (1,), {cure}."
             )
 
 
@@ -136,5 +138,6 @@ def refuse_assignment(tensor: DTensor, value: Tensor) -> None:
         value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
     ):  # `p.data += x` assigns the tensor to itself
         raise Incompatible(
-            "under `sharded` what is assigned to p.data would be lost: write in place (p.data.copy_(...), p.data.clamp_(...)), or use --pattern allreduce."
+            "Assigning to p.data has no effect under `sharded`. Write in place (p.data.copy_(...), "
+            "p.data.clamp_(...)), or use --pattern allreduce."
         )

@@ -31,8 +31,9 @@ def refuse_replaced(model: nn.Module, who: str) -> Iterator[None]:
         kind = "module" if isinstance(new, nn.Module) else "parameter"
         path = ".".join(filter(None, (names[module], name)))
         raise Incompatible(
-            f"{who} replaces {kind} {path!r} of its model in training, and where a model is taken apart nobody would train the new one: make it as it shall be in "
-            "model(), and write new values to it in place, under torch.no_grad()."
+            f"{who} replaces {kind} {path!r} of its model during training. The model is split across workers, so the "
+            "new one would not be trained. Create it in its final form in model(), and write new values to it in "
+            "place, under torch.no_grad()."
         )
 
     hooks = [on_module(check), on_parameter(check)]

@@ -101,7 +101,7 @@ class SplitReplica(Replica):
         assert facts is not None
         move_away(model, facts.uses, chosen, place)
         self.pieces = facts.microbatches
-        self.why_buffers_fixed = "which stages write to which was settled before training"
+        self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
         row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
         running = {b.name for b in ctx.facts.running}
         self.pipeline = PipelineWork(
@@ -128,8 +128,9 @@ class SplitReplica(Replica):
         super().follow_task()
         if len(self.optimizer.param_groups) != self.num_groups:
             raise TaskError(
-                f"step {self.step + 1} gives {type(self.task).__name__}'s optimizer another group of parameters, and where a model is taken apart it steps those that it had "
-                "at first: give it all from the start, those that are to wait in a group with lr=0 until then; or use --pattern allreduce."
+                f"Step {self.step + 1} adds a parameter group to {type(self.task).__name__}'s optimizer, but a split "
+                "model trains only the groups that existed at the start. Create all groups up front, with lr=0 for "
+                "those that start later, or use --pattern allreduce."
             )
 
     # Gradients
@@ -225,8 +226,9 @@ class SplitReplica(Replica):
         """
         if frozen := next((n for n, p in self.params.items() if not p.requires_grad), ""):
             raise TaskError(
-                f"{type(self.task).__name__} freezes parameter {frozen!r} in training, and in a pipeline each stage runs loss several times in a step: freeze it in "
-                "model(), for the whole run, or use --pattern allreduce."
+                f"{type(self.task).__name__} freezes parameter {frozen!r} during training, but each pipeline stage "
+                "calls loss several times per step. Freeze it in model() for the whole run, or use --pattern "
+                "allreduce."
             )
 
     def _sum_shared_gradients(self) -> None:

@@ -47,7 +47,8 @@ class NoDataAssigned(TorchFunctionMode):
         is_assigned = getattr(func, "__self__", None) is torch.Tensor.data and func.__name__ == "__set__"
         if is_assigned and any(isinstance(each, DTensor) for each in args):
             raise Incompatible(
-                f"{self.who}.loss assigns to .data of a tensor (p.data = ...), which torch cannot do where tensors are cut: use --pattern allreduce."
+                f"{self.who}.loss assigns to the .data of a tensor (p.data = ...), which PyTorch does not support "
+                "with tensor parallelism. Use --pattern allreduce."
             )
         return func(*args, **(kwargs or {}))
 

@@ -73,7 +73,7 @@ def _drawn_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if not op._schema.is_mutable:
         return whole if any(at.is_partial() for at in given.placements) else whole.redistribute(mesh, given.placements)
     if any(at.is_partial() for at in given.placements):
-        raise RuntimeError("random numbers are written into a sum that is still to be made")
+        raise RuntimeError("random numbers cannot be written into a tensor of partial sums")
     given.to_local().copy_(whole.redistribute(mesh, given.placements).to_local())
     return given
 
@@ -101,7 +101,7 @@ for _op in (
 
 
 def _not_in_parts(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    raise RuntimeError(f"{op} draws random numbers, and torch would draw each worker's part by itself")
+    raise RuntimeError(f"{op} samples random numbers, and PyTorch would sample each shard independently")
 
 
 for _op in (aten.native_dropout.default, aten.rrelu_with_noise.default, aten.rrelu_with_noise_.default):
@@ -231,7 +231,7 @@ class WritesArrive(TorchDispatchMode):
         into = args[0] if args and func._schema.is_mutable else None
         if isinstance(into, DTensor) and isinstance(whole := into._base, DTensor):
             if into.to_local().untyped_storage().data_ptr() != whole.to_local().untyped_storage().data_ptr():
-                raise RuntimeError(f"{func} writes to a piece of a dim that is in parts, which here is a copy")
+                raise RuntimeError(f"{func} writes to a slice of a sharded dimension, which is a copy and not a view")
         return func(*args, **(kwargs or {}))
 
 
@@ -254,7 +254,7 @@ def _made_already(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not getattr(args[0], JOINED, False):
             raise RuntimeError(
-                "log_softmax of scores in parts serves more than nll_loss, and torch gives it the gradient of that alone"
+                "log_softmax of sharded logits is used by more than nll_loss, but PyTorch backpropagates only that loss"
             )
         return handler(op, args, kwargs)
 

@@ -182,7 +182,7 @@ def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[
     Also return, for other large layers, the reason why they stay replicated.
     """
     names: dict[str, str] = {}
-    left = {call.name: "it is a Conv1D, and only a Linear can be cut" for call in calls if is_conv1d(call.module)}
+    left = {call.name: "it is a Conv1D, and only a Linear can be split" for call in calls if is_conv1d(call.module)}
     linears = [call for call in calls if isinstance(call.module, nn.Linear)]
     ends = [call for call in calls if isinstance(call.module, nn.Embedding)] + linears[-1:]
     weights = [weight_of(call.module) for call in ends]
@@ -192,7 +192,7 @@ def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[
         if any(weight.numel() < 2 * each.made.numel() for each in sharing):
             continue  # the traffic would outweigh the memory saved
         if not has_own_weight(call.module):
-            left[call.name] = "its weight is made of others at each step"
+            left[call.name] = "its weight is computed from other parameters at each step"
             continue
         if why := "it has an adapter" if call.adapter else indivisible(call.module, style, degree):
             left[call.name] = why
@@ -213,4 +213,4 @@ def indivisible(module: nn.Module, style: str, degree: int) -> str:
     size, what = (
         (weight.shape[1], "inputs") if style == ROW else (weight.shape[0], "rows" if style == EMBEDDING else "outputs")
     )
-    return f"its {size} {what} cannot be divided by {degree}" if size % degree else ""
+    return f"its {size} {what} are not divisible by {degree}" if size % degree else ""

@@ -23,7 +23,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 from weft.patterns.facts import TensorFacts
-from weft.patterns.model_parallel.tensor import dtensor_patches  # noqa: F401  (its import corrects DTensor, on which all here relies)
+from weft.patterns.model_parallel.tensor import dtensor_patches  # noqa: F401  (importing it patches DTensor)
 from weft.patterns.model_parallel.tensor.sequence_parallel import keep_in_parts
 
 COLUMN: Final = "column"

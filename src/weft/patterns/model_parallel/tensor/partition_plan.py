@@ -32,7 +32,7 @@ from weft.patterns.model_parallel.tensor.linear_pairs import (
 from weft.patterns.model_parallel.tensor.parallelize import KINDS, ROW
 from weft.task import Task
 
-CURE = "Use another degree, change the model, or say what to cut by the task's tensor_plan(model)."
+CURE = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
 
 
 class BySequence(NamedTuple):
@@ -88,14 +88,16 @@ def as_planned(
         return dry_run(task, model, batch, to_try(styles, degree), timed=True, running=running)
     except BufferLost as lost:
         raise Incompatible(
-            f"{type(task).__name__}.tensor_plan cuts what writes to buffer {lost}, which would stay as it is: leave out the Linears round it."
+            f"{type(task).__name__}.tensor_plan splits the computation that updates buffer {lost}, so the buffer "
+            "would never change. Remove the surrounding Linear layers from the plan."
         ) from None
     except WeftError:
         raise
     except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
-            f"{type(task).__name__}.tensor_plan cannot be carried out: torch does not compute with the model so cut ({one_line(error)}). What a column makes must "
-            "go on to a row, and nothing between them need all of it; what no pair holds, leave out."
+            f"{type(task).__name__}.tensor_plan cannot be applied, because PyTorch fails to run the split model "
+            f"({one_line(error)}). Each column layer must feed a row layer, and the code between them must not need "
+            "the full tensor. Remove the layers that are not part of such a pair."
         ) from error
 
 
@@ -105,20 +107,23 @@ def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: i
     styles: dict[str, str] = {}
     for pattern, style in asked.items():
         if style not in KINDS:
-            raise TaskError(f"{who} gives {pattern!r} the style {style!r}: possible are {', '.join(KINDS)}.")
+            raise TaskError(f"{who} gives {pattern!r} the unknown style {style!r}. Use one of {', '.join(KINDS)}.")
         found = [name for name in modules if name and fnmatch.fnmatchcase(name, pattern)]
         if not found:
-            raise TaskError(f"{who} names {pattern!r}, which is no module of the model: see model.named_modules().")
+            raise TaskError(
+                f"{who} names {pattern!r}, which matches no module of the model. See model.named_modules()."
+            )
         for name in found:
             if not isinstance(modules[name], KINDS[style]):
                 raise TaskError(
-                    f"{who} cuts {name!r} as {style}, and it is a {type(modules[name]).__name__}, not a {KINDS[style].__name__}."
+                    f"{who} gives {name!r} the style {style}, but it is a {type(modules[name]).__name__}, not a "
+                    f"{KINDS[style].__name__}."
                 )
             styles[name] = style
     for name, style in styles.items():
         if why := indivisible(modules[name], style, degree):
             raise Incompatible(
-                f"tensor={degree} cannot cut {name}: {why}. Use another degree, or leave it out of {who}."
+                f"tensor={degree} cannot split {name}: {why}. Use another degree, or remove it from {who}."
             )
     return styles
 
@@ -153,7 +158,7 @@ class PairTrials:
             try:
                 self._tried[kind] = self._why_not(pair)
             except Uncuttable as error:
-                refusal = Incompatible(f"tensor={self.degree} cannot cut {pair}: {error}. {error.hint}{CURE}")
+                refusal = Incompatible(f"tensor={self.degree} cannot split {pair}: {error}. {error.hint}{CURE}")
                 self.refused.append((pair, refusal, within_block))
                 self._tried[kind] = str(error)
         if why := self._tried[kind]:
@@ -167,21 +172,22 @@ class PairTrials:
         """
         for name, style in pair.styles.items():
             if why := indivisible(self.modules[name], style, self.degree):
-                raise Uncuttable(f"of {name}, {why}")
+                raise Uncuttable(f"for {name}, {why}")
         forwards: list[str] = []  # activation checkpointing reruns the row layer, and its all-reduce, during backward
         counting = self.modules[pair.row].register_forward_pre_hook(lambda *_: forwards.append(pair.row))
         asked = to_try(pair.styles, self.degree)
         try:
             exchanges = dry_run(self.task, self.model, self.batch, asked, running=self.running).exchanges
         except BufferLost as lost:
-            return f"buffer {lost} between them would not be written to"
+            return f"buffer {lost} between them would not be updated"
         except WeftError:
             raise
         except Exception as error:  # DTensor can raise any exception type
             raise Uncuttable(
-                f"torch does not compute with them in parts ({one_line(error)})",
-                f"Of an attention, heads must be divisible by {self.degree}, and what belongs to a head lie together, as by .view(..., heads, 3, width) and not "
-                "(..., 3, heads, width); the loss must not use parameters by themselves (a penalty). ",
+                f"PyTorch fails to run them when split ({one_line(error)})",
+                f"In attention, the number of heads must be divisible by {self.degree}, and each head's features must "
+                "be contiguous, as in .view(..., heads, 3, width) and not (..., 3, heads, width). The loss must not "
+                "use parameters directly (as a penalty does). ",
             ) from error
         finally:
             counting.remove()
@@ -189,7 +195,7 @@ class PairTrials:
         # One collective for each row layer's forward pass, and one for each column layer's input gradient.
         needed = len(forwards) * rows + len(pair.styles) - rows
         if exchanges > needed:
-            return f"what lies between them needs all of it: {exchanges} exchanges instead of {needed}"
+            return f"the code between them needs the full tensor: {exchanges} collectives instead of {needed}"
         return ""
 
 
@@ -208,10 +214,11 @@ def as_found(
     if not styles and not ends:
         if trials.refused:
             raise trials.refused[0][1]
-        why = "; ".join(f"{name} stays whole, for {why}" for name, why in left.items())
+        why = "; ".join(f"{name} is not split because {why}" for name, why in left.items())
         raise Incompatible(
-            f"tensor={degree}: {type(task).__name__}'s model has no Linears that feed one another and can be cut, so there is nothing to do"
-            f"{f' ({why})' if why else ''}: use --pattern sharded, or say what to cut by the task's tensor_plan(model)."
+            f"tensor={degree}: {type(task).__name__}'s model has no pair of consecutive Linear layers that can be "
+            f"split{f' ({why})' if why else ''}. Use --pattern sharded, or list the layers to split in the task's "
+            "tensor_plan(model)."
         )
     if ends:
         try:
@@ -219,14 +226,15 @@ def as_found(
         except WeftError:
             raise
         except Exception as error:  # DTensor can raise any exception type
-            left |= {name: f"the loss does not compute with its part: {one_line(error)}" for name in ends}
+            left |= {name: f"the loss fails when it is split: {one_line(error)}" for name in ends}
     try:
         return dry_run(task, model, batch, to_try(styles, degree, left), timed=True)
     except WeftError:
         raise
     except Exception as error:  # each pair worked on its own
         raise Incompatible(
-            f"tensor={degree}: torch does not compute {type(task).__name__}'s model with {', '.join(styles)} in parts at once ({one_line(error)}). {CURE}"
+            f"tensor={degree}: PyTorch fails to run {type(task).__name__}'s model with {', '.join(styles)} all split "
+            f"at once ({one_line(error)}). {CURE}"
         ) from error
 
 
@@ -245,9 +253,10 @@ def with_sequence_parallelism(
     who, inside = f"{type(task).__name__}'s model", tuple(f"{block}." for block in asked.blocks)
     rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
     if not rows:
-        why = "".join(f"; {name} stays whole, for {why}" for name, why in facts.left.items())
+        why = "".join(f"; {name} is not split because {why}" for name, why in facts.left.items())
         raise Incompatible(
-            f"sequence=true: no pair of Linears within the blocks of {who} is cut, so nothing goes on in parts{why}. Leave sequence=true out."
+            f"sequence=true has no effect, because no pair of Linear layers within the blocks of {who} is split{why}. "
+            "Remove sequence=true."
         )
     split = replace(facts, spread=rows, entered=asked.blocks, joined=asked.joined)
     try:
@@ -258,9 +267,11 @@ def with_sequence_parallelism(
         raise
     except BufferLost as lost:
         raise Incompatible(
-            f"sequence=true: {who} writes to buffer {lost} between its pairs, which would stay as it is. Leave sequence=true out."
+            f"sequence=true: {who} writes to buffer {lost} between its pairs of Linear layers, and that update would "
+            "be lost. Remove sequence=true."
         ) from None
     except Exception as error:  # DTensor can raise any exception type
         raise Incompatible(
-            f"sequence=true: torch does not compute what lies between the pairs of {who} in parts of the sequence ({one_line(error)}). Leave sequence=true out."
+            f"sequence=true: PyTorch fails to run the code between the Linear pairs of {who} on a sharded sequence "
+            f"({one_line(error)}). Remove sequence=true."
         ) from error

@@ -34,23 +34,24 @@ class Tensor(SplitPattern):
 
     name: ClassVar[str] = "tensor"
     summary: ClassVar[str] = (
-        "tensor parallelism: same result as one process; for models whose layers are too large or too slow for one worker, on one host"
+        "tensor parallelism: same result as a single process; for layers too large or too slow for one worker, on "
+        "one host"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "large matrices in parts, one on each worker; small ones on all",
-        "who talks to whom": "all workers with all",
-        "when": "inside the step: after each pair of matrices, forward and backward",
+        "where do parameters live": "large matrices are split across the workers; small ones are replicated",
+        "who talks to whom": "every worker with every other",
+        "when": "within the step: after each pair of matrices, forward and backward",
         "what travels": "activations and their gradients",
         "how combined": "sum",
     }
 
-    degree: int | None = field(default=None, metadata={"doc": "workers that hold each tensor together; all of them"})
+    degree: int | None = field(default=None, metadata={"doc": "Tensor-parallel degree. Defaults to all workers."})
     sequence: bool = field(default=False, metadata=SEQUENCE)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.degree is not None:
-            self._at_least_one("degree", "nothing is cut")
+            self._at_least_one("degree", "no tensor parallelism")
 
     @property
     def spreads(self) -> bool:
@@ -59,11 +60,16 @@ class Tensor(SplitPattern):
     def layout(self, workers: int) -> Layout:
         if self.degree not in (None, workers):
             raise ConfigError(
-                f"degree={self.degree} leaves {workers - self.degree} of {workers} workers without a part: use --workers {self.degree}, or "
-                f"--pattern mesh -o tensor={self.degree} with copies of the model (-o data=)."
+                (
+                    f"degree={self.degree} leaves {workers - self.degree} of {workers} workers unused. Use --workers "
+                    f"{self.degree}, or --pattern mesh -o tensor={self.degree} with replicas of the model (-o data=)."
+                )
                 if self.degree < workers
-                else f"degree={self.degree} needs as many workers, and there are {workers}: use --workers {self.degree}."
+                else (
+                    f"degree={self.degree} needs {self.degree} workers, but the run has {workers}. Use --workers "
+                    f"{self.degree}."
+                )
             )
         if self.sequence and workers == 1:
-            raise Incompatible("sequence=true with one worker: nothing is in parts. Use --workers 2, or leave it out.")
+            raise Incompatible("sequence=true needs more than one worker. Use --workers 2, or remove the option.")
         return Layout(tensor=workers)

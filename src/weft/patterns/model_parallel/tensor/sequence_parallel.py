@@ -128,8 +128,9 @@ class BetweenPairs(TorchDispatchMode):
                 if made is not NotImplemented:
                     return made
                 raise Incompatible(
-                    f"sequence=true: between its pairs of Linears, {self.who}'s model calls {func}. In parts of the sequence goes only what treats each of its "
-                    "places by itself: sums, products, activations, dropout, norms over the last dimension. Leave sequence=true out."
+                    f"sequence=true: {self.who}'s model calls {func} between its pairs of Linear layers. A sharded "
+                    "sequence supports only per-position operations: sums, products, activations, dropout, and norms "
+                    "over the last dimension. Remove sequence=true."
                 )
         return func(*args, **kwargs)
 

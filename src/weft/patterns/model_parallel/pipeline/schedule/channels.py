@@ -44,7 +44,7 @@ def validate(program: Program) -> None:
     if not run.ended:
         waiting = "; ".join(f"rank {rank} {what}" for rank, what in run.waits())
         raise ConfigError(
-            f"the lists of {program.schedule} never end: {waiting}. Put what is waited for earlier in its rank's list"
+            f"Schedule {program.schedule} deadlocks: {waiting}. Move the awaited actions earlier in their rank's list."
         )
 
 
@@ -132,7 +132,7 @@ class _Run:
                 before = self.program.needs(action)
                 assert before is not None
                 what = f"{before.stage - 1}F" if before.forward else f"{before.stage + 1}B or I"
-                yield rank, f"waits before {action} for {what} of microbatch {before.microbatch}"
+                yield rank, f"waits before {action} for {what} of micro-batch {before.microbatch}"
 
 
 def _check_counts(program: Program) -> None:
@@ -142,11 +142,11 @@ def _check_counts(program: Program) -> None:
             stage, kind, m = action
             wrong = ""
             if not (0 <= stage < program.stages and 0 <= m < program.pieces):
-                wrong = f"there are {program.stages} stages and {program.microbatches} microbatches" + (
+                wrong = f"but there are {program.stages} stages and {program.microbatches} micro-batches" + (
                     f" of {program.chunks} time chunks" if program.chunks > 1 else ""
                 )
             elif program.placement[stage] != rank:
-                wrong = f"stage {stage} stands on rank {program.placement[stage]}"
+                wrong = f"but stage {stage} runs on rank {program.placement[stage]}"
             elif action in done:
                 wrong = "for the second time"
             elif kind != "F" and Action(stage, "F", m) not in done:
@@ -154,21 +154,21 @@ def _check_counts(program: Program) -> None:
             elif kind == "W" and Action(stage, "I", m) not in done:
                 wrong = f"before {stage}I{m}"
             elif kind in "BI" and Action(stage, "I" if kind == "B" else "B", m) in done:
-                wrong = "after the other: a backward is either whole (B) or split (I, W)"
+                wrong = "but a backward pass must be either full (B) or split (I, W), not both"
             elif kind == "F" and m % program.chunks and Action(stage, "F", m - 1) not in done:
-                wrong = f"before {stage}F{m - 1}, whose state its time chunk goes on from"
+                wrong = f"before {stage}F{m - 1}, which produces the initial state of its time chunk"
             elif kind != "F" and (m + 1) % program.chunks and Action(stage, kind, m + 1) not in done:
-                wrong = f"before {stage}{kind}{m + 1}, from which the gradient of its time chunk's state comes"
+                wrong = f"before {stage}{kind}{m + 1}, which produces the gradient of its time chunk's final state"
             if wrong:
-                raise ConfigError(f"{program.schedule}: rank {rank} would compute {action}, {wrong}")
+                raise ConfigError(f"{program.schedule}: rank {rank} would compute {action} {wrong}.")
             done.add(action)
     for stage in range(program.stages):
         for m in range(program.pieces):
             kinds = "".join(kind for kind in "FBIW" if Action(stage, kind, m) in done)  # type: ignore[arg-type]
             if kinds not in ("FB", "FIW"):
                 raise ConfigError(
-                    f"{program.schedule}: stage {stage} computes of microbatch {m} {', '.join(kinds) or 'nothing'}: "
-                    "it needs F and B, or F, I and W"
+                    f"{program.schedule}: stage {stage} computes {', '.join(kinds) or 'nothing'} for micro-batch {m}. "
+                    "It needs F and B, or F, I and W."
                 )
 
 

@@ -61,7 +61,7 @@ class Ranked:
 def in_words(schedule: Schedule, stages_per_rank: int) -> str:
     if schedule.most_stages == schedule.least_stages:
         return schedule.name
-    return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} a rank"
+    return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} per rank"
 
 
 def rank_schedules(
@@ -97,7 +97,8 @@ def rank_schedules(
     wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
     if not wanted:
         raise ConfigError(
-            f"{among[0].name} takes {among[0].stages_in_words}, and {', '.join(map(str, stages_per_rank)) or 'nothing'} is asked for"
+            f"{among[0].name} needs {among[0].stages_in_words}, but "
+            f"{', '.join(map(str, stages_per_rank)) or 'nothing'} was requested."
         )
     possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
     if not possible:
@@ -131,8 +132,9 @@ def best(ranked: Sequence[Ranked]) -> Ranked:
     if not able:
         least = min(ranked, key=lambda one: max(one.memory_bytes))
         raise ConfigError(
-            f"no schedule fits {format_size(least.allowed_bytes)} on each rank. {least.words} comes nearest, with "
-            f"{format_size(max(least.memory_bytes))} where it is cut for speed: use more ranks, or smaller microbatches"
+            f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
+            f"needs {format_size(max(least.memory_bytes))} when partitioned for speed. Use more ranks, or smaller "
+            "micro-batches."
         )
     quickest = min(one.step_s for one in able)
     return min((one for one in able if one.step_s <= quickest * (1 + TIE)), key=lambda one: one.simplicity)
@@ -146,7 +148,7 @@ def why(ranked: Sequence[Ranked]) -> str:
     able = [one for one in rest if one.fits]
     as_quick = [one for one in able if one.step_s < choice.step_s]
     if as_quick:
-        parts.append(f"{as_quick[0].words} is less than {TIE:.0%} quicker and less simple".replace("%", " %"))
+        parts.append(f"{as_quick[0].words} is less than {TIE:.0%} faster and more complex".replace("%", " %"))
     others = sorted((one for one in able if one not in as_quick), key=lambda one: one.step_s)[:1]
     others += [one for one in sorted(able, key=lambda one: one.simplicity)[:1] if one not in others + as_quick]
     parts += [f"{one.words} {_seconds_and_bubble(one)}{_messages(one, choice)}" for one in others]
@@ -154,8 +156,8 @@ def why(ranked: Sequence[Ranked]) -> str:
     if quicker:
         one = min(quicker, key=lambda one: one.step_s)
         parts.append(
-            f"{one.words} would take {format_time(one.step_s)}, and {format_size(max(one.memory_bytes))} of memory where "
-            f"{format_size(one.allowed_bytes)} are allowed"
+            f"{one.words} would take {format_time(one.step_s)} but needs {format_size(max(one.memory_bytes))} of "
+            f"memory (limit {format_size(one.allowed_bytes)})"
         )
     return "; ".join(parts)
 

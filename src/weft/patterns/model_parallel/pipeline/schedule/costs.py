@@ -30,7 +30,7 @@ class Cost:
         for field in fields(self):
             value = getattr(self, field.name)
             if not (value >= 0 and math.isfinite(value)):
-                raise ConfigError(f"{field.name}={value} is no cost: measure it again, or leave it at 0")
+                raise ConfigError(f"{field.name}={value} is invalid. Use a finite cost of 0 or more.")
 
     @property
     def seconds(self) -> float:

@@ -69,14 +69,14 @@ def partition(
     per_rank = len(ranks) // num_ranks if ranks else 0
     looped = bool(ranks) and ranks == place("looped", num_ranks, per_rank)
     if not looped and not (per_rank == 2 and ranks == place("v", num_ranks, 2)):
-        raise ConfigError(f"placement={list(ranks)} is neither looped (0 1 2 0 1 2) nor a V (0 1 2 2 1 0)")
+        raise ConfigError(f"placement={list(ranks)} is neither looped (0 1 2 0 1 2) nor a V (0 1 2 2 1 0).")
     if len(held) != len(ranks):
-        raise ConfigError(f"in_flight has {len(held)} numbers for {len(ranks)} stages: give one for each")
+        raise ConfigError(f"in_flight has {len(held)} values for {len(ranks)} stages. Pass one per stage.")
     if len(blocks) < len(ranks):
         raise ConfigError(_too_few(len(blocks), num_ranks, per_rank))
 
     if not any(block.seconds for block in blocks):
-        raise ConfigError("every block costs 0 seconds: measure them, or give each block 1")
+        raise ConfigError("Every block costs 0 seconds. Measure the blocks, or give each a cost of 1.")
 
     table = _Table(blocks, ranks, num_ranks, held, memory_bytes, looped, microbatches or 4 * num_ranks)
     moved = False
@@ -89,9 +89,9 @@ def partition(
     memory = table.memory_by_rank(cuts)
     if max(memory) > memory_bytes:
         raise ConfigError(
-            f"{len(ranks)} stages on {num_ranks} ranks need {format_size(max(memory))} of memory on the fullest rank, "
-            f"however they are cut{' (as far as was tried)' if moved else ''}, and {format_size(memory_bytes)} are allowed: "
-            "use more ranks, or smaller microbatches"
+            f"{len(ranks)} stages on {num_ranks} ranks need {format_size(max(memory))} of memory on the fullest rank "
+            f"with the best partition{' found' if moved else ''}, but the limit is {format_size(memory_bytes)}. Use "
+            "more ranks, or smaller micro-batches."
         )
     return Partition(
         stages=tuple(range(begin, end) for begin, end in pairwise(cuts)),
@@ -106,10 +106,13 @@ def partition(
 
 def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
     cures = [f"at most {(most := blocks // per_rank)} rank{'s' * (most != 1)}"] if blocks >= per_rank else []
-    cures += [f"at most {blocks // ranks} on each rank"] if per_rank > 1 and blocks >= ranks else []
-    cures += ["let the task give more, smaller blocks"]
+    cures += [f"at most {blocks // ranks} stage(s) per rank"] if per_rank > 1 and blocks >= ranks else []
+    cures += ["more and smaller blocks in the task's blocks(model)"]
     each = f" ({per_rank} on each of {ranks} ranks)" if per_rank > 1 else ""
-    return f"{blocks} parts (the model's blocks, and what follows the last) cannot fill {ranks * per_rank} stages{each}: {', or '.join(cures)}"
+    return (
+        f"{blocks} parts (the model's blocks, plus the code after the last one) cannot fill {ranks * per_rank} "
+        f"stages{each}. Use {', or '.join(cures)}."
+    )
 
 
 Cuts = tuple[int, ...]  # the first block of each stage, followed by the number of blocks

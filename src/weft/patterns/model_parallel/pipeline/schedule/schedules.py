@@ -114,7 +114,7 @@ def place(placement: Placement, ranks: int, stages_per_rank: int) -> tuple[int, 
     """Return the rank of each stage, for example 0 1 2 0 1 2 for "looped" and 0 1 2 2 1 0 for "v"."""
     if placement == "v":
         if stages_per_rank != 2:
-            raise ConfigError(f"placement v needs 2 stages on each rank, not {stages_per_rank}")
+            raise ConfigError(f"Placement v needs 2 stages per rank, not {stages_per_rank}.")
         return (*range(ranks), *reversed(range(ranks)))
     return tuple(stage % ranks for stage in range(ranks * stages_per_rank))
 
@@ -345,10 +345,8 @@ class Schedule:
         per_rank = asked or self.least_stages
         if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
-            raise ConfigError(
-                f"schedule {self.name} takes {self.stages_in_words}, not {per_rank}: "
-                f"{f'ask for that, or choose {_or(others)}' if others else f'at least {self.least_stages}'}"
-            )
+            remedy = f"Use that number, or choose {_or(others)}" if others else f"Use at least {self.least_stages}"
+            raise ConfigError(f"Schedule {self.name} needs {self.stages_in_words}, not {per_rank}. {remedy}.")
         return per_rank
 
     def takes(self, per_rank: int) -> bool:
@@ -361,8 +359,8 @@ class Schedule:
     @cached_property
     def stages_in_words(self) -> str:
         if self.least_stages == self.most_stages:
-            return f"{self.least_stages} stage{'s' if self.least_stages > 1 else ''} on each rank"
-        return f"{self.least_stages} or more stages on each rank"
+            return f"{self.least_stages} stage{'s' if self.least_stages > 1 else ''} per rank"
+        return f"{self.least_stages} or more stages per rank"
 
 
 def _any(ranks: int, microbatches: int) -> int:
@@ -381,7 +379,7 @@ SCHEDULES = (
     Schedule(
         name="1f1b",
         torch_name="1F1B",
-        summary="one forward, one backward; no more microbatches are held than there are ranks",
+        summary="alternates forward and backward passes; holds at most as many micro-batches as there are ranks",
         source="Narayanan et al. 2021, arXiv:2104.04473, 2.2.1 (PipeDream-flush)",
         placement="looped",
         least_stages=1,
@@ -393,7 +391,7 @@ SCHEDULES = (
     Schedule(
         name="gpipe",
         torch_name="GPipe",
-        summary="all forward, then all backward; messages have long to arrive, all microbatches are held",
+        summary="all forward passes, then all backward passes; hides latency, but holds all micro-batches",
         source="Huang et al. 2019, arXiv:1811.06965",
         placement="looped",
         least_stages=1,
@@ -405,7 +403,7 @@ SCHEDULES = (
     Schedule(
         name="interleaved-1f1b",
         torch_name="Interleaved1F1B",
-        summary="several stages on a rank make the bubble smaller and the messages more; few microbatches are held",
+        summary="several stages per rank for a smaller bubble and more messages; holds few micro-batches",
         source="Narayanan et al. 2021, arXiv:2104.04473, 2.2.2",
         placement="looped",
         least_stages=2,
@@ -417,7 +415,10 @@ SCHEDULES = (
     Schedule(
         name="looped-bfs",
         torch_name="LoopedBFS",
-        summary="several stages on a rank, each takes all microbatches in a row: for slow links, if memory holds them all",
+        summary=(
+            "several stages per rank, each running all micro-batches in a row; for slow links, if they all fit in "
+            "memory"
+        ),
         source="Lamy-Poirier 2022, arXiv:2211.05953",
         placement="looped",
         least_stages=2,
@@ -429,7 +430,7 @@ SCHEDULES = (
     Schedule(
         name="interleaved-zb",
         torch_name="InterleavedZeroBubble",
-        summary="the gradients of weights fill the bubble; one stage on a rank (ZB-H1) or several",
+        summary="weight gradients fill the bubble; one stage per rank (ZB-H1) or several",
         source="Qi et al. 2023, arXiv:2401.10241, ZB-H1",
         placement="looped",
         least_stages=1,
@@ -441,7 +442,7 @@ SCHEDULES = (
     Schedule(
         name="zbv",
         torch_name="ZBVZeroBubble",
-        summary="two stages on a rank in a V, and the gradients of weights fill the bubble",
+        summary="two stages per rank in a V; weight gradients fill the bubble",
         source="Qi et al. 2023, arXiv:2401.10241, 6; Qi et al. 2024, arXiv:2405.15362",
         placement="v",
         least_stages=2,
@@ -453,7 +454,10 @@ SCHEDULES = (
     Schedule(
         name="dualpipe-v",
         torch_name="DualPipeV",
-        summary="two stages on a rank in a V, forward of the one beside backward of the other; splits the backward at the ends only",
+        summary=(
+            "two stages per rank in a V, pairing one's forward pass with the other's backward pass; splits the "
+            "backward pass only during warm-up and cool-down"
+        ),
         source="DeepSeek-AI 2024, arXiv:2412.19437, 3.2.1; github.com/deepseek-ai/DualPipe",
         placement="v",
         least_stages=2,
@@ -487,13 +491,14 @@ def program(
     """
     spec = schedule if isinstance(schedule, Schedule) else find(schedule)
     if ranks < 1 or microbatches < 1:
-        raise ConfigError(f"a pipeline needs a rank and a microbatch, not {ranks} and {microbatches}")
+        raise ConfigError(f"A pipeline needs at least one rank and one micro-batch, not {ranks} and {microbatches}.")
     if chunks < 1:
-        raise ConfigError(f"chunks={chunks} is not possible: 1 (all of a sequence at once) or more")
+        raise ConfigError(f"chunks={chunks} is invalid. Use 1 (the whole sequence at once) or more.")
     if chunks > 1 and spec.splits_backward:
         whole_ones = [other.name for other in SCHEDULES if not other.splits_backward]
         raise ConfigError(
-            f"schedule {spec.name} splits the backward, which does not go with time chunks (chunks={chunks}): choose {_or(whole_ones)}"
+            f"Schedule {spec.name} splits the backward pass, which is not supported with time chunks "
+            f"(chunks={chunks}). Choose {_or(whole_ones)}."
         )
     per_rank = spec.stages_per_rank(stages_per_rank)
     whole = spec.whole(ranks, microbatches)

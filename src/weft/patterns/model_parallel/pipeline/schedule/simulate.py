@@ -235,25 +235,30 @@ def _check(
     validate(program)
     chunked = of_chunks(program, costs)
     if len(chunked) != program.chunks:
-        raise ConfigError(f"costs of {len(chunked)} time chunks for {program.chunks}: give those of each")
+        raise ConfigError(
+            f"Got costs for {len(chunked)} time chunks instead of {program.chunks}. Pass costs for each chunk."
+        )
     for stages in chunked:
         if len(stages) != program.stages:
-            raise ConfigError(f"{len(stages)} costs for {program.stages} stages: give one for each")
+            raise ConfigError(f"Got {len(stages)} costs for {program.stages} stages. Pass one per stage.")
     if len(sizes) != program.microbatches or not all(size > 0 and math.isfinite(size) for size in sizes):
-        raise ConfigError(f"sizes={list(sizes)}: give {program.microbatches} positive numbers, one for each microbatch")
+        raise ConfigError(
+            f"sizes={list(sizes)} is invalid. Use {program.microbatches} positive numbers, one per micro-batch."
+        )
     if sending not in get_args(Sending):
-        raise ConfigError(f"sending={sending!r} is neither aside nor blocks")
+        raise ConfigError(f"sending={sending!r} is invalid. Use 'aside' or 'blocks'.")
     if not cores > 0:
-        raise ConfigError(f"cores={cores}: there must be some")
+        raise ConfigError(f"cores={cores} is invalid. Use a positive number.")
     if not 0 <= action_s < math.inf:
-        raise ConfigError(f"action_s={action_s} is no number of seconds")
+        raise ConfigError(f"action_s={action_s} is invalid. Use a finite number of seconds, 0 or more.")
     channels = {program.sends(action) for row in program.actions for action in row} - {None}
     speeds = [link] if isinstance(link, LinkSpeed) else list(link.values())
     missing = [] if isinstance(link, LinkSpeed) else sorted(c for c in channels if c is not None and c not in link)
     if missing:
         raise ConfigError(
-            f"no speed is given from rank {missing[0][0]} to {missing[0][1]}, which {program.schedule} uses"
+            f"No link speed was given from rank {missing[0][0]} to {missing[0][1]}, but {program.schedule} uses that "
+            "channel."
         )
     for speed in speeds:
         if not (speed.latency_s >= 0 and speed.bytes_per_s > 0 and math.isfinite(speed.latency_s)):
-            raise ConfigError(f"{speed} is no speed of a link: it needs latency_s >= 0 and bytes_per_s > 0")
+            raise ConfigError(f"{speed} is invalid. A link needs latency_s >= 0 and bytes_per_s > 0.")
