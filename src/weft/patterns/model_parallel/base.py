@@ -1,6 +1,6 @@
-"""What the patterns that split a model have in common: their options, and how workers stand on the axes of a mesh. No torch here.
+"""The base class of the model-parallel patterns. This module does not import torch.
 
-A pattern describes its split as a ModelSplit. Forecasts, checks and notes of the plan are made from that, each in a file of its own.
+A pattern describes a run as a ``ModelSplit``, from which ``forecast/`` derives the checks, forecasts and plan notes.
 """
 
 from __future__ import annotations
@@ -67,13 +67,15 @@ class SplitPattern(Pattern):
     capabilities: ClassVar[Capabilities] = Capabilities(splits_model=True, supports_gpus=False)
 
     accumulate: int = field(
-        default=1, kw_only=True, metadata={"doc": "micro-batches per step: less memory, same result"}
+        default=1,
+        kw_only=True,
+        metadata={"doc": "Number of micro-batches per step. More use less memory and give the same result."},
     )
     clip_norm: float | None = field(
-        default=None, kw_only=True, metadata={"doc": "largest global L2 norm of the averaged gradient"}
+        default=None, kw_only=True, metadata={"doc": "Maximum global L2 norm of the averaged gradient."}
     )
     autocast: Literal["none", "bf16"] = field(
-        default="none", kw_only=True, metadata={"doc": "compute in bfloat16 where torch holds it safe"}
+        default="none", kw_only=True, metadata={"doc": "Use bfloat16 autocast for the forward pass."}
     )
 
     def __post_init__(self) -> None:
@@ -82,30 +84,30 @@ class SplitPattern(Pattern):
 
     def _at_least_one(self, option: str, one_is: str) -> None:
         if (value := getattr(self, option)) < 1:
-            raise ConfigError(f"{option}={value} is not possible: 1 ({one_is}) or more.")
+            raise ConfigError(f"{option}={value} is invalid. Use 1 ({one_is}) or more.")
 
     @abstractmethod
     def layout(self, workers: int) -> Layout:
-        """ConfigError if this many workers cannot stand so."""
+        """Return the mesh layout for ``workers``, or raise ConfigError if the options do not fit that many."""
 
     @property
     def gathers_twice(self) -> bool:
-        """Whether parameters of a block are freed between its forward and backward."""
+        """Whether a block's parameters are freed after its forward pass and gathered again for backward."""
         return True
 
     @property
     def spreads(self) -> bool:
-        """Whether activations between cut matrices are in parts, too (sequence parallelism)."""
+        """Whether sequence parallelism is enabled."""
         return False
 
     @property
     def pipelined(self) -> Pipelined:
-        """What was asked of the pipeline."""
+        """The pipeline options."""
         return Pipelined()
 
     @property
     def codec(self) -> str:
-        """Compresses the gradients that copies of a part exchange."""
+        """The codec for the gradients that data-parallel replicas exchange."""
         return NONE
 
     @property
@@ -118,14 +120,14 @@ class SplitPattern(Pattern):
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)
-        holds = "its part of the model" if layout.world > layout.data else "the whole model"
-        return (self.worker_role(workers, f"holds {holds}, trains on its share of each batch"),)
+        holds = "its part of the model" if layout.world > layout.data else "the full model"
+        return (self.worker_role(workers, f"holds {holds}, trains on its local batch"),)
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return groups(self.split(facts, workers))
 
     def chosen(self, facts: Facts, workers: int) -> Chosen | None:
-        """Its pipeline, if it has one."""
+        """Return the chosen pipeline schedule and stages, or None if there is no pipeline."""
         return self.split(facts, workers).chosen
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
@@ -135,7 +137,10 @@ class SplitPattern(Pattern):
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
 
     def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
-        """The same pattern with half of the workers on one of its axes, and the options that ask for it. None where that would leave a single worker."""
+        """Yield variants of this pattern for half as many workers, each with the options that select it.
+
+        Yield nothing if ``workers`` is odd or less than 4.
+        """
         if workers % 2 or workers < 4:
             return
         changes = [{}, *({name: n // 2} for name, n in vars(self).items() if name in DEGREES and n and n % 2 == 0)]
@@ -222,7 +227,7 @@ class SplitResolver(OptionResolver[SplitPattern]):
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
         if (chosen := self.pattern.chosen(facts, config.workers)) is None:
             return {}
-        how = "auto" if self.pattern.pipelined.schedule == AUTO else "asked for"
+        how = "auto" if self.pattern.pipelined.schedule == AUTO else "requested"
         return {"schedule": f"{chosen.words} ({how}: {chosen.why})"}
 
     @property
@@ -248,8 +253,8 @@ class SplitPlacement(Placement[SplitPattern]):
             return ""
         asked, pipeline = self.pattern.pipelined, facts.pipeline
         return (
-            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, schedule={asked.schedule}, "
-            f"stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
+            f"{self.pattern.layout(workers)}, {len(pipeline.items)} parts, {pipeline.microbatches} micro-batches, "
+            f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 
     def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:

@@ -1,4 +1,4 @@
-"""Finds the blocks of a model: the parts that are sharded together, and between which a pipeline is cut, in the order in which they compute."""
+"""Discovery of a model's blocks, which are the units of sharding and the points where a pipeline can split."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from weft.errors import TaskError
 from weft.task import Task
 
 EXAMPLE = """    def blocks(self, model):
-        return list(model.layers)  # modules of the model, in the order in which they compute"""
+        return list(model.layers)  # submodules of the model, in execution order"""
 
 
 def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, nn.Module]:
-    """Blocks by name: those that the task gives; else the children of the model's outermost lists and sequences of modules; else its own children.
+    """Return the model's blocks by name.
 
-    No block lies in another, and each has parameters. ``apart``: they share none; blocks that were found and do are left out.
+    The blocks come from ``task.blocks`` if the task overrides it, and from ``outermost`` otherwise. They are not
+    nested, and each has parameters. If ``apart`` is true, blocks must not share parameters: detected blocks that do are
+    dropped, and blocks from the task raise TaskError.
     """
     names = {module: name for name, module in model.named_modules() if name}
     own = type(task).blocks is not Task.blocks
@@ -27,8 +29,8 @@ def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, n
         return with_own_parameters(model, blocks)
     if apart and (shared := shared_parameter(blocks)):
         raise TaskError(
-            f"parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]} of {type(task).__name__}, which would each hold "
-            f"a copy of its own: make one block of them, or leave both out. Write:\n{EXAMPLE}"
+            f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]} of {type(task).__name__}, so "
+            f"each would train a separate copy. Merge them into one block, or omit both. For example:\n{EXAMPLE}"
         )
     return blocks
 
@@ -38,23 +40,33 @@ def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Mo
     if isinstance(given, nn.ModuleList | nn.Sequential):
         given = list(given)
     if not isinstance(given, list | tuple) or not all(isinstance(block, nn.Module) for block in given):
-        raise TaskError(f"{who} returned {type(given).__name__}: return modules of the model. Write:\n{EXAMPLE}")
+        raise TaskError(
+            f"{who} returned {type(given).__name__}. Return a list of the model's submodules. For example:\n{EXAMPLE}"
+        )
     for block in given:
         if block not in names:
-            raise TaskError(f"{who} returned a {type(block).__name__} that is no part of the model. Write:\n{EXAMPLE}")
+            raise TaskError(
+                f"{who} returned a {type(block).__name__} that is not part of the model. Return the model's own "
+                f"submodules. For example:\n{EXAMPLE}"
+            )
         if not any(True for _ in block.parameters()):
-            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters: leave it out.")
+            raise TaskError(f"{who} returned {names[block]!r}, which has no parameters. Remove it from the list.")
     for inner in given:
         for outer in given:
             if inner is not outer and names[inner].startswith(f"{names[outer]}."):
-                raise TaskError(f"{who}: {names[inner]!r} lies in {names[outer]!r}: return the one or the other.")
+                raise TaskError(
+                    f"{who} returned {names[inner]!r}, which is nested in {names[outer]!r}. Return only one of them."
+                )
     if len({id(block) for block in given}) < len(given):
-        raise TaskError(f"{who} returned a module twice: return each once.")
+        raise TaskError(f"{who} returned a module twice. Return each module once.")
     return list(given)
 
 
 def outermost(module: nn.Module) -> Sequence[nn.Module]:
-    """Children of the outermost lists and sequences; of a model without any, its own children."""
+    """Return the modules with parameters in the outermost ``ModuleList`` and ``Sequential`` containers.
+
+    If there are none, return the direct children of ``module`` that have parameters.
+    """
     found: list[nn.Module] = []
 
     def walk(module: nn.Module, listed: bool) -> None:
@@ -72,7 +84,7 @@ def outermost(module: nn.Module) -> Sequence[nn.Module]:
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
-    """Those that share no parameter with another, or with what belongs to none (an embedding tied to the head)."""
+    """Return the blocks that share no parameter with the rest of the model, as a tied embedding would."""
     homes: dict[nn.Module, set[str]] = {}
     for name, block in blocks.items():
         for module in block.modules():
@@ -86,7 +98,7 @@ def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[
 
 
 def shared_parameter(blocks: dict[str, nn.Module]) -> tuple[str, str, str] | None:
-    """(parameter, block, other block) if a parameter belongs to two."""
+    """Return ``(parameter, block, other block)`` for the first parameter that two blocks share, or None."""
     owner: dict[int, tuple[str, str]] = {}
     for block_name, block in blocks.items():
         for name, p in block.named_parameters():

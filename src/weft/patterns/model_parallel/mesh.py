@@ -1,7 +1,8 @@
-"""Composes the other ways to split a model: workers stand on a mesh, with copies of the model along ``data`` and parts of it along the other axes.
+"""Data, pipeline, sharded and tensor parallelism combined on a device mesh.
 
-Each axis does what the pattern of its name does, to the part that the axes outside it leave: ``data`` averages gradients once a step, ``sharded`` shards every
-parameter (Zhao et al. 2023), ``tensor`` cuts matrices (Shoeybi et al. 2019). The result is that of one process on the global batch.
+Each axis applies the pattern of the same name. ``data`` averages gradients once per step, ``pipeline`` splits the model
+into stages, ``sharded`` shards every parameter (Zhao et al. 2023), and ``tensor`` splits weight matrices (Shoeybi et
+al. 2019).
 """
 
 from __future__ import annotations
@@ -28,25 +29,60 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
 
 @dataclass(frozen=True)
 class Mesh(SplitPattern):
+    """Data, pipeline, sharded and tensor parallelism combined on a device mesh.
+
+    The product of the four degrees must equal the number of workers. The result matches a single process training on
+    the global batch. ``accumulate``, ``clip_norm`` and ``autocast`` work as in ``AllReduce``.
+
+    Args:
+        data: Number of data-parallel replicas.
+        tensor: Tensor-parallel degree.
+        pipeline: Number of workers in each pipeline. It cannot be combined with ``sharded``.
+        sharded: Number of workers that each parameter is sharded across.
+        reshard: See ``Sharded``.
+        sequence: See ``Tensor``.
+        schedule: See ``Pipeline``.
+        microbatches: See ``Pipeline``.
+        stages_per_worker: See ``Pipeline``.
+        chunks: See ``Pipeline``.
+        trial: See ``Pipeline``.
+        compress: Codec for the gradients that replicas exchange. It requires ``data`` of 2 or more.
+
+    Raises:
+        ConfigError: If an option is invalid, or applies to an axis that is not in use.
+
+    Example:
+        >>> weft.run(task, weft.Mesh(data=2, tensor=2), workers=4)
+    """
+
     name: ClassVar[str] = "mesh"
     summary: ClassVar[str] = (
-        "data, sharded, tensor and pipeline parallelism combined: same result as one process; for models too large for one of them"
+        "data, sharded, tensor and pipeline parallelism combined: same result as a single process; for models too "
+        "large for any one of them"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "in parts over the axes tensor, sharded and pipeline, as far as these have several workers; on data, copies",
-        "who talks to whom": "those that differ in their place on one axis",
-        "when": "tensor: within blocks; sharded: at each block; data: once a step",
+        "where do parameters live": "split along the tensor, sharded and pipeline axes; replicated along the data axis",
+        "who talks to whom": "workers along the same mesh axis",
+        "when": "tensor: within blocks; sharded: at each block; data: once per step",
         "what travels": "activations (tensor), parameters and gradients (sharded), gradients (data)",
         "how combined": "mean weighted by examples",
     }
 
-    data: int = field(default=1, metadata={"doc": "copies of the model"})
-    tensor: int = field(default=1, metadata={"doc": "workers that hold each tensor together, side by side in a host"})
-    pipeline: int = field(default=1, metadata={"doc": "workers in a row of stages"})
-    sharded: int = field(default=1, metadata={"doc": "workers over which every parameter is spread"})
+    data: int = field(default=1, metadata={"doc": "Number of data-parallel replicas."})
+    tensor: int = field(
+        default=1,
+        metadata={"doc": "Tensor-parallel degree. These workers have adjacent ranks and should share a host."},
+    )
+    pipeline: int = field(default=1, metadata={"doc": "Number of workers in each pipeline."})
+    sharded: int = field(default=1, metadata={"doc": "Number of workers that each parameter is sharded across."})
     reshard: bool = field(
         default=True,
-        metadata={"doc": "with sharded: let a block go between forward and backward: less memory, more travels"},
+        metadata={
+            "doc": (
+                "With sharded, free a block's parameters between forward and backward. This uses less memory and more "
+                "traffic."
+            )
+        },
     )
     sequence: bool = field(default=False, metadata=SEQUENCE)
 
@@ -61,22 +97,23 @@ class Mesh(SplitPattern):
     def __post_init__(self) -> None:
         super().__post_init__()
         for axis in AXES:
-            self._at_least_one(axis, "nothing on this axis")
+            self._at_least_one(axis, "no parallelism on this axis")
         check_codec(self.compress, "data", self.data)
         if self.sequence and self.tensor == 1:
             raise Incompatible(
-                "sequence=true is of tensors that are cut, and tensor=1 cuts none: add -o tensor=2, or leave it out."
+                "sequence=true requires tensor parallelism, but tensor=1. Add -o tensor=2, or remove the option."
             )
         if self.pipeline > 1:
             check_pipelined(self.pipelined, self.accumulate)
         elif self.pipelined._replace(tensor=1) != Pipelined() or self.trial != "auto":
             raise Incompatible(
-                "schedule, microbatches, stages_per_worker, chunks and trial are of a pipeline: add -o pipeline=2, or leave them out."
+                "schedule, microbatches, stages_per_worker, chunks and trial require a pipeline. Add -o pipeline=2, "
+                "or remove these options."
             )
         if self.pipeline > 1 and self.sharded > 1:
             raise Incompatible(
-                f"pipeline={self.pipeline} with sharded={self.sharded}: a stage's blocks would be gathered anew for each micro-batch. Use data= beside "
-                "pipeline=, or sharded= with tensor=."
+                f"pipeline={self.pipeline} is not supported with sharded={self.sharded}, because a stage's blocks "
+                "would be gathered again for every micro-batch. Use data= with pipeline=, or sharded= with tensor=."
             )
 
     @property

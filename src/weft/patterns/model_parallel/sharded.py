@@ -1,8 +1,8 @@
-"""Fully sharded data parallelism: a model too large for one worker, each of which holds a part of every parameter.
+"""Fully sharded data parallelism (ZeRO stage 3; Rajbhandari et al. 2020).
 
-Equal to one process on the global batch, as AllReduce is; a worker's memory for parameters, gradients and optimizer falls with the
-number of workers, and what travels grows by half (Rajbhandari et al. 2020, ZeRO stage 3). With ``replicas`` the parts lie on groups
-of workers, each of which holds the whole model, so that gathering stays inside a group (HSDP; Zhao et al. 2023, 2304.11277).
+The memory per worker for parameters, gradients and optimizer state shrinks with the number of workers, and traffic is
+1.5 times that of all-reduce. With ``replicas``, each group of workers shards its own copy of the model, so all-gathers
+stay within the group (HSDP; Zhao et al. 2023, arXiv 2304.11277).
 """
 
 from __future__ import annotations
@@ -20,23 +20,50 @@ from weft.patterns.model_parallel.forecast.replica_compression import COMPRESS, 
 
 @dataclass(frozen=True)
 class Sharded(SplitPattern):
+    """Fully sharded data parallelism (FSDP).
+
+    Each worker holds a shard of every parameter, and blocks are gathered as they are needed. The result matches a
+    single process training on the global batch. ``accumulate``, ``clip_norm`` and ``autocast`` work as in
+    ``AllReduce``.
+
+    Args:
+        replicas: Number of model replicas, each sharded across ``workers / replicas`` workers (HSDP).
+        reshard: Whether to free a block's parameters between its forward and backward passes. This uses less memory and
+            more traffic.
+        compress: Codec for the gradients that replicas exchange. It requires ``replicas`` of 2 or more.
+
+    Raises:
+        ConfigError: If an option is invalid, or if ``compress`` cannot be used.
+
+    Example:
+        >>> weft.run("digits-mlp", weft.Sharded(replicas=2), workers=4)
+    """
+
     name: ClassVar[str] = "sharded"
     capabilities: ClassVar[Capabilities] = replace(SplitPattern.capabilities, step_may_read=("calls",))
     summary: ClassVar[str] = (
-        "fully sharded data parallelism (FSDP): same result as one process; for models whose parameters, gradients and optimizer do not "
-        "fit into one worker"
+        "fully sharded data parallelism (FSDP): same result as a single process; for models whose parameters, "
+        "gradients and optimizer state do not fit on one worker"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "in parts, one on each worker; a block's are gathered as its turn comes",
-        "who talks to whom": "all workers of a copy of the model with all; with replicas, holders of the same part with each other",
-        "when": "inside the step: before each block, forward and backward, and after each block's backward",
+        "where do parameters live": "sharded across the workers; each block is gathered when it runs",
+        "who talks to whom": (
+            "all workers of a replica; with several replicas, also the workers that hold the same shard"
+        ),
+        "when": "within the step: before each block's forward and backward pass, and after its backward pass",
         "what travels": "parameters, gradients",
-        "how combined": "mean weighted by examples, added up where the part lives",
+        "how combined": "mean weighted by examples, summed on the worker that holds the shard",
     }
 
-    replicas: int = field(default=1, metadata={"doc": "copies of the model, each held by workers / replicas (HSDP)"})
+    replicas: int = field(
+        default=1,
+        metadata={"doc": "Number of model replicas, each sharded across workers / replicas workers (HSDP)."},
+    )
     reshard: bool = field(
-        default=True, metadata={"doc": "let a block go between forward and backward: less memory, more travels"}
+        default=True,
+        metadata={
+            "doc": "Free a block's parameters between forward and backward. This uses less memory and more traffic."
+        },
     )
 
     compress: str = field(default=NONE, metadata=COMPRESS)
@@ -50,7 +77,7 @@ class Sharded(SplitPattern):
         if workers % self.replicas:
             fit = [n for n in range(1, workers + 1) if workers % n == 0]
             raise ConfigError(
-                f"replicas={self.replicas} does not divide {workers} workers: give one of {', '.join(map(str, fit))}."
+                f"replicas={self.replicas} does not divide {workers} workers. Use one of {', '.join(map(str, fit))}."
             )
         return Layout(data=self.replicas, sharded=workers // self.replicas)
 

@@ -1,4 +1,4 @@
-"""Shards a model that a script has made, and whose parameters its optimizer holds already."""
+"""In-place sharding of a script's model, whose parameters its optimizer already holds."""
 
 from __future__ import annotations
 
@@ -24,18 +24,22 @@ from weft.patterns.training.exchanged_parameters import keeping_attributes
 
 
 class ReplacedParameter(nn.Parameter):
-    """What a script has kept from before: clipping it, or averaging it, would do nothing and say nothing."""
+    """A parameter that sharding has replaced. Using it raises an error, because it would silently have no effect."""
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         raise Incompatible(
-            "the script uses a parameter that it took from the model before run.prepare, and `sharded` has put parts in its place: ask model.parameters() after "
-            "run.prepare, and give each optimizer to it."
+            "The script uses a parameter that it took from the model before run.prepare, but `sharded` has replaced "
+            "that parameter with a shard. Call model.parameters() after run.prepare, and pass every optimizer to "
+            "run.prepare."
         )
 
 
 class WeighingLog(GatherLog):
-    """Also multiplies this worker's gradients by ``weight`` before they are summed: a script's backward knows nothing of that."""
+    """A ``GatherLog`` that also scales this worker's gradients by ``weight`` before they are summed.
+
+    A script's own backward pass does not apply that weight.
+    """
 
     weight = 1.0
 
@@ -52,7 +56,7 @@ class WeighingLog(GatherLog):
 
 
 def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: WeighingLog) -> WeakIdKeyDictionary:
-    """In place, over torch's default group. Returns the new parameters by the old ones."""
+    """Shard ``modules`` in place over the default process group, and return a map from old to new parameters."""
     mesh = init_device_mesh("cpu", (world,))
     successors = WeakIdKeyDictionary()
     for model in modules:
@@ -64,7 +68,8 @@ def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: Weighing
         blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
         with keeping_attributes(model):
             for block in blocks.values():
-                if type(block).forward is not nn.Module.forward:  # a container is never called, and so never gathered
+                # a container is never called, so it would never be gathered
+                if type(block).forward is not nn.Module.forward:
                     fully_shard(block, mesh=mesh, reshard_after_forward=reshard)
             fully_shard(model, mesh=mesh, reshard_after_forward=reshard)
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
@@ -78,7 +83,7 @@ def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: Weighing
 
 
 def forget_forward(model: nn.Module) -> None:
-    """Lets go of what was gathered for a backward that does not come."""
+    """Free the parameters that were gathered for a forward pass that has no backward pass."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()
@@ -88,30 +93,32 @@ def check(model: nn.Module) -> None:
     cure = "or use --pattern allreduce"
     if any(isinstance(m, torch.jit.ScriptModule) or hasattr(m, "_orig_mod") for m in model.modules()):
         raise Incompatible(
-            f"`sharded` takes the model apart, and it is compiled: give run.prepare the plain one, {cure}."
+            f"`sharded` cannot shard a compiled model. Pass the uncompiled model to run.prepare, {cure}."
         )
     if type(model).forward is nn.Module.forward:
         raise Incompatible(
-            f"`sharded` gathers parameters when their model is called, and {type(model).__name__} has no forward: put it into one that has, {cure}."
+            f"`sharded` gathers parameters when the model is called, but {type(model).__name__} has no forward. Wrap "
+            f"it in a module that has one, {cure}."
         )
     if any(getattr(module, "sparse", False) is True for module in model.modules()):
-        raise Incompatible(f"`sharded` cannot cut sparse gradients: write sparse=False, {cure}.")
+        raise Incompatible(f"`sharded` does not support sparse gradients. Set sparse=False, {cure}.")
     for name, p in model.named_parameters():
         if p.device.type != "cpu":
             raise Incompatible(
-                f"`sharded` runs on CPUs so far, and {name!r} lies on {p.device}: leave it on the CPU, {cure}."
+                f"`sharded` supports only CPUs, but {name!r} is on {p.device}. Keep it on the CPU, {cure}."
             )
         if not p.dim():
             raise Incompatible(
-                f"`sharded` cuts parameters by rows, and {name!r} has none: give it the shape (1,), {cure}."
+                f"`sharded` splits parameters by rows, but {name!r} is a scalar. Give it the shape (1,), {cure}."
             )
 
 
 @contextlib.contextmanager
 def parts_as_wholes() -> Iterator[None]:
-    """Meanwhile DTensors are safe in a script that does not know of them.
+    """Patch DTensor so that it is safe in a script written for plain tensors.
 
-    torch by itself reads the number of this worker's part where that of the whole is meant (``p.grad.norm().item()``), and drops what is assigned to ``p.data``.
+    By default, PyTorch reads only the local shard in expressions such as ``p.grad.norm().item()``, and silently ignores
+    assignments to ``p.data``.
     """
     norm = clip_grad._get_total_norm
     reading = {name: partialmethod(read_whole, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
@@ -129,7 +136,8 @@ def read_whole(tensor: DTensor, method: str) -> Any:
 def refuse_assignment(tensor: DTensor, value: Tensor) -> None:
     if (
         value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
-    ):  # `p.data += x` assigns it to itself
+    ):  # `p.data += x` assigns the tensor to itself
         raise Incompatible(
-            "under `sharded` what is assigned to p.data would be lost: write in place (p.data.copy_(...), p.data.clamp_(...)), or use --pattern allreduce."
+            "Assigning to p.data has no effect under `sharded`. Write in place (p.data.copy_(...), "
+            "p.data.clamp_(...)), or use --pattern allreduce."
         )

@@ -1,7 +1,7 @@
-"""Does a program run, and what travels between ranks, in which order.
+"""Deadlock detection and message ordering for pipeline programs.
 
-Which rank computes what next is fixed, so whether all come to their end does not depend on how fast they or the links are: any run
-in which each goes on when it can tells it. A channel is one direction between two ranks; its messages arrive in the order sent.
+Each rank runs its actions in a fixed order, so termination does not depend on the speed of ranks or links, and one
+untimed execution decides it. A channel is one direction between two ranks. It delivers messages in order.
 """
 
 from __future__ import annotations
@@ -17,10 +17,14 @@ Channel = tuple[int, int]  # (from rank, to rank)
 
 
 class Arrivals(NamedTuple):
-    """What the receiver of a channel must be ready to keep, in messages.
+    """The buffering that the receiver of a channel needs, in messages.
 
-    ``overtaken``: of those read so far, at most so many are needed later than the one it reads for; 0: they come in the order of need.
-    ``held``: at most so many have arrived and are not yet used, if the sender never waits to send and the receiver is as slow as can be.
+    Attributes:
+        messages: The number of messages per step.
+        overtaken: The most messages that must be set aside to reach the one needed next. It is 0 if they arrive in the
+            order of use.
+        held: The most messages that can be delivered but unused, if sends never block and the receiver is as slow as
+            possible.
     """
 
     messages: int
@@ -29,10 +33,10 @@ class Arrivals(NamedTuple):
 
 
 def validate(program: Program) -> None:
-    """Every stage computes each microbatch once (F, then B or I and W), time chunks forward in rising and backward in falling order, on its
-    rank, in lists that all come to their end.
+    """Raise ConfigError if the program is incomplete, out of order or deadlocked.
 
-    Raises ConfigError: it names the action, or of lists that wait for one another what each rank waits for.
+    Every stage must compute each micro-batch once on its own rank: F, then either B, or I and W. Time chunks must run
+    in ascending order forward and in descending order backward.
     """
     _check_counts(program)
     run = _Run(program)
@@ -40,12 +44,12 @@ def validate(program: Program) -> None:
     if not run.ended:
         waiting = "; ".join(f"rank {rank} {what}" for rank, what in run.waits())
         raise ConfigError(
-            f"the lists of {program.schedule} never end: {waiting}. Put what is waited for earlier in its rank's list"
+            f"Schedule {program.schedule} deadlocks: {waiting}. Move the awaited actions earlier in their rank's list."
         )
 
 
 def channel_order(program: Program) -> dict[Channel, list[Action]]:
-    """What is sent on each channel, as the actions whose outcome it is, in the order in which the sender computes them."""
+    """Return, for each channel, the actions whose results it carries, in sending order."""
     order: dict[Channel, list[Action]] = {}
     for row in program.actions:
         for action in row:
@@ -66,7 +70,10 @@ def arrivals(program: Program) -> dict[Channel, Arrivals]:
 
 
 def in_flight(program: Program) -> tuple[int, ...]:
-    """By stage: of how many pieces (microbatches, or time chunks of such) at once it holds activations, at most. From F until B or W."""
+    """Return, for each stage, the peak number of pieces (micro-batches or time chunks) with live activations.
+
+    Activations are live from F until B or W.
+    """
     now: Counter[int] = Counter()
     most: Counter[int] = Counter()
     for row in program.actions:
@@ -77,20 +84,20 @@ def in_flight(program: Program) -> tuple[int, ...]:
 
 
 class _Run:
-    """A program on ranks and links without speed: each rank goes on while what it needs is there."""
+    """An untimed execution of a program, in which each rank advances while its inputs are available."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
         self.position = [0] * program.ranks
         self.there: set[Input] = set()
-        self._waiting: dict[Input, int] = {}  # what ranks stand still for
+        self._waiting: dict[Input, int] = {}  # the rank that is blocked on each input
 
     @property
     def ended(self) -> bool:
         return all(at == len(row) for at, row in zip(self.position, self.program.actions))
 
     def go_on(self, but: int | None = None) -> list[Action]:
-        """All ranks as far as they come; rank ``but`` stands still. Returns what was computed."""
+        """Advance all ranks except ``but`` until they block or finish, and return the actions that ran."""
         done: list[Action] = []
         ready = [rank for rank in range(self.program.ranks) if rank != but]
         while ready:
@@ -107,7 +114,7 @@ class _Run:
         return done
 
     def step(self, rank: int) -> Input | None:
-        """The rank's next action, whose input is there. Returns what it gives."""
+        """Run the rank's next action, whose input must be available, and return the input that it produces."""
         given = self.program.gives(self.program.actions[rank][self.position[rank]])
         self.position[rank] += 1
         if given is not None:
@@ -125,7 +132,7 @@ class _Run:
                 before = self.program.needs(action)
                 assert before is not None
                 what = f"{before.stage - 1}F" if before.forward else f"{before.stage + 1}B or I"
-                yield rank, f"waits before {action} for {what} of microbatch {before.microbatch}"
+                yield rank, f"waits before {action} for {what} of micro-batch {before.microbatch}"
 
 
 def _check_counts(program: Program) -> None:
@@ -135,11 +142,11 @@ def _check_counts(program: Program) -> None:
             stage, kind, m = action
             wrong = ""
             if not (0 <= stage < program.stages and 0 <= m < program.pieces):
-                wrong = f"there are {program.stages} stages and {program.microbatches} microbatches" + (
+                wrong = f"but there are {program.stages} stages and {program.microbatches} micro-batches" + (
                     f" of {program.chunks} time chunks" if program.chunks > 1 else ""
                 )
             elif program.placement[stage] != rank:
-                wrong = f"stage {stage} stands on rank {program.placement[stage]}"
+                wrong = f"but stage {stage} runs on rank {program.placement[stage]}"
             elif action in done:
                 wrong = "for the second time"
             elif kind != "F" and Action(stage, "F", m) not in done:
@@ -147,26 +154,26 @@ def _check_counts(program: Program) -> None:
             elif kind == "W" and Action(stage, "I", m) not in done:
                 wrong = f"before {stage}I{m}"
             elif kind in "BI" and Action(stage, "I" if kind == "B" else "B", m) in done:
-                wrong = "after the other: a backward is either whole (B) or split (I, W)"
+                wrong = "but a backward pass must be either full (B) or split (I, W), not both"
             elif kind == "F" and m % program.chunks and Action(stage, "F", m - 1) not in done:
-                wrong = f"before {stage}F{m - 1}, whose state its time chunk goes on from"
+                wrong = f"before {stage}F{m - 1}, which produces the initial state of its time chunk"
             elif kind != "F" and (m + 1) % program.chunks and Action(stage, kind, m + 1) not in done:
-                wrong = f"before {stage}{kind}{m + 1}, from which the gradient of its time chunk's state comes"
+                wrong = f"before {stage}{kind}{m + 1}, which produces the gradient of its time chunk's final state"
             if wrong:
-                raise ConfigError(f"{program.schedule}: rank {rank} would compute {action}, {wrong}")
+                raise ConfigError(f"{program.schedule}: rank {rank} would compute {action} {wrong}.")
             done.add(action)
     for stage in range(program.stages):
         for m in range(program.pieces):
             kinds = "".join(kind for kind in "FBIW" if Action(stage, kind, m) in done)  # type: ignore[arg-type]
             if kinds not in ("FB", "FIW"):
                 raise ConfigError(
-                    f"{program.schedule}: stage {stage} computes of microbatch {m} {', '.join(kinds) or 'nothing'}: "
-                    "it needs F and B, or F, I and W"
+                    f"{program.schedule}: stage {stage} computes {', '.join(kinds) or 'nothing'} for micro-batch {m}. "
+                    "It needs F and B, or F, I and W."
                 )
 
 
 def _most_held(program: Program, receiver: int) -> Counter[Channel]:
-    """All others run as far as they come before the receiver takes each single step."""
+    """Return the peak backlog of each channel into ``receiver``, if all other ranks run as far ahead as they can."""
     run = _Run(program)
     now: Counter[Channel] = Counter()
     most: Counter[Channel] = Counter()

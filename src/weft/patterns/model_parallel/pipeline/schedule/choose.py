@@ -1,4 +1,4 @@
-"""Which schedule: all that are possible, each cut and simulated, and the one to take, with its reason."""
+"""Ranking of pipeline schedules by partitioning and simulating each one."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from weft.patterns.model_parallel.pipeline.schedule.simulate import (
     simulate,
 )
 
-#: Steps that differ by less of themselves are equally quick: then the simpler schedule is taken. Predictions are no better than that, and all that they
-#: leave out (a message's work for processors, a backward in two beside another worker) speaks against the less simple.
+#: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
+#: than this, and the costs they omit (CPU time per message, a split backward pass on a busy host) favor simpler
+#: schedules.
 TIE = 0.05
 
 
@@ -31,7 +32,7 @@ class Ranked:
     schedule: Schedule
     partition: Partition
     predicted: Simulation
-    memory_bytes: tuple[float, ...]  # by rank: state and the most activations at once
+    memory_bytes: tuple[float, ...]  # per rank: state plus peak activations
     allowed_bytes: float
 
     @property
@@ -48,19 +49,19 @@ class Ranked:
 
     @property
     def words(self) -> str:
-        """The name, with the stages on each rank where the schedule leaves them open."""
+        """The schedule's name, with the number of stages per rank if the schedule does not fix it."""
         return in_words(self.schedule, self.stages_per_rank)
 
     @property
     def simplicity(self) -> tuple[bool, int, int]:
-        """The less, the simpler: the backward whole, few stages on a rank, then as in SCHEDULES."""
+        """A sort key that prefers an unsplit backward pass, then fewer stages, then the order of ``SCHEDULES``."""
         return self.schedule.splits_backward, self.stages_per_rank, SCHEDULES.index(self.schedule)
 
 
 def in_words(schedule: Schedule, stages_per_rank: int) -> str:
     if schedule.most_stages == schedule.least_stages:
         return schedule.name
-    return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} a rank"
+    return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} per rank"
 
 
 def rank_schedules(
@@ -78,22 +79,31 @@ def rank_schedules(
     sending: Sending = "aside",
     shares: Sequence[Sequence[float]] = (),
 ) -> list[Ranked]:
-    """Those that fit the memory first, of these the quickest. ``schedules``: these only (none: all); each with those of
-    ``stages_per_rank`` that it takes and that the blocks fill. ``memory_bytes``: allowed on each rank. ``shares``: by block, the part of its
-    microbatch that it computes in each time chunk, if there are several. The rest as in ``simulate``.
+    """Partition and simulate each schedule, and sort them by step time, with those that fit in memory first.
 
-    Raises ConfigError if nothing is possible."""
+    Arguments not listed here are passed to ``simulate``.
+
+    Args:
+        schedules: The schedules to consider. If empty, all are considered.
+        stages_per_rank: The stage counts to try, where the schedule and the number of blocks allow them.
+        memory_bytes: The memory limit per rank.
+        shares: For each block, the fraction of its work that falls in each time chunk.
+
+    Raises:
+        ConfigError: If no schedule is possible.
+    """
     chunks = len(shares[0]) if shares else 1
     among = [find(name) for name in schedules] or [s for s in SCHEDULES if chunks == 1 or not s.splits_backward]
     wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
     if not wanted:
         raise ConfigError(
-            f"{among[0].name} takes {among[0].stages_in_words}, and {', '.join(map(str, stages_per_rank)) or 'nothing'} is asked for"
+            f"{among[0].name} needs {among[0].stages_in_words}, but "
+            f"{', '.join(map(str, stages_per_rank)) or 'nothing'} was requested."
         )
     possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
     if not possible:
         schedule, v = min(wanted, key=lambda at: at[1])
-        partition(blocks, program(schedule, ranks, 1, v).placement)  # says what to do
+        partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
     cuts = _Cuts(blocks, memory_bytes, sizes, shares)
     found = []
     for schedule, v in possible:
@@ -114,27 +124,31 @@ def rank_schedules(
 
 
 def best(ranked: Sequence[Ranked]) -> Ranked:
-    """What ``auto`` takes: the quickest that fits the memory; of those as quick, the simplest. Raises ConfigError if none fits."""
+    """Return the fastest schedule that fits in memory, preferring the simplest among ties.
+
+    Raise ConfigError if none fits.
+    """
     able = [one for one in ranked if one.fits]
     if not able:
         least = min(ranked, key=lambda one: max(one.memory_bytes))
         raise ConfigError(
-            f"no schedule fits {format_size(least.allowed_bytes)} on each rank. {least.words} comes nearest, with "
-            f"{format_size(max(least.memory_bytes))} where it is cut for speed: use more ranks, or smaller microbatches"
+            f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
+            f"needs {format_size(max(least.memory_bytes))} when partitioned for speed. Use more ranks, or smaller "
+            "micro-batches."
         )
     quickest = min(one.step_s for one in able)
     return min((one for one in able if one.step_s <= quickest * (1 + TIE)), key=lambda one: one.simplicity)
 
 
 def why(ranked: Sequence[Ranked]) -> str:
-    """One sentence about ``best``: "looped-bfs with 2 stages a rank: step 1.8 s, bubble 9 %; 1f1b 2 s, bubble 16 %, 0.43x the messages"."""
+    """Explain the choice of ``best`` in one line, comparing its step time and bubble with the alternatives."""
     choice = best(ranked)
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
     rest = [one for one in ranked if one is not choice]
     able = [one for one in rest if one.fits]
     as_quick = [one for one in able if one.step_s < choice.step_s]
     if as_quick:
-        parts.append(f"{as_quick[0].words} is less than {TIE:.0%} quicker and less simple".replace("%", " %"))
+        parts.append(f"{as_quick[0].words} is less than {TIE:.0%} faster and more complex".replace("%", " %"))
     others = sorted((one for one in able if one not in as_quick), key=lambda one: one.step_s)[:1]
     others += [one for one in sorted(able, key=lambda one: one.simplicity)[:1] if one not in others + as_quick]
     parts += [f"{one.words} {_seconds_and_bubble(one)}{_messages(one, choice)}" for one in others]
@@ -142,14 +156,14 @@ def why(ranked: Sequence[Ranked]) -> str:
     if quicker:
         one = min(quicker, key=lambda one: one.step_s)
         parts.append(
-            f"{one.words} would take {format_time(one.step_s)}, and {format_size(max(one.memory_bytes))} of memory where "
-            f"{format_size(one.allowed_bytes)} are allowed"
+            f"{one.words} would take {format_time(one.step_s)} but needs {format_size(max(one.memory_bytes))} of "
+            f"memory (limit {format_size(one.allowed_bytes)})"
         )
     return "; ".join(parts)
 
 
 class _Cuts:
-    """Cuts of the same blocks; each is looked for once."""
+    """A cache of the partitions of one list of blocks."""
 
     def __init__(
         self, blocks: Sequence[Cost], memory_bytes: float, sizes: Sequence[float], shares: Sequence[Sequence[float]]
@@ -161,7 +175,7 @@ class _Cuts:
         self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
 
     def of(self, lists: Program) -> Partition:
-        """The quickest; if that does not fit the memory, the quickest that does; if none, the quickest."""
+        """Return the fastest partition that fits in memory, or the fastest overall if none fits."""
         held = in_flight(lists)
         key = (lists.placement, held)
         if key not in self._known:
@@ -169,7 +183,7 @@ class _Cuts:
         return self._known[key]
 
     def costs(self, cut: Partition) -> list[list[Cost]]:
-        """By time chunk, by stage."""
+        """Return the costs, indexed by time chunk and then by stage."""
         return [by_stage(blocks, cut.stages) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:
