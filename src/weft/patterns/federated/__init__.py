@@ -1,3 +1,3 @@
-"""Clients train on their own examples, and a server combines what they have learnt."""
+"""Federated learning: clients train on their own data, and a server aggregates their updates."""
 
 from weft.patterns.federated.pattern import Federated as Federated

@@ -1,4 +1,4 @@
-"""How the updates of a round's clients are combined: a weighted mean, or a rule that a few false updates cannot move far."""
+"""Aggregation of a round's client updates, by a weighted mean or a Byzantine-robust rule."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ from weft.patterns.training.running_buffers import fill_lowest
 
 
 class ClientWeights(NamedTuple):
-    """How much each client of a round counts."""
+    """The aggregation weights of a round, by client."""
 
-    loss: dict[int, float]  # in the mean loss, and in the mean of running buffers
-    update: dict[int, float]  # in the sum of updates
+    loss: dict[int, float]  # for the mean loss and the running buffers
+    update: dict[int, float]  # for the sum of updates
 
 
 def client_weights(selection: ClientSelection, selected: Round, optimizer: torch.optim.Optimizer) -> ClientWeights:
-    """Weight clients by their examples, or alike. An update counts less if it started from an old model (FedBuff) or took more steps (FedNova)."""
+    """Compute each client's weight, either in proportion to its number of examples or uniformly.
+
+    An update gets a smaller weight if it started from a stale model (FedBuff) or took more steps (FedNova).
+    """
     pattern, clients = selection.pattern, selected.clients
     examples = [selection.num_examples[client] for client in clients]
     of_loss = of_update = factors(examples, pattern.counts).tolist()
@@ -45,26 +48,26 @@ def client_weights(selection: ClientSelection, selected: Round, optimizer: torch
 
 
 class UpdateSum:
-    """Adds up the updates of the clients that this worker simulates; the exchange then adds up the workers' sums.
+    """The weighted sum of the updates of the clients that this worker simulates.
 
-    The sum is negated, as a gradient: the server's optimizer steps against it.
+    The exchange later all-reduces these sums. The sum is negated so that the server optimizer can use it as a gradient.
     """
 
     def __init__(
         self, pattern: Federated, global_model: GlobalModel, rows: int, corrections: Corrections | None
     ) -> None:
-        """``rows``: clients of a round whose updates are kept one by one; 0: only their sum is needed."""
+        """Allocate the sums, and space for ``rows`` individual client updates (0 if only the sum is needed)."""
         self.pattern, self.corrections = pattern, corrections
         params = global_model.params
         self.flat_sums, sums = stacked_zeros(params, 1, global_model.separate)
-        self.sums = [t[0] for t in sums]  # by parameter, in the same memory
+        self.sums = [t[0] for t in sums]  # per-parameter views of flat_sums
         self.buffers = BufferMean(global_model.buffers)
-        #: For each client of the round: 1 if it has sent an update, then the update.
+        #: One row per client of the round: a flag that is 1 once the client has reported, followed by its update.
         self.per_client = params[0].new_zeros(rows, 1 + sum(p.numel() for p in params)).detach()
         self.loss, self.weight = 0.0, 0.0  # the weighted sum of losses, and the sum of their weights
 
     def start_round(self, selected: Round, weights: ClientWeights) -> None:
-        """Set all sums to zero."""
+        """Reset all sums to zero."""
         self.clients, self.weights = selected.clients, weights
         self.loss, self.weight = 0.0, 0.0
         torch._foreach_zero_(self.flat_sums)
@@ -74,7 +77,7 @@ class UpdateSum:
             self.corrections.start_round()
 
     def add(self, sent: ClientUpdates) -> None:
-        """Add what the server receives from some clients."""
+        """Add the updates that the server received from a group of clients."""
         if len(self.per_client):
             rows = [self.clients.index(client) for client in sent.clients]
             self.per_client[rows, 0] = 1.0
@@ -94,7 +97,10 @@ class UpdateSum:
 
 
 class BufferMean:
-    """The mean of running buffers (BatchNorm's statistics) over the clients of a round. Of an integer buffer it takes the largest value."""
+    """The mean of the running buffers, such as BatchNorm statistics, over the clients of a round.
+
+    Integer buffers use the maximum instead.
+    """
 
     def __init__(self, buffers: Sequence[Tensor]) -> None:
         self.buffers, self.sums = buffers, [torch.zeros_like(b) for b in buffers]
@@ -107,7 +113,7 @@ class BufferMean:
                 fill_lowest(total)
 
     def add(self, share: float) -> None:
-        """Add the model's buffers as the current client has left them."""
+        """Add the model's current buffers with the weight ``share``."""
         for total, buffer in zip(self.sums, self.buffers, strict=True):
             if buffer.is_floating_point():
                 total.add_(buffer, alpha=share)
@@ -115,7 +121,7 @@ class BufferMean:
                 torch.maximum(total, buffer, out=total)
 
     def load_into_model(self, weight: float) -> None:
-        """Write the mean to the model's buffers. ``weight`` is the sum of all shares; if it is 0, the buffers stay as they are."""
+        """Write the mean to the model's buffers. Leave them unchanged if the total ``weight`` is 0."""
         for total, buffer in zip(self.sums, self.buffers, strict=True):
             if weight:
                 buffer.copy_(total / weight if buffer.is_floating_point() else total)
@@ -124,7 +130,10 @@ class BufferMean:
 def combine_robustly(
     rule: Combine, per_client: Tensor, clients: Sequence[int], liars: ByzantineWorkers, number: int
 ) -> Tensor:
-    """Make one update of ``per_client``, which is ``UpdateSum.per_client`` of these ``clients`` in round ``number``, counted from 0."""
+    """Aggregate the rows of ``UpdateSum.per_client`` into one update with a robust ``rule``.
+
+    ``number`` is the zero-based round number, which is only used in the error message.
+    """
     sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
     updates = liars.believed(sent)
     known = len(sent) - len(updates)

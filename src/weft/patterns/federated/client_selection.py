@@ -1,4 +1,4 @@
-"""Which clients take part in each round of a federated run, and how many steps each of them makes."""
+"""Selection of each round's clients and their numbers of local steps."""
 
 from __future__ import annotations
 
@@ -17,30 +17,31 @@ from weft.patterns.federated.rounds import calendar, moved
 
 
 class ClientSelection:
-    """Takes the clients of one round after another from ``rounds``, the same on every worker; each worker simulates some of them.
+    """The sequence of rounds, which is identical on all workers. Each worker simulates a fixed subset of the clients.
 
-    ``num_examples`` has the number of examples of each client. ``first_round`` is the number of the next round, which is above 0 after a resume.
+    ``num_examples`` holds each client's number of examples. ``first_round`` is the number of the next round, which is
+    above 0 after resuming.
     """
 
     def __init__(self, ctx: Context, pattern: Federated, num_examples: Sequence[int], first_round: int) -> None:
         self.ctx, self.pattern, self.num_examples = ctx, pattern, num_examples
-        self.simulated_here = range(ctx.rank, len(num_examples), ctx.world)  # clients, in every round
+        self.simulated_here = range(ctx.rank, len(num_examples), ctx.world)  # this worker's clients in every round
         self.tally = Tally(len(num_examples))
         self.number = first_round
-        self.steps: dict[int, int] = {}  # of each client of the current round
+        self.steps: dict[int, int] = {}  # by client, for the current round
         self._full_steps = [pattern.steps_of(number, ctx.config.batch) for number in num_examples]
         self._rounds = itertools.islice(calendar(pattern, ctx.facts, ctx.config), first_round, None)
         self._looked_ahead = deque[Round]()
 
     def start_round(self, number: int) -> Round:
-        """Return the clients of round ``number``. Rounds come in order."""
+        """Advance to round ``number`` and return it. Rounds must be started in order."""
         selected = self._looked_ahead.popleft() if self._looked_ahead else next(self._rounds)
         self.tally.add(selected)
         self.number, self.steps = number, self._steps_of(selected)
         return selected
 
     def steps_ahead(self) -> Iterator[tuple[int, dict[int, int]]]:
-        """Yield, for the current round and each one after it, its number and the steps of each client that this worker simulates."""
+        """Yield ``(round, steps by client)`` for this worker's clients in the current round and all later ones."""
         yield self.number, self._of_this_worker(self.steps)
         for place, number in enumerate(range(self.number + 1, self.ctx.total_steps)):
             if place == len(self._looked_ahead):
@@ -48,12 +49,12 @@ class ClientSelection:
             yield number, self._of_this_worker(self._steps_of(self._looked_ahead[place]))
 
     def examples_drawn(self) -> int:
-        """Return how many examples the clients of the current round train on, together."""
+        """Return the total number of examples that the clients of the current round train on."""
         batch = self.ctx.config.batch
         return sum(self.pattern.examples_of(self.num_examples[c], batch, steps) for c, steps in self.steps.items())
 
     def summary(self) -> dict[str, Any]:
-        """Return what the run's report tells of all rounds so far."""
+        """Return the statistics of all rounds so far, for the run's report."""
         tally, (received, sent) = self.tally, moved(self.pattern, self.ctx.facts)
         asked, sizes = tally.reported + tally.dropped.total(), np.asarray(self.num_examples)
         times, examples = (np.quantile(x / x.mean(), np.linspace(0, 1, 101)).tolist() for x in (tally.times, sizes))
@@ -70,7 +71,7 @@ class ClientSelection:
         }
 
     def _steps_of(self, selected: Round) -> dict[int, int]:
-        """Return the steps of each client. Stragglers make only a part of theirs."""
+        """Return each client's number of steps. Stragglers complete only a fraction of theirs."""
         if not selected.parts:
             return {c: self._full_steps[c] for c in selected.clients}
         return {c: max(1, math.ceil(selected.parts.get(c, 1.0) * self._full_steps[c])) for c in selected.clients}

@@ -1,4 +1,4 @@
-"""Tensors that each client of a federated run keeps from one round to the next."""
+"""Storage for per-client tensors that persist across rounds."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from torch import Tensor
 from weft.errors import WeftError
 from weft.patterns.federated.pattern import IN_MEMORY_BYTES
 
-CHUNK_BYTES = 64 << 20  # by which the file grows
-ALIGNED = 64  # bytes: where each tensor in the file begins
+CHUNK_BYTES = 64 << 20  # the file grows in chunks of this size
+ALIGNED = 64  # the byte alignment of tensors in the file
 
 
 class ClientState:
-    """Holds, for each client, tensors with the names and shapes of ``like``.
+    """A store that holds, for each client, tensors with the names and shapes of ``like``.
 
-    They lie in memory up to ``in_memory`` bytes, and beyond that in a file without a name, which the kernel reads and writes as they are used; it is gone with the
-    process.
+    The first ``in_memory`` bytes are kept in memory. The rest goes to a memory-mapped temporary file, which is deleted
+    when the process exits.
     """
 
     def __init__(self, like: Mapping[str, Tensor], in_memory: int = IN_MEMORY_BYTES) -> None:
@@ -40,7 +40,7 @@ class ClientState:
         return client in self._of
 
     def get(self, client: int, default: Sequence[Tensor] = ()) -> list[Tensor]:
-        """Return the client's tensors, which must not be written to, or ``default`` if it has none yet."""
+        """Return the client's tensors, or ``default`` if it has none yet. The caller must not modify them."""
         own = self._of.get(client)
         return list(default) if own is None else [t.to(like.device) for t, like in zip(own, self.like, strict=True)]
 
@@ -70,10 +70,10 @@ class ClientState:
     def _grow(self) -> None:
         clients = max(1, CHUNK_BYTES // self.nbytes)
         size = -(-clients * self.nbytes // mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
-        self._file = self._file or tempfile.TemporaryFile(prefix="weft-clients-")  # noqa: SIM115  (as long as we live)
+        self._file = self._file or tempfile.TemporaryFile(prefix="weft-clients-")  # noqa: SIM115  # stays open
         begin = os.fstat(self._file.fileno()).st_size
         try:
-            os.posix_fallocate(self._file.fileno(), begin, size)  # else a full disk would kill who writes there
+            os.posix_fallocate(self._file.fileno(), begin, size)  # otherwise a full disk would cause SIGBUS on a write
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
@@ -87,7 +87,7 @@ class ClientState:
         return {str(client): dict(zip(self.names, own, strict=True)) for client, own in self._of.items()}
 
     def load(self, saved: Iterable[Mapping[str, Mapping[str, Tensor]]], clients: Collection[int]) -> None:
-        """Take over the state of ``clients`` from ``saved``, which has what each worker of the earlier run had saved."""
+        """Load the state of ``clients`` from ``saved``, which has one entry per worker of the saved run."""
         for each in saved:
             for client, tensors in each.items():
                 if int(client) in clients:

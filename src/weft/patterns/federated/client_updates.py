@@ -1,4 +1,4 @@
-"""What clients send after local training: by how much each has changed the parameters, a row for each client."""
+"""Client updates: the parameter changes from local training, stacked with one row per client."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from torch import Tensor
 
 from weft.patterns.training.flat_buffers import all_finite
 
-ALIGNED = 16  # numbers: where several parameters share one buffer, each begins at a cache line
+ALIGNED = 16  # in elements, so that parameters in a shared buffer start at a cache line
 
 
 class ClientUpdates(NamedTuple):
-    """The updates of some clients of a round, side by side."""
+    """The stacked updates of a group of clients."""
 
     clients: Sequence[int]
-    losses: Sequence[float]  # each client's mean loss during its training
-    updates: Sequence[Tensor]  # of each parameter, trained minus received value: (clients, *shape)
-    weights: Sequence[float]  # of one example of each client, as num_examples counts it
-    flat: Sequence[Tensor] = ()  # the same memory, one tensor per dtype: (clients, numbers); empty if there is none
+    losses: Sequence[float]  # each client's mean training loss
+    updates: Sequence[Tensor]  # per parameter, the trained minus the received value: (clients, *shape)
+    weights: Sequence[float]  # each client's mean weight per example, according to num_examples
+    flat: Sequence[Tensor] = ()  # optional buffers behind ``updates``, one per dtype: (clients, elements)
 
     def are_finite(self) -> list[bool]:
-        """Tell for each client whether its loss and its update are finite."""
+        """Return, for each client, whether both its loss and its update are finite."""
         if all(map(math.isfinite, self.losses)) and all_finite(self.flat or self.updates):
             return [True] * len(self.clients)
         largest = torch.stack([rows_of(update).abs().amax(1).double() for update in self.updates if update[0].numel()])
@@ -33,7 +33,7 @@ class ClientUpdates(NamedTuple):
         ]
 
     def finite_only(self) -> ClientUpdates:
-        """Return the same without the clients whose loss or update is not finite."""
+        """Return the updates without the clients whose loss or update is non-finite."""
         rows = [row for row, finite in enumerate(self.are_finite()) if finite]
         if len(rows) == len(self.clients):
             return self
@@ -43,15 +43,15 @@ class ClientUpdates(NamedTuple):
 
 
 def rows_of(update: Tensor) -> Tensor:
-    """``update`` of a parameter, as a row of numbers for each client: of a parameter without dimensions a single one."""
+    """Reshape a stacked update to (clients, elements). This also works for scalar parameters."""
     return update.unsqueeze(-1).flatten(1)
 
 
 def stacked_zeros(tensors: Sequence[Tensor], rows: int, separate: bool) -> tuple[list[Tensor], list[Tensor]]:
-    """Allocate ``rows`` copies of each tensor's shape.
+    """Allocate zeros for ``rows`` stacked copies of each tensor.
 
-    Returns the buffers, (rows, numbers), and a view of them for each tensor, (rows, *shape). Tensors of one dtype share a buffer, with zeros between them; if
-    ``separate``, each has a contiguous one of its own.
+    Return the buffers, each (rows, elements), and one view per tensor, (rows, *shape). Tensors of the same dtype share
+    a zero-padded buffer. If ``separate`` is true, each tensor gets its own contiguous buffer.
     """
     together = dict[Any, list[int]]()
     for place, tensor in enumerate(tensors):

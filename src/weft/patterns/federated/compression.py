@@ -1,4 +1,4 @@
-"""What clients of a federated run receive and send, made small by a codec: large tensors encoded, the rest as it is."""
+"""Compression of the tensors that clients send and receive. Small tensors stay uncompressed."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from weft.codecs.factory import build_codec
 from weft.codecs.spec import Spec, is_compressed
 from weft.patterns.federated.client_state import ClientState
 
-SERVER = 0  # in keys, where clients are 1 and up
+SERVER = 0  # the server's ID in random keys; client IDs start at 1
 
 
 class Part(NamedTuple):
-    """Large tensors of one dtype, encoded as one."""
+    """The large tensors of one dtype, which are encoded together."""
 
-    places: list[int]  # among all
+    places: list[int]  # indices into the list of all parameters
     codec: Codec
 
 
 class ClientCompression:
-    """Passes parameters or updates through a codec, on their way from the server or to it.
+    """A simulated compressed transfer of parameters or updates between the server and the clients.
 
-    ``staying`` names parameters that do not travel. ``rounds`` is the length of the run, for codecs that warm up.
+    ``staying`` names the parameters that are never sent. ``rounds`` is the length of the run, for codecs with a warmup.
 
-    With ``feedback`` each client keeps what was left out of what it sent, and adds it to what it sends next (codecs/error_feedback.py). The server needs none
-    for what it sends: it is what the parameters are, each time anew, and the server keeps them whole.
+    With ``feedback``, each client adds its compression error to its next update (see codecs/error_feedback.py). The
+    server needs no error feedback, because it keeps the exact parameters and encodes them again in each round.
     """
 
     def __init__(
@@ -57,7 +57,10 @@ class ClientCompression:
         self.nothing = list(held.values())
 
     def transmit(self, tensors: Sequence[Tensor], number: int, client: int | None = None) -> None:
-        """Replace the tensors by what arrives of them in round ``number``. ``client`` sends them; None is the server."""
+        """Encode and decode ``tensors`` in place for round ``number``.
+
+        The sender is ``client``, or the server if None.
+        """
         keys = Keys(self.seed, number, SERVER if client is None else client + 1)
         waiting = None if self.unsent is None or client is None else self.unsent.get(client, self.nothing)
         left = []

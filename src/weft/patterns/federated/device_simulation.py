@@ -1,8 +1,9 @@
-"""A virtual clock for federated runs: who takes part in a round, who is dropped and why, and how long all that would take. Pure.
+"""A virtual clock that simulates client availability, dropouts and round durations.
 
-The server draws some more clients than it needs of those that are available, and closes the round when enough have reported (Bonawitz et al. 2019, arXiv
-1902.01046). What the simulation trains on is what would come of that: slow devices are heard less often. Or nobody waits: who has reported makes room
-for another, and the server steps whenever so many have (Nguyen et al. 2022, FedBuff, arXiv 2106.06639).
+The server samples more available clients than it needs, and ends the round when enough have reported (Bonawitz et al.
+2019, arXiv 1902.01046). Slow devices therefore contribute less often to training. In asynchronous mode, a new client
+starts whenever one reports, and the server steps after a fixed number of reports (FedBuff, Nguyen et al. 2022, arXiv
+2106.06639).
 """
 
 from __future__ import annotations
@@ -21,15 +22,34 @@ from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 
 DAY_S, HOUR_S = 86400.0, 3600.0
-LOOK_S = 600.0  # how often a server that waits for devices looks for them
-ATTEMPTS = 100  # rounds in which nobody reports, one after the other
+LOOK_S = 600.0  # the interval at which the server polls for available devices
+ATTEMPTS = 100  # give up after this many consecutive attempts without a report
 
 
 @dataclass(frozen=True)
 class Devices:
-    """The clients' simulated devices.
+    """The simulated devices of federated clients.
 
-    Give a preset's name, optionally with overrides: ``-o devices=phones -o devices.deadline_s=120``.
+    On the command line, use a preset with optional overrides: ``-o devices=phones -o devices.deadline_s=120``. In
+    Python, the presets are in ``Devices.presets``. The constructor does not fill in a preset's values.
+
+    Args:
+        kind: "phones", "silos", or "none" to disable the simulation.
+        example_s: The training time per example on the median device, in seconds.
+        mbit: The bandwidth of the median device in each direction, in Mbit/s.
+        spread: The standard deviation of the log training time and the log bandwidth across devices.
+        available: The fraction of the day during which a device is available.
+        leaves: The fraction of selected clients that disconnect before they report.
+        over: The number of clients selected per required client in synchronous rounds.
+        deadline_s: The time after which a client is dropped, or 0 for no limit.
+        trace: A CSV file with the columns client, from and to (in hours). It replaces ``available``.
+
+    Raises:
+        ConfigError: If a value is out of range, or is set although ``kind`` is "none".
+
+    Example:
+        >>> devices = weft.Devices("phones", example_s=0.01, mbit=8.0, deadline_s=120)
+        >>> pattern = weft.Federated(clients=100, sample=10, devices=devices)
     """
 
     presets: ClassVar[Mapping[str, Devices]]
@@ -85,7 +105,10 @@ Devices.presets = {
 
 
 class Round(NamedTuple):
-    """``begun``: seconds since the run began; ``dropped``: of those that were asked, by why."""
+    """The clients of one round and its simulated timing.
+
+    ``begun`` is the start time in seconds since the start of the run. ``dropped`` counts the dropped clients by reason.
+    """
 
     clients: list[int]  # ascending
     begun: float = 0.0
@@ -94,16 +117,16 @@ class Round(NamedTuple):
     begins: Sequence[
         int
     ] = ()  # of each client, after how many rounds the server had the parameters that it was given; empty: all before this one
-    parts: Mapping[int, float] = {}  # of their steps, that some come to
-    needed: Collection[int] = ()  # such of clients that are still under way
+    parts: Mapping[int, float] = {}  # the fraction of its steps that each straggler completes
+    needed: Collection[int] = ()  # the model versions of clients that are still training
 
 
 class Tally:
-    """What became of the ``clients`` in all rounds so far."""
+    """Participation statistics over all rounds so far."""
 
     def __init__(self, clients: int) -> None:
         self.rounds, self.seconds, self.behind = 0, 0.0, 0
-        self.times = np.zeros(clients, np.int64)  # that each reported
+        self.times = np.zeros(clients, np.int64)  # the number of reports per client
         self.dropped = Counter[str]()
 
     def add(self, one: Round) -> None:
@@ -133,12 +156,12 @@ class Tally:
 
     @property
     def staleness(self) -> float:
-        """By how many steps of the server a client was late, in the mean."""
+        """The mean staleness of the client updates, in server steps."""
         return self.behind / max(1, self.reported)
 
 
 class Asked(NamedTuple):
-    """A client that is training: it started from the model after ``version`` rounds and stops at time ``ends``.
+    """A client that started training from model ``version`` and stops at time ``ends``.
 
     ``why`` is the reason it will not report, or empty if it will.
     """
@@ -149,8 +172,16 @@ class Asked(NamedTuple):
 
 
 class Fleet:
-    """``examples``: that each client goes through in a round; ``nbytes``: that it receives and sends, together; ``needed``: clients a round;
-    ``under_way``: if no round waits for its clients, how many train at any time."""
+    """A population of simulated devices that generates the rounds of a run.
+
+    Args:
+        devices: The distribution that the devices are sampled from.
+        examples: The number of examples that each client processes per round.
+        nbytes: The bytes that a client downloads and uploads per round, in total.
+        needed: The number of reports that completes a round.
+        seed: The run's seed.
+        under_way: The number of concurrent clients in asynchronous mode, or 0 for synchronous rounds.
+    """
 
     def __init__(
         self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, under_way: int = 0
@@ -159,7 +190,7 @@ class Fleet:
         rng, number = keyed(seed, "devices"), len(examples)
         slower, thinner = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
-        #: The seconds each client takes from being asked until it has reported.
+        #: The seconds from each client's selection to its report.
         self.takes = np.asarray(examples) * devices.example_s * slower + sending * thinner
         self.idle_from = rng.random(number) * DAY_S
         self.windows = read_trace(devices.trace, number) if devices.trace else None
@@ -168,11 +199,11 @@ class Fleet:
     def available(self, at: float) -> np.ndarray[Any, np.dtype[np.int64]]:
         if self.windows is None:
             return np.flatnonzero((at - self.idle_from) % DAY_S < self.devices.available * DAY_S)
-        at %= self.lasts  # what the trace tells comes again
+        at %= self.lasts  # the trace repeats
         return np.asarray([c for c, own in self.windows.items() if any(a <= at < b for a, b in own)], np.int64)
 
     def rounds(self) -> Iterator[Round]:
-        """One after the other, without end; the same each time."""
+        """Yield an infinite, deterministic sequence of rounds."""
         if self.under_way:
             yield from self._without_waiting()
         at, number = 0.0, 0
@@ -222,7 +253,7 @@ class Fleet:
                         busy[client] = self._ask(client, at, number, rng)
                 ends = min((asked.ends for asked in busy.values()), default=math.inf)
                 if len(busy) < self.under_way and ends > at + LOOK_S:
-                    at += LOOK_S  # somebody may be there by then
+                    at += LOOK_S  # another client may be available by then
                     continue
                 at = ends
                 for client in [c for c, asked in busy.items() if asked.ends <= at]:
@@ -232,7 +263,7 @@ class Fleet:
                     elif len(reported) < self.needed:
                         reported[client] = asked.version
                     else:
-                        busy[client] = asked  # at the same moment: it is the next round's
+                        busy[client] = asked  # it finished at the same time, and counts toward the next round
             clients = sorted(reported)
             needed = {asked.version for asked in busy.values() if not asked.why}
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
@@ -244,7 +275,7 @@ class Fleet:
         return Asked(at + min(takes, limit), version, "late" if takes > limit else "")
 
     def _wait(self, at: float) -> float:
-        """Until as many are available as are needed."""
+        """Return the first polling time, starting from ``at``, when enough clients are available."""
         until = at + (DAY_S if self.windows is None else self.lasts) + LOOK_S
         while len(self.available(at)) < self.needed:
             at += LOOK_S
@@ -256,7 +287,7 @@ class Fleet:
 
 
 def lasting(seconds: float) -> str:
-    """In words."""
+    """Format a duration in days, hours, minutes or seconds."""
     for unit, length in (("days", DAY_S), ("hours", HOUR_S), ("minutes", 60.0)):
         if seconds >= 2 * length:
             return f"{seconds / length:.3g} {unit}"
@@ -264,7 +295,7 @@ def lasting(seconds: float) -> str:
 
 
 def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
-    """When each client is available, in seconds. ConfigError, with the line, for what cannot be."""
+    """Read each client's availability windows, in seconds. Raise ConfigError if the file is invalid."""
     found: dict[int, list[tuple[float, float]]] = {}
     try:
         rows = list(read_numbers(path, ("client", "from", "to")))

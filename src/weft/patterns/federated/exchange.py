@@ -1,4 +1,4 @@
-"""What the workers of a federated run exchange in each round, and what of it is saved in checkpoints."""
+"""The exchange between workers in each federated round, and its checkpoint state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class ClientMean(GradientAllReduce):
-    """Combines the client updates of all workers into the gradient by which the server steps."""
+    """An exchange that combines the client updates of all workers into the server's gradient."""
 
     def __init__(self, replica: FederatedReplica, link: Link) -> None:
         self.federated = replica
@@ -47,11 +47,11 @@ class ClientMean(GradientAllReduce):
         return update
 
     def _replace_mean(self, update: Update) -> None:
-        """Replace the mean by what a robust rule makes of the updates of all clients."""
+        """Replace the mean in ``update`` with the robust aggregate of all client updates."""
         replica, at = self.federated, 0
         per_client, clients = replica.update_sum.per_client, replica.update_sum.clients
         if self.link.world > 1:
-            self.link.all_reduce([per_client])  # each row is filled by one worker, and zeros on the others
+            self.link.all_reduce([per_client])  # each row is nonzero on at most one worker
         combined = combine_robustly(replica.pattern.combine, per_client, clients, replica.liars, replica.step)
         for tensor in update.tensors():
             torch.neg(combined[at : at + tensor.numel()].view(tensor.shape), out=tensor)
@@ -84,7 +84,7 @@ class ClientMean(GradientAllReduce):
         return {kind: kept.state() for kind, kept in self._client_states().items()}
 
     def _client_states(self) -> dict[str, ClientState]:
-        """Return all that the clients of this worker keep from round to round."""
+        """Return the per-client stores of this worker, by checkpoint key."""
         replica, result = self.federated, dict[str, ClientState]()
         if replica.corrections is not None:
             result[CLIENTS] = replica.corrections.kept
@@ -101,7 +101,7 @@ class ClientMean(GradientAllReduce):
         if SERVED in saved and replica.pattern.server.remembers:
             options = options_of(replica.optimizer)
             load_optimizer_state_by_name(replica.optimizer, replica.params, saved[SERVED])
-            set_options(replica.optimizer, options)  # this run's, which may differ from the saved ones
+            set_options(replica.optimizer, options)  # this run's hyperparameters override the saved ones
         if CLIENTS in saved and replica.corrections is not None:
             replica.corrections.load(saved[CLIENTS])
         replica.global_model.versions = {int(version): kept for version, kept in saved.get(PAST, {}).items()}

@@ -1,4 +1,4 @@
-"""What a run would take on real devices: its first rounds are played beforehand, by the clock alone."""
+"""An estimate of a run's duration on real devices, from simulating its first rounds without training."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from weft.patterns.federated.settings import FederatedOptions
 if TYPE_CHECKING:
     from weft.config import Config
 
-FORECAST = 1000  # rounds that are played beforehand to tell how long all take, at most
+FORECAST = 1000  # the maximum number of rounds simulated for the estimate
 
 
 def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
-    """What the run would take on such devices."""
+    """Describe the expected duration, dropouts and upload volume, for the plan."""
     number = options.workload.total_updates(facts, config)
     tally, seconds = foretold(options, facts, config)
     part, dropped = number / tally.rounds, tally.dropped
@@ -33,7 +33,7 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     drawn = options.drawn(len(facts.federated.client_examples))
     try:
         other, _ = foretold(replace(options, buffer=drawn), facts, config)
-    except ConfigError:  # it cannot be, and was not asked for
+    except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
         return text
     whole = other.seconds * number / other.rounds
     return f"{text}; without waiting (buffer={drawn}) as many reports take {lasting(whole)}, and are {other.staleness:.2g} steps late"
@@ -44,7 +44,7 @@ def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> lis
 
 
 def foretold(options: FederatedOptions, facts: Facts, config: Config) -> tuple[Tally, float]:
-    """The tally of the simulated first rounds, and the median round's duration in seconds."""
+    """Simulate the first rounds, and return their statistics and the median round duration in seconds."""
     rounds = first_rounds(options, facts, config)
     tally = Tally(len(facts.federated.client_examples))
     for each in rounds:

@@ -1,4 +1,4 @@
-"""The server's model, as the clients of a federated round receive it."""
+"""The global model as the clients of a round receive it."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from weft.patterns.training.replica import Replica
 
 
 class GlobalModel:
-    """Parameters and running buffers from which the clients of a round start.
+    """The parameters and running buffers that the clients of a round start from.
 
-    A worker has one model in memory, which its clients train one after the other; ``restore`` takes it back to the start. Where the server does not wait for all
-    clients (FedBuff), a late client has started from an earlier version: versions are kept while such clients are training.
+    A worker has one model in memory, which its clients train in turn. ``restore`` resets it to the starting point. With
+    FedBuff, stale clients start from earlier versions, which are kept until those clients report.
     """
 
     def __init__(self, replica: Replica, pattern: Federated) -> None:
         self.params: list[Tensor] = list(replica.params.values())
         self.buffers = list(replica.running.values())
-        #: torch's fused steps read a tensor's memory in order, and are silently wrong where parameters share a buffer.
+        #: PyTorch's fused optimizers assume contiguous memory, and silently give wrong results on views of a shared
+        #: buffer.
         self.separate = any(group.get("fused") for group in replica.optimizer.param_groups)
         self.start_flat, start = stacked_zeros(self.params, 1, self.separate)
         self.start = [t[0] for t in start]
@@ -35,18 +36,18 @@ class GlobalModel:
             self.compression = ClientCompression(
                 replica.params, spec, replica.ctx.facts.federated.personal_params, seed=seed
             )
-        self.versions: dict[int, list[Tensor]] = {}  # by the number of rounds before them
-        self.late: dict[int, int] = {}  # clients of this round that started from an earlier version, and which
+        self.versions: dict[int, list[Tensor]] = {}  # by the number of completed rounds
+        self.late: dict[int, int] = {}  # the starting version of each stale client in this round
         self._uncompressed: list[Tensor] = []
 
     def set_start(self) -> None:
-        """Let clients start from the model as it is now."""
+        """Make the current model the clients' starting point."""
         torch._foreach_copy_(self.start, self.params)
         for start, buffer in zip(self.start_buffers, self.buffers, strict=True):
             start.copy_(buffer)
 
     def send(self, number: int, selected: Round) -> None:
-        """Begin round ``number``, whose clients start from what arrives of the server's model."""
+        """Set the starting point of round ``number`` to the server's model, after compression if it is enabled."""
         self.set_start()
         if self.compression is not None:
             self._uncompressed = [p.detach().clone() for p in self.params]
@@ -58,22 +59,22 @@ class GlobalModel:
             self.late = {c: version for c, version in started.items() if version != number and version in self.versions}
 
     def start_of(self, client: int) -> list[Tensor]:
-        """Return the parameters that this client has received."""
+        """Return the parameters that this client received."""
         return self.versions[self.late[client]][: len(self.start)] if client in self.late else list(self.start)
 
     def restore(self) -> None:
-        """Take the model back to where the clients of this round start."""
+        """Reset the model to the starting point."""
         torch._foreach_copy_(self.params, self.start)
         for buffer, start in zip(self.buffers, self.start_buffers, strict=True):
             buffer.copy_(start)
 
     def go_to(self, version: int) -> None:
-        """Let clients start from this version, until another is asked for."""
+        """Make ``version`` the starting point, and reset the model to it."""
         torch._foreach_copy_([*self.start, *self.start_buffers], self.versions[version])
         self.restore()
 
     def end_round(self, selected: Round) -> None:
-        """Put the server's uncompressed parameters back into the model."""
+        """Drop the versions that are no longer needed, and restore the server's uncompressed parameters."""
         self.versions = {version: kept for version, kept in self.versions.items() if version in selected.needed}
         if self._uncompressed:
             torch._foreach_copy_(self.params, self._uncompressed)

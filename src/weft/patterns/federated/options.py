@@ -1,4 +1,4 @@
-"""Options of the pattern `federated` that are made of several: how the server steps, what clients have for themselves."""
+"""Nested options of the ``federated`` pattern: the server optimizer and personalization."""
 
 from __future__ import annotations
 
@@ -12,7 +12,24 @@ from weft.errors import ConfigError, Incompatible
 
 @dataclass(frozen=True)
 class Server:
-    """How the server steps along the clients' mean. A name, or a name and what differs: ``-o server=adam -o server.lr=0.03``."""
+    """The server optimizer of federated learning, which uses the mean client update as a negative gradient.
+
+    On the command line, use a preset with optional overrides: ``-o server=adam -o server.lr=0.03``. In Python, the
+    presets are in ``Server.presets``. The constructor does not fill in a preset's values.
+
+    Args:
+        rule: "sgd", or one of the adaptive optimizers "adam", "yogi" and "adagrad".
+        lr: The server learning rate. SGD with ``lr=1`` is plain averaging.
+        momentum: The momentum, or beta1 for the adaptive optimizers.
+        beta2: The decay rate of the second moment, for Adam and Yogi.
+        tau: The constant added to the square root of the second moment. Larger values are less adaptive.
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> pattern = weft.Federated(server=weft.Server("adam", lr=0.03, momentum=0.9))
+    """
 
     presets: ClassVar[Mapping[str, Server]]
 
@@ -38,7 +55,7 @@ class Server:
 
     @property
     def remembers(self) -> bool:
-        """Something from round to round, beside the parameters."""
+        """Whether the optimizer keeps state between rounds."""
         return self.rule != "sgd" or self.momentum > 0
 
     def __str__(self) -> str:
@@ -57,7 +74,23 @@ Server.presets = {
 
 @dataclass(frozen=True)
 class Personal:
-    """What each client has for itself. A name, or a name and what differs: ``-o personal=ditto -o personal.pull=1``."""
+    """The personalization method of federated learning.
+
+    On the command line, use a preset with optional overrides: ``-o personal=ditto -o personal.pull=1``.
+
+    Args:
+        rule: "tune" fine-tunes the global model on each client before evaluation. "norms" (FedBN) and "head" (FedPer)
+            keep the normalization layers or the last layer on the client. "ditto" trains a separate model per client.
+            "none" disables personalization.
+        epochs: The number of fine-tuning epochs, for "tune".
+        pull: The strength of the proximal term toward the global model, for "ditto".
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> pattern = weft.Federated(personal=weft.Personal("ditto", pull=1.0))
+    """
 
     presets: ClassVar[Mapping[str, Personal]]
     papers: ClassVar[Mapping[str, str]] = {"norms": "FedBN", "head": "FedPer", "ditto": "Ditto", "tune": "fine-tuned"}
@@ -86,12 +119,12 @@ class Personal:
 
     @property
     def parts(self) -> bool:
-        """Parts of the model never leave a client: the server has no whole one."""
+        """Whether some layers stay on the clients, so that the server has no complete model."""
         return self.rule in ("norms", "head")
 
     @property
     def stays(self) -> bool:
-        """Something is kept from round to round."""
+        """Whether clients keep personal parameters between rounds."""
         return self.parts or self.rule == "ditto"
 
     def __str__(self) -> str:

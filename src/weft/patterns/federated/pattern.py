@@ -1,20 +1,23 @@
-"""Federated learning, simulated: clients train on examples that stay with them, a server averages their updates (McMahan et al. 2017).
+"""Simulated federated learning (McMahan et al. 2017).
 
-One rule: each client of a round takes the server's parameters and makes some steps of the task's optimizer on its own examples; the mean of their
-updates is a gradient for the server's optimizer. By its arguments it is
-  FedAvg                             local_epochs=E        (arXiv 1602.05629)
-  FedProx                            prox=mu               (Li et al. 2020, arXiv 1812.06127)
-  SCAFFOLD                           control=True          (Karimireddy et al. 2020, arXiv 1910.06378)
-  FedDyn                             dynamic=alpha         (Acar et al. 2021, arXiv 2111.04263)
-  FedNova                            normalise=True        (Wang et al. 2020, arXiv 2007.07481)
-  FedAvgM, FedAdam, FedYogi, FedAdagrad    server=...      (Reddi et al. 2021, arXiv 2003.00295)
-  FedBuff                            buffer=K              (Nguyen et al. 2022, arXiv 2106.06639)
-and any of these together. Where clients may lie, ``combine`` takes the place of the mean (aggregate/robust.py). What a client has for itself (``personal``) is
-  fine-tuned                         tune                  the server's model, trained on with its own examples
-  FedBN                              norms                 (Li et al. 2021, arXiv 2102.07623)
-  FedPer                             head                  (Arivazhagan et al. 2019, arXiv 1912.00818)
-  Ditto                              ditto                 (Li et al. 2021, arXiv 2012.04221)
-Workers are processes that simulate the clients, each the same ones in every round: the numbers do not depend on how many there are.
+Each client of a round starts from the server's parameters and takes a few steps of the task's optimizer on its own
+examples. The server optimizer uses the mean of the client updates as a negative gradient. The options select the
+algorithm, and most of them can be combined:
+
+    FedAvg                                   local_epochs=E    arXiv 1602.05629
+    FedProx                                  prox=mu           Li et al. 2020, arXiv 1812.06127
+    SCAFFOLD                                 control=True      Karimireddy et al. 2020, arXiv 1910.06378
+    FedDyn                                   dynamic=alpha     Acar et al. 2021, arXiv 2111.04263
+    FedNova                                  normalise=True    Wang et al. 2020, arXiv 2007.07481
+    FedAvgM, FedAdam, FedYogi, FedAdagrad    server=...        Reddi et al. 2021, arXiv 2003.00295
+    FedBuff                                  buffer=K          Nguyen et al. 2022, arXiv 2106.06639
+    Fine-tuning                              personal=tune
+    FedBN                                    personal=norms    Li et al. 2021, arXiv 2102.07623
+    FedPer                                   personal=head     Arivazhagan et al. 2019, arXiv 1912.00818
+    Ditto                                    personal=ditto    Li et al. 2021, arXiv 2012.04221
+
+``combine`` replaces the mean with a Byzantine-robust rule (aggregate/robust.py). Each worker process simulates a fixed
+subset of the clients, and the results do not depend on the number of workers.
 """
 
 from __future__ import annotations
@@ -59,13 +62,44 @@ if TYPE_CHECKING:
     from weft.events import Event
     from weft.task import Task
 
-FEW = 2000  # clients of all rounds together: tracing the task's loss takes as long as these one by one
-STACK_BYTES = 256 << 20  # of parameters and activations side by side
-IN_MEMORY_BYTES = 1 << 30  # of what a worker's clients keep; what is beyond lies in a file
+FEW = 2000  # tracing the loss takes about as long as training this many clients sequentially
+STACK_BYTES = 256 << 20  # the memory budget for the parameters and activations of vectorized clients
+IN_MEMORY_BYTES = 1 << 30  # client state beyond this size per worker is stored in a file
 
 
 @dataclass(frozen=True)
 class Federated(FederatedOptions):
+    """Simulated federated learning: clients train on their own data, and a server aggregates their updates.
+
+    Args:
+        clients: The number of clients. 0 uses the task's ``client_of``, or 10 clients if it has none.
+        sample: The number of clients sampled per round, or 0 for all.
+        buffer: If positive, the server steps after this many reports, without waiting for a round (FedBuff).
+        rounds: The number of rounds. 0 derives it from the run's epochs or steps.
+        local_epochs: The epochs that each client trains per round.
+        local_steps: If positive, the steps that each client takes per round, in place of ``local_epochs``.
+        stragglers: The fraction of a round's clients that complete only a random part of their steps.
+        partial: Whether stragglers send their partial updates. Otherwise they are dropped.
+        weights: How clients are weighted: "examples", "uniform" or "auto".
+        prox: The strength of the proximal term (FedProx).
+        control: Whether to correct client drift with control variates (SCAFFOLD).
+        dynamic: The strength of the dynamic regularizer (FedDyn).
+        normalise: Whether to normalize updates by the number of local steps (FedNova).
+        stack: Whether to vectorize training across clients: "auto", "on" or "off".
+        compress: The codec for client updates.
+        compress_values: The codec for the parameters that clients download.
+        server: The server optimizer, as a ``Server`` or a preset name.
+        combine: The aggregation rule, as a ``Combine`` or a preset name.
+        devices: The simulated devices, as a ``Devices`` or a preset name.
+        personal: The personalization method, as a ``Personal`` or a preset name.
+
+    Raises:
+        ConfigError: If an option is invalid or conflicts with another one.
+
+    Example:
+        >>> weft.run("digits", weft.Federated(clients=100, sample=10, rounds=200), batch=16)
+    """
+
     name: ClassVar[str] = "federated"
     worker: ClassVar[str] = "weft.patterns.federated.worker"
     preflight: ClassVar[str] = "weft.patterns.federated.preflight"
@@ -153,7 +187,7 @@ class Federated(FederatedOptions):
         return [Group(group.name, group.members, nbytes)]
 
     def unstacked(self, facts: Facts, rounds: int) -> str:
-        """Why clients are trained one after the other in a run of so many; empty: side by side."""
+        """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
             return "asked for"
         if not facts.optimizer.is_elementwise:
@@ -168,7 +202,7 @@ class Federated(FederatedOptions):
         return "too few clients to gain from it" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
-        """Clients that stand side by side, at most."""
+        """Return the maximum number of clients that are trained in one vectorized group."""
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
         return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
@@ -228,8 +262,8 @@ class FederatedCosts(CostModel[Federated]):
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
         rows = 1 if pattern.unstacked(facts, pattern.rounds or FEW) else -(-pattern.rows(facts) // workers)
         result = {
-            "parameters": sum(p.nbytes for p in facts.params) + trained,  # where clients begin, and where one is
-            "gradients": trained + trained * (workers > 1),  # in sum, of this worker and of all
+            "parameters": sum(p.nbytes for p in facts.params) + trained,  # the model and the starting point
+            "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
             "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
@@ -237,7 +271,7 @@ class FederatedCosts(CostModel[Federated]):
         if pattern.combine.robust:
             result["client updates"] = 3 * trained * pattern.drawn(len(facts.federated.client_examples))
         played = -(-len(facts.federated.client_examples) // workers)
-        if pattern.buffer:  # versions of the server's parameters with which clients are still under way
+        if pattern.buffer:  # model versions that stale clients still need
             under_way = pattern.under_way(len(facts.federated.client_examples))
             result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
         if pattern.corrects:
@@ -257,7 +291,7 @@ class FederatedCosts(CostModel[Federated]):
 
 class FederatedWorkload(Workload[Federated]):
     def num_local_batches(self, workers: int) -> int:
-        """A client's batch is its own: no worker has a part of it."""
+        """Return 1, because a client's batch is never split across workers."""
         return 1
 
     def local_batch_of(self, rank: int, workers: int) -> int:
@@ -276,7 +310,7 @@ class FederatedWorkload(Workload[Federated]):
         return self.pattern.drawn(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """A client's last, smaller batch is counted by its examples."""
+        """Convert ``updates`` to epochs, counting a client's short last batch at its actual size."""
         return updates * self.examples_per_update(facts, config) / examples
 
 
@@ -312,7 +346,7 @@ class FederatedRecovery(Recovery[Federated]):
 
 class FederatedResolver(OptionResolver[Federated]):
     def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
-        """To how many clients examples are dealt, where neither the user nor the task tells."""
+        """Choose the number of clients if neither the user nor the task specifies it."""
         pattern = self.pattern
         dealt = parse_partitioner(partition).fixed
         if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
@@ -366,8 +400,11 @@ class FederatedResolver(OptionResolver[Federated]):
 def factors(
     sizes: Sequence[int], weights: str, lengths: Sequence[float] | None = None
 ) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
-    """The weight of each client update in the mean (K,); they add up to 1. With the ``lengths`` that the updates would have if all gradients were alike (FedNova), each
-    update is taken as if it had the mean length."""
+    """Return the weight of each client update, with shape (clients,).
+
+    Without ``lengths``, the weights sum to 1. ``lengths`` holds the length that each update would have if all gradients
+    were equal. With it, each update is also rescaled to the weighted mean length (FedNova).
+    """
     share = np.asarray(sizes, np.float64) if weights == "examples" else np.ones(len(sizes))
     share /= share.sum()
     if lengths is not None:

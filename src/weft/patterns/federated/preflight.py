@@ -1,4 +1,4 @@
-"""What the preflight finds out about a task for `federated`: which parameters clients keep, and whether they can be trained side by side."""
+"""The federated preflight, which finds the personal parameters and checks whether clients can be vectorized."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         found = replace(found, personal_params=own_parts(model, pattern.personal.rule))
     played = pattern.rounds * pattern.drawn(pattern.clients)
     if pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < FEW):
-        from weft.patterns.federated.client.vectorized import why_not  # torch's tracing takes a second to import
+        from weft.patterns.federated.client.vectorized import why_not  # imported lazily because it takes a second
 
         found = replace(found, why_not_vectorized=why_not(task, model, tried.batch))
     return replace(facts, federated=found)

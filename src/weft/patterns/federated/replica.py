@@ -1,15 +1,16 @@
-"""A round of federated learning, step by step, as every worker goes through it.
+"""One round of federated learning on a worker.
 
-Workers simulate the clients: each trains a part of them, on one model. A round goes through
+Each worker simulates a subset of the clients. A round passes through these modules:
 
-  client_selection   which clients take part, as ``rounds`` has drawn them
-  global_model       what they receive from the server
-  local_training     what a client trains (sequential, vectorized: one client after the other, or many at once)
-  upload             what it sends back
-  aggregation        how updates are combined, here over the clients of one worker
-  exchange           the same over all workers; then the server's optimizer steps
+    client_selection   selects the clients, as sampled by the ``rounds`` module
+    global_model       provides the model that they receive
+    local_training     trains them, one at a time (sequential) or many at once (vectorized)
+    upload             sends their updates
+    aggregation        sums the updates of this worker's clients
+    exchange           sums over all workers, after which the server optimizer steps
 
-To the training loop, this is a replica whose gradient is the sum of its clients' updates, and whose optimizer is the server's.
+The training loop sees a replica whose gradient is the negated sum of its client updates, and whose optimizer is the
+server optimizer.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ from weft.patterns.update import Dense, Update
 
 
 class FederatedReplica(Replica):
-    """The server's model on one worker, which also simulates a part of the clients."""
+    """A worker's copy of the server model, together with the clients that the worker simulates."""
 
     why_buffers_fixed = "what clients give back was settled before training"
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
         super().__init__(ctx)
-        self.share, self.shares = ctx.rank, ctx.world  # of the held-out examples
+        self.share, self.shares = ctx.rank, ctx.world  # for splitting the validation set
         examples = clients_of(self.train, self.task, ctx.config, pattern.clients, ctx.facts.least_examples)
         held_out = held_out_of(self.train, self.test_batches.dataset, self.task, ctx.config, pattern.clients, examples)
         self.selection = ClientSelection(ctx, pattern, [len(own) for own in examples], self.step)
@@ -63,7 +64,8 @@ class FederatedReplica(Replica):
         rows = pattern.drawn(len(examples)) if pattern.combine.robust or self.liars else 0
         self.update_sum = UpdateSum(pattern, self.global_model, rows, self.corrections)
         self.evaluation = ClientEvaluation(self, pattern, held_out, self.local_training, self.personal)
-        self.optimizer = make_server(pattern.server, self.params.values())  # the clients' is that of local_training
+        # local_training holds the clients' optimizer
+        self.optimizer = make_server(pattern.server, self.params.values())
         self.step_server = plain_step(self.optimizer)
         self.train_clients: Callable[[Sequence[int]], Iterator[ClientUpdates]]
         if pattern.unstacked(ctx.facts, ctx.total_steps):
@@ -71,7 +73,7 @@ class FederatedReplica(Replica):
             self.train_clients = one_by_one.train
         else:
             from weft.patterns.federated.client.vectorized import (
-                VectorizedClients,  # torch's tracing takes a second to import
+                VectorizedClients,  # imported lazily because it takes a second
             )
 
             side_by_side = VectorizedClients(pattern, self.local_training, personal_parts, self.corrections)
@@ -86,7 +88,7 @@ class FederatedReplica(Replica):
 
     @torch.no_grad()
     def gradients(self) -> Update:
-        """Go through one round, up to the exchange."""
+        """Run one round on this worker's clients, and return the sum of their updates as a gradient."""
         begun = time.perf_counter()
         selected = self.selection.start_round(self.step)
         clients = [client for client in selected.clients if client in self.selection.simulated_here]
@@ -111,7 +113,7 @@ class FederatedReplica(Replica):
         return self._reported(begun)
 
     def _reported(self, begun: float) -> Update:
-        """Report the round's figures, and return the sum of updates as a gradient."""
+        """Record the round's statistics, and return the sum of updates as a gradient."""
         total, report = self.update_sum, self.report
         self.joined, self.drawn = 1.0, total.weight
         report.losses, report.weights = [total.loss], [total.weight]

@@ -1,4 +1,4 @@
-"""The sections of a run's report on clients and rounds."""
+"""The "Rounds" and "Clients" sections of a run's report."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def sections(options: FederatedOptions, events: Iterable[Event]) -> Sequence[Section]:
-    """How evenly the model serves the clients, by the last evaluation; what its devices have done."""
+    """Build the sections from the latest round statistics and per-client evaluation."""
     told = {e.kind: e.values for e in events if e.kind in ("clients", "rounds")}
     return [*about_rounds(options, told.get("rounds")), *about_clients(options, told.get("clients"))]
 

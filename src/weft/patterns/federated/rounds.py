@@ -1,4 +1,4 @@
-"""Who takes part in which round: drawn, or as devices come and go; and how many bytes a client moves."""
+"""Sampling of each round's clients, and the number of bytes that a client transfers."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from weft.patterns.training.compression_plan import CompressionPlan
 if TYPE_CHECKING:
     from weft.config import Config
 
-TOGETHER = 64  # rounds whose clients are drawn by one generator: to make one takes as long as to draw
+TOGETHER = 64  # rounds per random generator, because creating one takes as long as sampling a round
 
 
 def draw_clients(options: FederatedOptions, seed: int, number: int, clients: int) -> list[int]:
-    """Who takes part in round ``number`` (from 0), ascending."""
+    """Return the sorted clients of the zero-based round ``number``."""
     if options.drawn(clients) == clients:
         return list(range(clients))
     return _cohorts(seed, number // TOGETHER, clients, options.sample)[number % TOGETHER]
 
 
 def calendar(options: FederatedOptions, facts: Facts, config: Config) -> Iterator[Round]:
-    """One round after the other, without end."""
+    """Return an infinite iterator over the rounds, from the device simulation or from uniform sampling."""
     if options.devices:
         return fleet(options, facts, config).rounds()
     return (
@@ -44,7 +44,7 @@ def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) 
     if not options.stragglers:
         return Round(cohort)
     rng = keyed(seed, "stragglers", number)
-    num_slow = math.floor(mean_stragglers(options, clients) + rng.random())  # of 0.4 clients one in two rounds of five
+    num_slow = math.floor(mean_stragglers(options, clients) + rng.random())  # stochastic rounding
     slow = dict(zip(rng.choice(cohort, num_slow, replace=False).tolist(), rng.random(num_slow).tolist(), strict=True))
     if options.partial:
         return Round(cohort, parts=slow)
@@ -52,7 +52,7 @@ def draw_round(options: FederatedOptions, seed: int, number: int, clients: int) 
 
 
 def mean_stragglers(options: FederatedOptions, clients: int) -> float:
-    """The mean number of stragglers per round."""
+    """Return the mean number of stragglers per round."""
     return round(options.stragglers * options.drawn(clients), 9)
 
 
@@ -63,7 +63,7 @@ def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
 
 
 def moved(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
-    """Bytes that a client of a round receives, and that it sends."""
+    """Return the bytes that a client receives and the bytes that it sends in one round."""
     running = 0 if options.personal.rule == "norms" else facts.running_bytes
     shared = msgspec.structs.replace(
         facts, params=[p for p in facts.params if p.trainable and p.name not in facts.federated.personal_params]

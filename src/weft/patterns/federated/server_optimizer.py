@@ -1,4 +1,4 @@
-"""How the server of a federated run steps along the clients' mean, and what is known of the clients' own steps."""
+"""Server optimizers, and helpers for the clients' optimizer."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from weft.patterns.federated.options import Server
 
 
 class Adaptive(torch.optim.Optimizer):
-    """FedAdagrad, FedYogi and FedAdam (Reddi et al. 2021, algorithm 2): Adam's corrections of the first steps are left out."""
+    """FedAdagrad, FedYogi and FedAdam (Reddi et al. 2021, Algorithm 2), without Adam's bias correction."""
 
     def __init__(
         self, params: Iterable[nn.Parameter], rule: str, lr: float, momentum: float, beta2: float, tau: float
@@ -40,7 +40,7 @@ class Adaptive(torch.optim.Optimizer):
 
 
 def set_options(optimizer: torch.optim.Optimizer, options: Sequence[Mapping[str, Any]]) -> None:
-    """What it has put beside them goes."""
+    """Set the hyperparameters of each parameter group to ``options``, and remove any other entries."""
     for group, own in zip(optimizer.param_groups, options, strict=True):
         for name in group.keys() - own.keys() - {"params"}:
             del group[name]
@@ -54,7 +54,10 @@ def make_server(server: Server, params: Iterable[nn.Parameter]) -> torch.optim.O
 
 
 def lengths(optimizer: torch.optim.Optimizer, most: int) -> list[float]:
-    """How far 0, 1, ..., ``most`` steps of the task's SGD go where each gradient is 1, by its learning rate."""
+    """Return the distances that SGD covers in 0, 1, ..., ``most`` steps if the gradient and the learning rate are 1.
+
+    The momentum settings are taken from ``optimizer``.
+    """
     probe = nn.Parameter(torch.zeros((), dtype=torch.float64))
     group = optimizer.param_groups[0]
     same = {name: group[name] for name in ("momentum", "dampening", "nesterov")}

@@ -1,4 +1,4 @@
-"""The options of `federated`: which there are, which go together, and what follows from them alone."""
+"""The options of the ``federated`` pattern, their validation, and the values derived from them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 
-DEALT = 10  # clients, where nobody says how many
-ROUNDS = 10  # of a run, at the least, where nobody says how much clients train in one
+DEALT = 10  # the default number of clients
+ROUNDS = 10  # the minimum number of rounds that the suggested options aim for
 
 
 @dataclass(frozen=True)
@@ -94,7 +94,7 @@ class FederatedOptions(Pattern):
 
     def __post_init__(self) -> None:
         for name, kind in (("server", Server), ("combine", Combine), ("devices", Devices), ("personal", Personal)):
-            if isinstance(preset := getattr(self, name), str):  # in Python, too
+            if isinstance(preset := getattr(self, name), str):  # the Python API also accepts preset names
                 if preset not in kind.presets:
                     raise UnknownName.of(f"{name} of federated", preset, kind.presets)
                 object.__setattr__(self, name, kind.presets[preset])
@@ -173,29 +173,29 @@ class FederatedOptions(Pattern):
 
     @property
     def corrects(self) -> bool:
-        """Clients keep what corrects them from round to round."""
+        """Whether clients keep a drift correction between rounds (SCAFFOLD or FedDyn)."""
         return self.control or self.dynamic > 0
 
     @property
     def counts(self) -> str:
-        """By what a client counts."""
+        """The client weighting with "auto" resolved: "examples" or "uniform"."""
         alike = self.combine.robust or self.dynamic > 0
         return ("uniform" if alike else "examples") if self.weights == "auto" else self.weights
 
     def drawn(self, clients: int) -> int:
-        """In a round."""
+        """Return the number of client updates per round, given the total number of ``clients``."""
         return self.buffer or self.under_way(clients)
 
     def under_way(self, clients: int) -> int:
-        """At any time."""
+        """Return the number of clients that train concurrently, given the total number of ``clients``."""
         return self.sample or clients
 
     def steps_of(self, examples: int, batch: int) -> int:
-        """The steps that a client with so many examples takes in a round."""
+        """Return the number of steps per round for a client with ``examples`` examples."""
         return self.local_steps or self.local_epochs * -(-examples // batch)
 
     def examples_of(self, examples: int, batch: int, steps: int = 0) -> int:
-        """How many it draws in these steps; 0: in all."""
+        """Return the number of examples that a client processes in ``steps`` steps, or in a full round if that is 0."""
         passes, more = divmod(steps or self.steps_of(examples, batch), -(-examples // batch))
         return passes * examples + more * batch
 
@@ -205,7 +205,7 @@ class FederatedOptions(Pattern):
 
     @property
     def algorithm(self) -> str:
-        """By the names that its parts have in the papers."""
+        """A description of the configured algorithm, using the names from the papers."""
         prox = [f"FedProx ({self.prox:g})"] * bool(self.prox)
         parts = prox + [self.corrected] * self.corrects + ["FedNova"] * self.normalise
         server = [f"server {self.server}"] * (self.server != Server())
@@ -216,10 +216,10 @@ class FederatedOptions(Pattern):
 
     @property
     def leaves_unsent(self) -> bool:
-        """What a codec left out waits with each client."""
+        """Whether clients keep error-feedback residuals between rounds."""
         return self.compress != NONE and parse(self.compress).choice.biased
 
     @property
     def each_keeps(self) -> bool:
-        """Each client has something from round to round, which the worker that plays it saves."""
+        """Whether clients keep any state between rounds, which each worker must then save."""
         return self.corrects or self.personal.stays or self.leaves_unsent

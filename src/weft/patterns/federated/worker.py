@@ -1,4 +1,4 @@
-"""What a worker under `federated` trains and exchanges."""
+"""Factories for the replica and the exchange of a ``federated`` worker."""
 
 from __future__ import annotations
 

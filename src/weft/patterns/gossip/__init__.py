@@ -1,4 +1,4 @@
-"""Peers without a server: each trains its own model and mixes it with those of its neighbours."""
+"""Decentralized training: each peer trains its own model and averages it with its neighbors' models."""
 
 from weft.patterns.gossip.pattern import Gossip
 

@@ -1,6 +1,6 @@
-"""The graph `base:K`: each peer has at most K partners in a round, and after few rounds all are equal, for any number of peers.
+"""The ``base:K`` graph, which reaches exact consensus in a few rounds for any number of peers.
 
-Takezawa et al. 2023, arXiv 2305.11420, whose Base-(K+1) graph is the shorter of the two ways that ``base_rounds`` has. Pure.
+Each peer has at most K partners per round. This is the Base-(K+1) graph of Takezawa et al. 2023, arXiv 2305.11420.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Matrix = np.ndarray[tuple[int, int], np.dtype[np.float64]]
 
 
 class Partners(NamedTuple):
-    """The weights of one round's edges, which lead both ways; each peer keeps the rest of its own model."""
+    """The weights of one round's undirected edges. Each peer gives the remaining weight to its own model."""
 
     weights: dict[tuple[int, int], float]
 
@@ -30,7 +30,12 @@ class Partners(NamedTuple):
 
 
 def base_rounds(n: int, most: int) -> list[Partners]:
-    """The shorter of two ways: all peers at once; or, where n has a factor that groups of at most ``most`` + 1 can average exactly, the rest first and then across."""
+    """Return the rounds of the graph for ``n`` peers with at most ``most`` partners each.
+
+    The result is the shorter of two constructions. The first applies ``_by_digits`` to all peers. The second splits the
+    peers into equal parts, using the prime factors of ``n`` up to ``most + 1``, and averages first within and then
+    across the parts.
+    """
     peers = list(range(n))
     whole = _by_digits(peers, most)
     smooth = 1
@@ -45,7 +50,10 @@ def base_rounds(n: int, most: int) -> list[Partners]:
 
 
 def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
-    """Exact where all prime factors of their number are at most ``most`` + 1: groups of so many average, then others, across these."""
+    """Return rounds that average within groups and then across them, like a butterfly network.
+
+    No prime factor of the number of peers may exceed ``most + 1``.
+    """
     result: list[Partners] = []
     stride = 1
     for size in _group_sizes(len(peers), most + 1):
@@ -60,7 +68,7 @@ def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
 
 
 def _group_sizes(n: int, most: int) -> list[int]:
-    """Few numbers of at most ``most`` whose product is n, which has no larger prime factor."""
+    """Factor ``n`` into a few integers of at most ``most``. No prime factor of ``n`` may exceed ``most``."""
     sizes: list[int] = []
     for factor in sorted(_factors(n), reverse=True):
         k = next((k for k, size in enumerate(sizes) if size * factor <= most), None)
@@ -72,12 +80,15 @@ def _group_sizes(n: int, most: int) -> list[int]:
 
 
 def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
-    """For any number of peers, by its digits to the base ``most`` + 1: a_1 blocks of (most+1)^p_1 peers, a_2 of (most+1)^p_2, ..., the largest first.
+    """Return rounds that reach exact consensus for any number of peers.
 
-    1. Each part (all blocks of one size) averages within itself.
-    2. Part by part, each peer of all later parts meets one peer of each block of this one, with a weight that gives the later parts, taken together, the mean of all:
-       then each part has it, and each of its blocks.
-    3. Each block averages within itself.
+    Write the number of peers in base b = ``most + 1``. That splits them into a_1 blocks of b^p_1 peers, a_2 blocks of
+    b^p_2 peers and so on, largest first. The blocks of one size form a part.
+
+    1. Each part averages internally.
+    2. For each part in turn, every peer of the later parts exchanges with one peer in each of its blocks. The weight is
+    chosen so that each of those blocks, and the later parts taken together, have the global mean.
+    3. Each block averages internally.
     """
     base, n = most + 1, len(peers)
     if all(factor <= base for factor in _factors(n)):
@@ -91,7 +102,7 @@ def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
             start += count * size
     within = [_by_factors([peer for block in part for peer in block], most) for part in parts]
     first = _side_by_side(within)
-    last: list[list[Partners]] = []  # what each part does after the first step
+    last: list[list[Partners]] = []  # the rounds of each part after step 1
     meetings: list[Partners] = []
     for k, part in enumerate(parts[:-1]):
         later = [peer for other in parts[k + 1 :] for block in other for peer in block]
@@ -106,7 +117,7 @@ def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
 
 
 def _side_by_side(each: Sequence[Sequence[Partners]]) -> list[Partners]:
-    """Rounds of groups that have no peer in common, at the same time."""
+    """Merge the round sequences of disjoint groups of peers so that they run concurrently."""
     return [
         Partners({edge: weight for partners in together for edge, weight in partners.weights.items()})
         for together in zip_longest(*each, fillvalue=Partners({}))

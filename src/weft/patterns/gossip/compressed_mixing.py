@@ -1,7 +1,8 @@
-"""Mixing by few bytes: peers send how far their models have moved from what their neighbours know of them, made small by a codec (CHOCO-Gossip, Koloskova et al. 2019, arXiv 1902.00340).
+"""Compressed gossip (CHOCO-Gossip, Koloskova et al. 2019, arXiv 1902.00340).
 
-Each peer keeps what its neighbours know of it, and the weighted mean of what it knows of them. What a codec leaves out of one message is still missing from what they know, and
-so is part of the next.
+Each peer tracks its neighbors' estimate of its model, and sends the compressed difference from that estimate. Any
+compression error remains in the difference, so it is included in the next message. Each peer also tracks the weighted
+mean of the estimates in its neighborhood.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 def large_ones(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Those that are worth compressing; the others travel whole."""
+    """Return the names of the tensors that are worth compressing."""
     return [name for name, tensor in tensors.items() if is_compressed(tensor.shape) and tensor.is_floating_point()]
 
 
 class CompressedMixing:
-    """``flat``: laid out with the large ones first. ``pull``: how far a peer goes at once towards what its neighbours have."""
+    """One peer's state for CHOCO-Gossip.
+
+    ``flat`` must hold the compressed tensors first. ``pull`` is the consensus step size.
+    """
 
     def __init__(self, link: Link, flat: FlatBuffers, spec: Spec, pull: float, seed: int) -> None:
         self.link, self.flat, self.pull, self.seed = link, flat, pull, seed
@@ -37,12 +41,12 @@ class CompressedMixing:
         self.begin()
 
     def begin(self) -> None:
-        """All peers have the model that is in ``flat``, and know it."""
-        self.told = {k: self.flat.buffers[k].clone() for k in self.codecs}  # what neighbours know of this peer
-        self.heard = {k: flat.clone() for k, flat in self.told.items()}  # the weighted mean of what it knows of them
+        """Reset the estimates to the model in ``flat``, which must be identical on all peers."""
+        self.told = {k: self.flat.buffers[k].clone() for k in self.codecs}  # the neighbors' estimate of this peer
+        self.heard = {k: flat.clone() for k, flat in self.told.items()}  # the weighted mean of the estimates
 
     def mix(self, number: int, beside: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """``beside`` travels whole."""
+        """Run mixing round ``number``. The tensors in ``beside`` are mixed without compression."""
         keys = Keys(self.seed, number, self.link.rank)
         for k, codec in self.codecs.items():
             model, told, heard = self.flat.buffers[k], self.told[k], self.heard[k]

@@ -1,4 +1,4 @@
-"""A graph in a file: a line for each edge."""
+"""A reader for communication graphs that are stored as edge lists."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ class Edge(NamedTuple):
 
 
 def read_edges(path: Path, n: int) -> list[list[Edge]]:
-    """A line for each edge: `0 1`, or `0 > 1` where only 0 sends to 1. An empty line begins another round; what stands after # is left out."""
+    """Read the edges of each round for ``n`` peers.
+
+    Each line is an undirected edge such as ``0 1``, or a directed edge such as ``0 > 1``. An empty line starts a new
+    round, and ``#`` starts a comment.
+    """
     try:
         lines = path.read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:

@@ -1,4 +1,4 @@
-"""Each peer's estimate of the mean gradient of all peers, for those whose data differ."""
+"""Gradient tracking, for peers with heterogeneous data."""
 
 from __future__ import annotations
 
@@ -15,14 +15,18 @@ from weft.patterns.update import Dense, Update
 
 
 class TrackedGradient:
-    """``mean``: what peers mix. By how much a peer's own gradient has changed since the last step is added to it: so its mean over peers is always that of their gradients."""
+    """A peer's estimate of the mean gradient over all peers.
+
+    Peers mix ``mean``, and each adds the change in its local gradient at every step. The average of the estimates
+    therefore always equals the average of the local gradients.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter]) -> None:
         self.mean, self.own = FlatBuffers(params, SoloLink()), FlatBuffers(params, SoloLink())
 
     @torch.no_grad()
     def follow(self, update: Update) -> Update:
-        """The estimate, in place of the peer's own gradient. A parameter that its examples did not touch has a gradient of 0."""
+        """Update the estimate with the local gradient, and return the estimate. Missing gradients count as zero."""
         torch._foreach_sub_(self.mean.buffers, self.own.buffers)
         for name, view in self.own.views.items():
             entry = update.entries.get(name)

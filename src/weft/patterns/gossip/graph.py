@@ -1,14 +1,16 @@
-"""Who talks to whom in each round of gossip, and how much of each other's model they take. Pure: numbers in, matrices out.
+"""Communication graphs and their mixing weights.
 
-A graph is a sequence of mixing matrices that repeats: row i says how much peer i takes of each peer's model, its own included. Where rows and columns add up to 1,
-the mean over all peers stays as it is, and all come to it. Where only columns do (some edges lead one way, and peers have different numbers of them), the mean can be
-had by push-sum alone.
+A graph is a repeating sequence of mixing matrices. Row i holds the weights that peer i gives to each model, including
+its own. If the matrices are doubly stochastic, mixing preserves the global mean and all peers converge to it. If only
+the columns sum to 1, as in directed graphs with unequal degrees, the mean can only be recovered with push-sum.
 
-  ring, torus, star, complete, regular:K, smallworld:K:P    fixed, with Metropolis-Hastings weights
-  exponential, one-peer                                     to those 1, 2, 4, ... further on; all in each round, or one after the other (Ying et al. 2021, arXiv 2110.13363)
-  base:K                                                    at most K partners in each round, and equal after few rounds, for any number of peers (Takezawa et al. 2023,
-                                                            arXiv 2305.11420)
-  random:K                                                  K partners, others in each round
+- ``ring``, ``torus``, ``star``, ``complete``, ``regular:K`` and ``smallworld:K:P`` are static graphs with
+  Metropolis-Hastings weights.
+- ``exponential`` sends to the peers at distances 1, 2, 4, ... in every round, and ``one-peer`` to one of them per round
+  (Ying et al. 2021, arXiv 2110.13363).
+- ``base:K`` has at most K partners per round and reaches exact consensus in a few rounds (Takezawa et al. 2023, arXiv
+  2305.11420).
+- ``random:K`` has K new random partners in each round.
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ if TYPE_CHECKING:
 
 AUTO = "auto"
 DEFAULT = "base:1"
-DENSE = "regular:8"  # where some may lie: with one partner nobody can tell who does
-FIXED = "exponential"  # where neighbours are told changes alone
-CHANGES = 64  # drawn graphs of `random`, which then repeat
-AGREED = 0.01  # what is left of the distance between peers when they are said to agree
+DENSE = "regular:8"  # the default for robust rules, which need several neighbors to detect outliers
+FIXED = "exponential"  # the default with compression, which needs a static graph
+CHANGES = 64  # the number of graphs that `random` cycles through
+AGREED = 0.01  # the remaining fraction of the distance between peers that counts as consensus
 
 
 class Kind(NamedTuple):
-    """``numbers``: names of what stands after the colon, with their defaults (None: it must be given)."""
+    """A graph family. ``numbers`` maps each argument's name to its default, or to None if it is required."""
 
     words: str
     numbers: dict[str, float | None] = {}
@@ -60,7 +62,7 @@ KINDS = {
 
 
 class Spec(NamedTuple):
-    """What a user wrote: ``regular:4`` or ``file:edges.txt``."""
+    """A parsed graph option, such as ``regular:4`` or ``file:edges.txt``."""
 
     kind: str
     numbers: tuple[float, ...] = ()
@@ -99,7 +101,7 @@ def parse(text: str) -> Spec:
 
 @dataclass(frozen=True, eq=False)
 class Graph:
-    """``rounds``: the matrices, of which the first follows on the last. W[i, j] is what peer i takes of peer j's model."""
+    """A repeating sequence of mixing matrices. W[i, j] is the weight that peer i gives to peer j's model."""
 
     rounds: tuple[Matrix, ...]
 
@@ -108,28 +110,28 @@ class Graph:
         return len(self.rounds[0])
 
     def takes(self, peer: int, number: int) -> dict[int, float]:
-        """In round ``number`` (0 is the first): of whom, itself included, and how much."""
+        """Return the weights that ``peer`` gives to each sender, including itself, in zero-based round ``number``."""
         row = self.rounds[number % len(self.rounds)][peer]
         return {int(j): float(row[j]) for j in np.flatnonzero(row)}
 
     def gives(self, peer: int, number: int) -> list[int]:
-        """To whom it sends its model."""
+        """Return the peers that ``peer`` sends its model to in round ``number``."""
         column = self.rounds[number % len(self.rounds)][:, peer]
         return [int(i) for i in np.flatnonzero(column) if i != peer]
 
     @cached_property
     def keeps_mean(self) -> bool:
-        """Rows add up to 1 as columns do."""
+        """Whether all matrices are doubly stochastic."""
         return all(np.allclose(w.sum(axis=1), 1.0, atol=ROUNDING) for w in self.rounds)
 
     @cached_property
     def is_symmetric(self) -> bool:
-        """Each edge leads both ways, with one weight."""
+        """Whether every edge has the same weight in both directions."""
         return all(np.allclose(w, w.T, atol=ROUNDING) for w in self.rounds)
 
     @cached_property
     def is_connected(self) -> bool:
-        """What one peer has comes to all others in the course of time."""
+        """Whether every peer eventually reaches every other peer."""
         links = np.eye(self.peers, dtype=bool) | np.logical_or.reduce([w != 0 for w in self.rounds])
         for _ in range(max(1, math.ceil(math.log2(max(2, self.peers))))):
             links = (links.astype(np.float32) @ links.astype(np.float32)) > 0
@@ -137,7 +139,7 @@ class Graph:
 
     @cached_property
     def rounds_to_hear(self) -> int:
-        """After so many, whenever they begin, each peer has heard something of each other."""
+        """The number of rounds in which information spreads between all peers, from any starting round."""
         sends = [(w != 0).astype(np.float32) for w in self.rounds]
         most = 0
         for begin in range(len(sends)):
@@ -150,19 +152,19 @@ class Graph:
 
     @cached_property
     def rounds_to_equal(self) -> int:
-        """After so many from the first on all peers are equal, but for rounding; 0: only nearly, and in the end."""
+        """The number of rounds from the start until exact consensus, or 0 if consensus is only asymptotic."""
         product, before = np.eye(self.peers), 1.0
         for count, matrix in enumerate(self.rounds, 1):
             product = matrix @ product
             away = float(np.abs(product - 1 / self.peers).max())
             if away < ROUNDING:
-                return count if before > 1e3 * ROUNDING else 0  # by one round, and not little by little
+                return count if before > 1e3 * ROUNDING else 0  # gradual convergence does not count
             before = away
         return 0
 
     @cached_property
     def rounds_to_agree(self) -> int:
-        """Until ``AGREED`` of the distance between the peers is left."""
+        """The number of rounds until the distance between peers has shrunk to the fraction ``AGREED``."""
         if self.rounds_to_equal or self.peers == 1:
             return self.rounds_to_equal
         product = np.eye(self.peers)
@@ -173,19 +175,22 @@ class Graph:
 
     @cached_property
     def fewest(self) -> int:
-        """Models that a peer has in a round, its own included, at the least."""
+        """The smallest number of models that any peer mixes in a round, including its own."""
         return min(int((w != 0).sum(axis=1).min()) for w in self.rounds)
 
     @cached_property
     def sent(self) -> tuple[float, int]:
-        """Models that a peer sends in a round: on average over peers and rounds, and at most."""
+        """The mean and the maximum number of models that a peer sends per round."""
         counts = np.array([(w != 0).sum(axis=0) - (np.diag(w) != 0) for w in self.rounds])
         return float(counts.mean()), int(counts.max())
 
 
 @lru_cache(maxsize=8)
 def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
-    """The same in every process. ConfigError where there is none of this kind for so many peers, or not all would hear of each other."""
+    """Build the graph, identically in every process.
+
+    Raise ConfigError if it does not exist for this number of peers or is not connected.
+    """
     spec = parse(text)
     if peers == 1 and spec.kind != FILE:
         return Graph((np.ones((1, 1)),))
@@ -199,7 +204,7 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
 
 
 def nearest_possible(text: str, peers: int) -> str:
-    """The graph that peers go on in when their number has changed: ``text``, unless there is none of that kind for so many."""
+    """Return ``text`` if that graph exists for ``peers`` peers, and otherwise the most similar graph that does."""
     kind, numbers, _ = parse(text)
     if kind == "torus" and _height(peers) == 1:
         return "regular:4"
@@ -209,12 +214,12 @@ def nearest_possible(text: str, peers: int) -> str:
 
 
 def _height(n: int) -> int:
-    """The height of the grid of ``n`` peers that is closest to a square."""
+    """Return the height of the most nearly square grid of ``n`` peers."""
     return max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
 
 
 def _apart(graph: Graph) -> list[int]:
-    """Peers outside the largest part in which all hear of each other."""
+    """Return the peers outside the largest strongly connected component."""
     import networkx
 
     links = np.logical_or.reduce([w != 0 for w in graph.rounds])
@@ -269,7 +274,7 @@ def _undirected(spec: Spec, n: int, seed: int) -> Matrix:
 
 
 def _regular(n: int, degree: int, seed: int) -> Matrix:
-    """One peer has one less, or sits out, where numbers do not match."""
+    """Return the mixing matrix of a random regular graph. With degree 1 and an odd ``n``, one peer has no partner."""
     import networkx
 
     if degree >= n - 1:
@@ -291,7 +296,7 @@ def _regular(n: int, degree: int, seed: int) -> Matrix:
 
 
 def metropolis(graph: networkx.Graph[int]) -> Matrix:
-    """Weights that keep the mean on any graph whose edges lead both ways (Xiao & Boyd 2004): 1 / (1 + the larger number of neighbours)."""
+    """Return the doubly stochastic Metropolis-Hastings matrix of an undirected graph (Xiao & Boyd 2004)."""
     weights = {(i, j): 1 / (1 + max(graph.degree[i], graph.degree[j])) for i, j in graph.edges if i != j}
     return Partners(weights).matrix(graph.number_of_nodes())
 
@@ -301,7 +306,7 @@ def _distances(n: int) -> list[int]:
 
 
 def _forward(n: int, distances: Sequence[int]) -> Matrix:
-    """Each gives as much of its model to those ``distances`` further on as it keeps."""
+    """Return the matrix in which each peer splits its weight evenly between itself and the peers at ``distances``."""
     result = np.zeros((n, n))
     for i in range(n):
         for distance in (0, *distances):

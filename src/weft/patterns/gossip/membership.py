@@ -1,8 +1,9 @@
-"""A peer's part in a run whose peers come and go.
+"""Elastic membership for gossip, in which peers can fail, leave and join.
 
-When one is lost, or comes, all that are there go on from one model: the mean of theirs, each counted by the steps that it has made since its last such beginning. So what one
-that died in the middle of a round had given to some of its neighbours counts for all alike, and nobody goes on with a difference. One that comes takes the optimizer's state of
-another, and the model; it had no part in it. Two halves of a network that was cut, which have trained apart, meet again by the same rule.
+After every membership change, all peers continue from the mean of their models. Each model is weighted by the steps it
+has taken since its last group formed. This also removes the differences that a peer leaves behind if it dies in the
+middle of a round. A new peer copies the model and the optimizer state from another peer, and has no weight in the mean.
+The two sides of a network partition merge by the same rule.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.resilience.state_broadcast import broadcast_state
 
 WAIT_S = 0.2
-FRUITLESS = 10  # times in a row that all are called together and nobody gets a step further
+FRUITLESS = 10  # give up after this many consecutive regroupings without progress
 
 
 def take_part(ctx: Context) -> Iterator[SafePoint]:
-    """The role of a peer."""
+    """Run one peer. This is the entry point of the worker role."""
     return Membership(ctx).train() if ctx.elastic.form_link is not None else run(ctx, *set_up(ctx))
 
 
@@ -44,18 +45,18 @@ class Membership:
         self.ctx, self.endpoint, self.form = ctx, ctx.elastic.endpoint, ctx.elastic.form_link
         self.group, self.link = PeerGroup(0, tuple(range(ctx.world))), ctx.link
         self.peer: Peer | None = None
-        self.untrained: Peer | None = None  # of one that joins, until it is in
-        self.begun = 0  # the step at which its group was formed
-        #: It speaks for the run. Where a network was cut, one half does, the larger one: it evaluates and saves.
+        self.untrained: Peer | None = None  # a joining peer's replica, until it is part of a group
+        self.begun = 0  # the step at which the current group formed
+        #: Whether this peer's group evaluates and saves. During a network partition, only the larger side does.
         self.speaks = True
-        self.silent: set[int] = set()  # of all its earlier groups, those that may go on as the other half
-        #: One that joined may leave by itself; what others are asked to do, all do.
+        self.silent: set[int] = set()  # members of earlier groups that may be on the other side of a partition
+        #: A peer that joined can leave on its own. A stop request to any other peer stops the whole run.
         self.asked_to_leave = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
         if ctx.elastic.is_joiner:
             self.ctx = dataclasses.replace(ctx, stop_requested=lambda: False)
 
     def train(self) -> Iterator[SafePoint]:
-        if self.ctx.elastic.is_joiner:  # nobody waits while it reads its data, or is disturbed if they are others
+        if self.ctx.elastic.is_joiner:  # load the data first, so that delays and errors do not affect the others
             self.untrained = make_alone(dataclasses.replace(self.ctx, rank=0, resume=None))
         if self.ctx.elastic.is_late:
             self.endpoint.reach(self.group.members, wait_s=self.endpoint.deadline_s)
@@ -72,10 +73,10 @@ class Membership:
                     if self.asked_to_leave():
                         return
                     if (self.ctx.config.max_workers or link.world == 1) and not point.ended:
-                        self.endpoint.serve(0.0)  # a newcomer cannot wait until this peer next has a partner
+                        self.endpoint.serve(0.0)  # admit new peers without waiting for the next exchange
                 if link.error is None:
                     return
-                raise link.error  # somebody was lost while the last step was evaluated and saved
+                raise link.error  # a peer was lost while the last step was being evaluated and saved
             except (Mismatch, PeerFailed):
                 raise
             except CommError:
@@ -89,7 +90,7 @@ class Membership:
         number, members = regroup(self.endpoint, last, self.endpoint.deadline_s)
         # Rank 0 writes checkpoints, and a peer that joined cannot reach the run folder.
         self.group = PeerGroup(number, tuple(sorted(members, key=self._has_joined)))
-        self.endpoint.raise_if_failed()  # the others would save what the run is not resumed from
+        self.endpoint.raise_if_failed()  # otherwise the others would save checkpoints that the run does not resume from
         self.link = self.form(self.group)
         self.silent.update(last.members if last is not None else ())
         self.silent &= {*self.endpoint.peers} - {*self.group.members}
@@ -124,7 +125,7 @@ class Membership:
         return True
 
     def _train_in(self, link: Link) -> Iterator[SafePoint]:
-        """As one of a group, to the end of the run or of the group."""
+        """Train with the current group until the run ends or the group changes."""
         config = msgspec.structs.replace(self.ctx.config, workers=link.world)
         pattern = cast(Gossip, self.ctx.pattern).among(link.world)
         ctx = dataclasses.replace(self.ctx, pattern=pattern, link=link, rank=link.rank, world=link.world, config=config)
@@ -137,11 +138,11 @@ class Membership:
                 raise link.error  # before any update, so that the next group evaluates this step
 
     def _begin_together(self, ctx: Context) -> tuple[Peer, Mixing]:
-        """From the mean of all models, at the step of whoever is furthest."""
+        """Set up training from the weighted mean of the group's models, at the step of the most advanced peer."""
         link, before = ctx.link, self.peer
         if before is not None:
             before.restore_local_model()
-        elif not ctx.elastic.is_late:  # somebody was lost, or came, before training began
+        elif not ctx.elastic.is_late:  # the membership changed before training began
             before = make_alone(ctx)
         own = Standing(joined=ctx.elastic.is_joiner)
         if before is not None:
@@ -173,7 +174,7 @@ class Membership:
         agree_on_scores(link, ctx.scoreboard, replica.schedule)
         peer, mixing = cast(Peer, replica), cast(Mixing, exchange)
         if not self.speaks or any(told.joined for told in all_told):
-            mixing.writers = ()  # who joined may not reach the run's folder: the first saves for all
+            mixing.writers = ()  # joined peers may lack access to the run folder, so rank 0 saves for all
         made = sum(told.made for told in all_told)
         mixing.take_mean(own.made / made if made else float(link.rank == first))
         self._tell(ctx, new=[rank for rank, told in enumerate(all_told) if told.step < 0])
@@ -188,7 +189,7 @@ class Membership:
 
 
 def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
-    """All go on from the newest evaluation that any of them has counted, and with one learning rate where that follows a metric."""
+    """Synchronize the latest validation scores across peers, and the scheduler if it depends on a metric."""
     if not board.every:
         return
     board.scores = max(
@@ -201,12 +202,15 @@ def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
 
 
 def size_and_first(members: Collection[int]) -> tuple[int, int]:
-    """To choose one of two halves."""
+    """Return a sort key that prefers the larger side of a partition, and then the side with the lowest rank."""
     return len(members), -min(members, default=0)
 
 
 class Standing(msgspec.Struct, frozen=True):
-    """What a peer says of itself to the others of a new group. ``made``: for how many steps its model counts; ``step``: -1 of one that has no model."""
+    """A peer's status, which it shares with a new group.
+
+    ``made`` is the weight of its model, in steps. ``step`` is -1 if it has no model.
+    """
 
     step: int = -1
     made: int = 0
@@ -216,12 +220,12 @@ class Standing(msgspec.Struct, frozen=True):
 
 
 def make_alone(ctx: Context) -> Peer:
-    """Without a word to the others."""
+    """Create a replica without communicating with other peers."""
     return cast(Peer, make_replica(dataclasses.replace(ctx, link=SoloLink()), cast(Gossip, ctx.pattern)))
 
 
 def layout_of(peer: Peer) -> dict[str, str]:
-    """By name: type, shape and place of each tensor that it mixes, and the class of each module."""
+    """Describe, by name, the dtype, shape and position of each mixed tensor, and the class of each module."""
     tensors = {
         name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at place {place}"
         for place, (name, tensor) in enumerate(peer.mixed().items())
@@ -230,7 +234,10 @@ def layout_of(peer: Peer) -> dict[str, str]:
 
 
 def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:
-    """Raises Incompatible, which ends this peer alone: a Mismatch in an exchange would end all."""
+    """Raise Incompatible if the layouts differ.
+
+    This stops only the current peer, whereas a Mismatch during an exchange would stop all of them.
+    """
     for name in (*theirs, *own):
         here, there = (layout.get(name, "absent or frozen") for layout in (own, theirs))
         if here != there:

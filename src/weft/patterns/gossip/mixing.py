@@ -1,4 +1,4 @@
-"""A peer's part of gossip: when and what it mixes with its neighbours, by the rule that was asked for (pattern.py has them)."""
+"""A peer's replica and its exchange with its neighbors. See pattern.py for the update rules."""
 
 from __future__ import annotations
 
@@ -38,23 +38,27 @@ if TYPE_CHECKING:
     from weft.patterns.context import Resume
     from weft.patterns.gossip.pattern import Gossip
 
-#: Among an evaluation's metrics: the root mean square over peers of how far each is from their mean, as a part of its norm; the part of all local batches
-#: that was skipped; the simulated clock.
+#: Extra validation metrics: the peers' RMS distance from the mean model relative to its norm, the fraction of skipped
+#: local batches, and the simulated time.
 DISTANCE, SKIPPED, SIMULATED = "distance", "skipped", "simulated_s"
 
 
 class PeerModel(WorkerModel):
-    """``own``: its own numbers while the model holds the mean of all peers, which is what is evaluated and saved; else None."""
+    """The gossip state of a peer's model.
+
+    For evaluation and checkpoints, the model temporarily holds the mean of all peers. ``own`` then holds the local
+    values, and is None otherwise.
+    """
 
     own: Mapping[str, Tensor] | None = None
-    #: What all peers found when they last took that mean.
+    #: The metrics from the last global average.
     of_all: Mapping[str, float] = {}
-    #: Who is rank 0, 1, ..., where peers come and go.
+    #: The run-wide process number of each rank, if the membership can change.
     members: Sequence[int] = ()
-    #: Up to this step it draws its batches and does not train on them, to catch up with the others.
+    #: Until this step, the peer skips its batches to catch up with the others.
     skips_to = 0
     skipped_steps = 0.0
-    #: Simulated: seconds of its own computing, and of waiting for messages.
+    #: The simulated time spent computing and waiting for messages.
     clock_s = 0.0
 
     @property
@@ -62,12 +66,12 @@ class PeerModel(WorkerModel):
         return self.step < self.skips_to
 
     def mixed(self) -> dict[str, Tensor]:
-        """All that peers mix: parameters that are trained, and running means."""
+        """Return the tensors that peers mix: trainable parameters and floating-point running buffers."""
         params = {name: p.detach() for name, p in self.params.items()}
         return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
 
     def integers(self) -> dict[str, Tensor]:
-        """Running buffers that cannot be mixed. The evaluated and saved model has their maximum over all peers."""
+        """Return the running buffers that cannot be mixed. Evaluation and checkpoints use their maximum over peers."""
         return {name: b for name, b in self.running.items() if not b.is_floating_point()}
 
     @torch.no_grad()
@@ -79,13 +83,13 @@ class PeerModel(WorkerModel):
 
 
 class Peer(PeerModel, Replica):
-    """One that trains a task."""
+    """A peer that trains a task."""
 
     why_buffers_fixed = "by then peers have settled what they mix"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        #: As the task has made them, whatever training replaces.
+        #: Recorded now, because training may replace modules.
         self.module_classes = {name: type(module).__name__ for name, module in self.model.named_modules()}
 
     def gradients(self) -> Update:
@@ -110,7 +114,7 @@ class Peer(PeerModel, Replica):
         self.skipped_steps, self.clock_s = meta.get("peers", (0.0, 0.0))
 
     def draw(self) -> None:
-        """Each peer's own model, not their mean."""
+        """Draw the task's picture from this peer's local model instead of the mean model."""
         if not has_picture(self.task):
             return
         tensors = list(self.mixed().values())
@@ -125,7 +129,10 @@ class Peer(PeerModel, Replica):
 
 
 class Confirmation(NamedTuple):
-    """What a peer tells all others when they have taken the mean. ``away``: its squared distance from it; ``digest``: of the mean as it has it."""
+    """A peer's report after a global average.
+
+    ``away`` is its squared distance from the mean, and ``digest`` is a checksum of its copy of the mean.
+    """
 
     away: float | None  # JSON has no NaN
     digest: int
@@ -149,19 +156,19 @@ class Mixing(PeriodicExchange):
         self.writers = range(ctx.world)
         self.graph = pattern.graph_of(ctx.world, ctx.config)
         self.network = SimulatedNetwork(replica.seed, pattern.drop, pattern.delay, one_way=self.rule == "push-sum")
-        #: Since the last mean of all, by rank: in how many exchanges it has contributed to this peer's model, and the sum of its weights.
+        #: By rank, the number of exchanges and the total weight that it has contributed since the last global average.
         self.contributed: dict[int, tuple[int, float]] = {}
         compress = pattern.compress != NONE
         first = large_ones(replica.mixed()) if compress else ()
-        self.flat = FlatBuffers(replica.mixed(), SoloLink(), first)  # as it travels
+        self.flat = FlatBuffers(replica.mixed(), SoloLink(), first)  # the communication buffers
         if self.rule == "tracking":
             self.tracked = TrackedGradient(replica.params)
-        self.weight = 1.0  # of push-sum: this peer's part of the mean, 1 on average
+        self.weight = 1.0  # the push-sum weight, whose mean over peers is 1
         self.liars = ByzantineWorkers.among_workers(ctx.config)
         self.robust: RobustMixing | None = None
         if pattern.combine.robust or self.liars:
             self.robust = RobustMixing(self.link, pattern.combine, self.liars)
-        #: The model as of the last round, where that is needed.
+        #: ``last`` holds the model after the previous round, if the options need it.
         steps_on = pattern.outer != Outer()
         is_needed = self.robust is not None or self.rule == "push-sum" or steps_on
         self.last = FlatBuffers(replica.mixed(), SoloLink(), first) if is_needed else None
@@ -176,7 +183,7 @@ class Mixing(PeriodicExchange):
             self._fill()
             spec = parse(pattern.compress)
             self.compressed = CompressedMixing(self.link, self.flat, spec, pattern.pull_of(spec), replica.seed)
-        #: By round, whether some peer wants all to stop after it.
+        #: A ring buffer that flags the rounds after which a peer has requested a stop.
         self.stops = torch.zeros(self.graph.rounds_to_hear, dtype=torch.float64, device=ctx.device)
         self.rebase()
 
@@ -185,7 +192,7 @@ class Mixing(PeriodicExchange):
         update = self.alone.gradients(update)
         if self.link.world == 1:
             return update
-        # The mean over peers is that over all examples, also where some have drawn more of them.
+        # Scale so that the mean over peers equals the mean over all examples, even if local batch sizes differ.
         multiply(update.tensors(), replica.joined * self.link.world / replica.report.examples)
         if self.tracked is not None:
             update = self.tracked.follow(update)
@@ -199,11 +206,11 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def mix(self, number: int) -> None:
-        """Round ``number`` of the run; the first is 0."""
+        """Run the zero-based mixing round ``number``."""
         rank = self.link.rank
         self._fill()
         if self.replica.ctx.stop_requested():
-            self.stops[(number - 1) % len(self.stops)] = 1.0  # heard by all when this number comes round again
+            self.stops[(number - 1) % len(self.stops)] = 1.0  # all peers have the flag when this slot is next due
         takes, gives = self.network.neighbours(self.graph, rank, number)
         if self.network.drop or self.network.delay_s:
             self._simulate(number)
@@ -231,7 +238,7 @@ class Mixing(PeriodicExchange):
         self.stops[due] = 0.0
 
     def _simulate(self, number: int) -> None:
-        """Neighbours' clocks and wishes to stop are no part of the simulation: they come over all links of the round, also those that fail."""
+        """Exchange clocks and stop flags over all of the round's edges, including those with a simulated failure."""
         rank, replica = self.link.rank, self.replica
         own = torch.cat([self.stops, self.stops.new_tensor([replica.clock_s])])
         heard = self.link.collect(own, self.graph.takes(rank, number), self.graph.gives(rank, number))
@@ -246,7 +253,7 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def flush(self) -> None:
-        """The model becomes the mean of all peers', and each keeps its own to go on from."""
+        """Replace the model with the mean of all peers, and keep the local values to continue training from."""
         replica = self.replica
         if self.link.world == 1 or replica.own is not None:
             return
@@ -270,7 +277,7 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def take_mean(self, share: float) -> None:
-        """All peers go on from one model, of which this peer's makes up ``share``."""
+        """Permanently replace every peer's model with a weighted mean, in which this peer has the weight ``share``."""
         if self.link.world == 1:
             return
         self._take_mean_of_all(share * self.link.world)
@@ -290,7 +297,7 @@ class Mixing(PeriodicExchange):
             self.take_mean(float(self.link.rank == 0))
 
     def _take_mean_of_all(self, weight: float = 1.0) -> None:
-        """``weight``: of this peer's model, 1 on average."""
+        """Average the models of all peers. ``weight`` is this peer's relative weight, whose mean over peers is 1."""
         self._fill()
         if self.robust is not None:
             self.robust.mean_of_all(self.flat.buffers)
@@ -302,7 +309,7 @@ class Mixing(PeriodicExchange):
         self._take()
 
     def _confirm(self, own: Mapping[str, Tensor]) -> int:
-        """Check that all have the same model now, and learn how far they were apart. Returns its digest."""
+        """Verify that all peers hold the same model, record how far apart they were, and return the checksum."""
         replica = self.replica
         away = math.fsum(_square(own[name] - mean) for name, mean in self.flat.views.items())
         digest = 0
@@ -327,7 +334,10 @@ class Mixing(PeriodicExchange):
         return digest
 
     def _fill(self) -> None:
-        """What this peer gives: its model, or by push-sum its part of the mean, from which its steps have led it as far as they led the model."""
+        """Copy the model to the communication buffers, and raise TaskError if it has non-finite parameters.
+
+        With push-sum, the buffers get the previous model times the push-sum weight, plus the local update since then.
+        """
         torch._foreach_copy_(list(self.flat.views.values()), list(self.replica.mixed().values()))
         if self.robust is None and not all_finite(self.flat.buffers) and (broken := self.replica.broken()):
             raise TaskError(
@@ -362,7 +372,7 @@ class Mixing(PeriodicExchange):
     def load(self, resume: Resume) -> None:
         if self.link.world == 1:
             return
-        part = resume.parts.get(part_of(self.link.rank), {})  # none if another pattern saved it
+        part = resume.parts.get(part_of(self.link.rank), {})  # empty if another pattern saved the checkpoint
         if "optimizer" in part:
             load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, part["optimizer"])
         self.rebase()

@@ -1,4 +1,4 @@
-"""A step of an outer optimizer after each round of mixing: decentralised DiLoCo, for peers that train for long between rounds."""
+"""Decentralized DiLoCo: an outer optimizer step after each mixing round, for peers that mix rarely."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from weft.patterns.training.optimizers.outer_optimizer import Outer
 
 
 class OuterStep:
-    """From a peer's model as of the last round (``last``) along the way to the mean of its neighbours' (``mixed``), which becomes what it comes to."""
+    """An SGD step from the previous round's model (``last``) with the pseudo-gradient ``last - mixed``.
+
+    The result is written to ``mixed``.
+    """
 
     def __init__(self, outer: Outer, names: Sequence[str], last: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:
         self.names, self.mixed = names, list(mixed)

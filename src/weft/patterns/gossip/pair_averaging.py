@@ -1,11 +1,12 @@
-"""Asynchronous pair averaging (AD-PSGD, Lian et al. 2018, arXiv 1710.06952): two neighbours take the mean of their models, and neither waits for the other.
+"""Asynchronous pairwise averaging (AD-PSGD, Lian et al. 2018, arXiv 1710.06952).
 
-A peer offers its model to a neighbour and trains on. Between two of its own steps the neighbour goes half of the way towards the offer, and answers how far
-that was; the first goes as far the other way. While its offer is open a peer answers none, so each exchange is a whole mean of two, and the sum over all peers
-stays. Offers go from lower to higher ranks: then no circle of peers can wait for each other, and the graph need not be bipartite as in the paper.
+A peer offers its model to a neighbor and continues training. Between two steps, the neighbor moves halfway toward the
+offered model and replies with that change. The first peer then applies the opposite change. A peer does not answer
+offers while its own is pending, so each exchange is atomic and preserves the sum over all peers. Offers only go from
+lower to higher ranks. This prevents deadlocks without the bipartite graph that the paper requires.
 
-A peer that falls behind skips its batches until it has caught up. So when the first one comes to an evaluation, a save or the end, it waits for no more than the
-step that the others are at.
+A peer that falls behind skips batches until it has caught up. At an evaluation, a checkpoint or the end of the run, the
+fastest peer therefore only waits for the others to finish their current step.
 """
 
 from __future__ import annotations
@@ -26,14 +27,18 @@ if TYPE_CHECKING:
 
     from weft.patterns.gossip.pattern import Gossip
 
-MOST_BEHIND = 32  # rounds: a peer that hears of one further ahead skips batches, so that learning rates stay alike
+MOST_BEHIND = 32  # a peer that lags by more rounds than this skips batches, which keeps the learning rates similar
 WAIT_S = 0.2
 
 Kind = Literal["offer", "answer", "barrier", "stop"]
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """After "barrier" the sender offers nothing until all have come to its ``step``; "stop" also asks all to end the run there."""
+    """The header of a message.
+
+    After "barrier", the sender makes no offers until all peers have reached ``step``. "stop" is a barrier that also
+    ends the run.
+    """
 
     kind: Kind
     step: int
@@ -42,7 +47,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
 class Received(NamedTuple):
     sender: int
     tensors: list[Tensor]
-    due_s: float  # by the simulated clock
+    due_s: float  # the arrival time on the simulated clock
 
 
 class PairAveraging(Mixing):
@@ -51,9 +56,9 @@ class PairAveraging(Mixing):
         rank, rounds = self.link.rank, range(len(self.graph.rounds))
         self.partners = [k for number in rounds for k in self.graph.gives(rank, number) if k > rank]
         self.num_offers = 0
-        self.open_offer: tuple[int, float] | None = None  # to whom, and since when
+        self.open_offer: tuple[int, float] | None = None  # the partner and the time of the offer
         self.answer: Received | None = None
-        self.offers: list[Received] = []  # of others, at most one of each
+        self.offers: list[Received] = []  # incoming offers, at most one per peer
         self.at_barrier: dict[int, Header] = {}  # by rank
         self.stop_at: int | None = None
 
@@ -87,7 +92,7 @@ class PairAveraging(Mixing):
 
     @torch.no_grad()
     def _average(self, now_s: float) -> None:
-        """Take the answer to this peer's offer, then answer those of others, as far as they have arrived by ``now_s``."""
+        """Apply the answer to this peer's offer, then answer other offers. Only messages due by ``now_s`` count."""
         if self.answer is not None and self.answer.due_s <= now_s:
             self._fill()
             self._move(self.answer.sender, self.answer.tensors, -1.0)
@@ -106,7 +111,7 @@ class PairAveraging(Mixing):
         self._count({partner: 0.5})
 
     def _barrier(self, kind: Kind) -> None:
-        """Wait until no exchange is under way with this peer, and nobody will begin one."""
+        """Wait until all peers have reached the barrier and this peer has no pending exchange."""
         replica, begun, all_ranks = self.replica, time.monotonic(), range(self.link.world)
         for rank in all_ranks:
             if rank != self.link.rank:
@@ -123,7 +128,7 @@ class PairAveraging(Mixing):
             self._receive(WAIT_S)
         if any(told.kind == "stop" for told in self.at_barrier.values()):
             replica.skips_to = max(told.step for told in self.at_barrier.values())
-            self.stop_at = replica.skips_to + 1  # the furthest may be past the point of its step at which it could stop
+            self.stop_at = replica.skips_to + 1  # the most advanced peer may be too far into its step to stop there
         self.at_barrier.clear()
 
     def _post(self, rank: int, kind: Kind, tensors: Sequence[Tensor] = ()) -> None:

@@ -1,13 +1,19 @@
-"""Decentralised training: each peer has a model of its own, and mixes it with those of its neighbours in a graph. There is no server, and nobody talks to all.
+"""Decentralized training, in which each peer mixes its own model with those of its neighbors in a graph.
 
-One rule (optimizer, graph, what is mixed and when). With mixing matrix W, parameters x, gradients g and learning rate lr, peer i goes by
-  atc         x_i = sum_j W_ij (x_j - lr g_j)                  adapt then combine (Cattivelli & Sayed 2010)
-  dpsgd       x_i = sum_j W_ij x_j - lr g_i                    D-PSGD (Lian et al. 2017, arXiv 1705.09056)
-  tracking    as atc, with y_i = sum_j W_ij y_j + g_i - g_i'   gradient tracking (Di Lorenzo & Scutari 2016, arXiv 1602.00591); g' is the last step's
-  push-sum    x_i and a number w_i are pushed along edges,     stochastic gradient push (Assran et al. 2019, arXiv 1811.10792): also where edges lead one way
-              the model is x_i / w_i
-  adpsgd      x_i, x_j = (x_i + x_j) / 2, when both are ready   AD-PSGD (Lian et al. 2018, arXiv 1710.06952): nobody waits for a slow peer
-where ``lr g`` stands for a step of the task's optimizer. ``every`` steps there is a round of mixing.
+With the mixing matrix W, parameters x, gradients g and learning rate lr, peer i follows one of these rules:
+
+    atc        x_i = sum_j W_ij (x_j - lr g_j)
+               Adapt-then-combine (Cattivelli & Sayed 2010).
+    dpsgd      x_i = sum_j W_ij x_j - lr g_i
+               D-PSGD (Lian et al. 2017, arXiv 1705.09056).
+    tracking   Like atc, with y_i = sum_j W_ij y_j + g_i - g_i' in place of g_i, where g' is the previous gradient.
+               Gradient tracking (Di Lorenzo & Scutari 2016, arXiv 1602.00591).
+    push-sum   x_i and a weight w_i are pushed along the edges, which may be directed. The model is x_i / w_i.
+               Stochastic gradient push (Assran et al. 2019, arXiv 1811.10792).
+    adpsgd     x_i = x_j = (x_i + x_j) / 2 whenever both peers are ready, so that slow peers block no others.
+               AD-PSGD (Lian et al. 2018, arXiv 1710.06952).
+
+Here ``lr g`` stands for a step of the task's optimizer. Peers mix once every ``every`` steps.
 """
 
 from __future__ import annotations
@@ -61,13 +67,36 @@ if TYPE_CHECKING:
     from weft.patterns.report_sections import Section
     from weft.task import Task
 
-FINE = 64  # levels of qsgd, by which rounding in blocks of 1024 leaves less than it was given
+FINE = 64  # the fewest qsgd levels for which the error in a block of 1024 is smaller than the input
 
 Rule = Literal["atc", "dpsgd", "tracking", "push-sum", "adpsgd"]
 
 
 @dataclass(frozen=True)
 class Gossip(Pattern):
+    """Decentralized training: each peer trains its own model and averages it with its neighbors in a graph.
+
+    Args:
+        graph: The communication graph, such as "ring", "base:1" or "file:edges.txt". "auto" suits the other options.
+        combine: The aggregation rule. A robust rule tolerates Byzantine peers.
+        rule: The update rule: "atc", "dpsgd", "tracking", "push-sum" or "adpsgd".
+        every: The number of steps between mixing rounds.
+        outer: The outer optimizer, which steps after each mixing round.
+        compress: The codec for the model differences that peers send.
+        pull: The consensus step size with ``compress``. 0 derives it from the codec.
+        accumulate: The number of micro-batches per step.
+        clip_norm: The maximum L2 norm of a peer's gradient, or None to disable clipping.
+        autocast: "bf16" for mixed precision, or "none".
+        drop: The simulated probability that an edge fails in a round.
+        delay: The simulated mean message latency, in seconds.
+
+    Raises:
+        ConfigError: If an option is invalid or conflicts with another one.
+
+    Example:
+        >>> weft.run("digits", weft.Gossip(graph="ring", every=5), workers=8)
+    """
+
     name: ClassVar[str] = "gossip"
     worker: ClassVar[str] = "weft.patterns.gossip.worker"
     tier: ClassVar[Literal["beta"]] = "beta"
@@ -171,12 +200,12 @@ class Gossip(Pattern):
             )
 
     def pull_of(self, spec: CodecSpec) -> float:
-        """The fraction of the distance to its neighbours' models that a peer moves. The more a codec leaves out, the smaller it is."""
+        """Return the consensus step size. By default it is smaller for sparser codecs."""
         return self.pull or min(1.0, math.sqrt(spec.arguments.get("ratio", 1.0)))
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         does = "holds a model of its own, trains on its share of each batch, mixes with its neighbours"
-        if workers == 1 or self.graph.startswith("file:"):  # the others could not choose whom to talk to instead
+        if workers == 1 or self.graph.startswith("file:"):  # a graph from a file cannot adapt to membership changes
             return (self.worker_role(workers, does),)
         entry = "weft.patterns.gossip.membership:take_part"
         return (Role("worker", workers, entry, does, spared=True, returns=True, imports=(self.worker,)),)
@@ -185,7 +214,7 @@ class Gossip(Pattern):
         return make_graph(self.chosen_graph, workers, config.seed)
 
     def among(self, peers: int) -> Gossip:
-        """As so many go on with it, after some have come or gone."""
+        """Return the pattern with its graph adapted to ``peers`` peers, after a membership change."""
         return replace(self, graph=nearest_possible(self.chosen_graph, peers))
 
     @property
@@ -225,7 +254,7 @@ class Gossip(Pattern):
         self._check_liars(config)
 
     def _check_liars(self, config: Config) -> None:
-        """Whether each peer has so many neighbours that the rule says something of them."""
+        """Check the attack options, and that every peer has enough neighbors for the robust rule."""
         if config.attackers >= config.workers:
             raise ConfigError(f"attackers={config.attackers} leaves no honest peer of {config.workers}: use fewer.")
         if config.attackers and (self.rule not in ("atc", "dpsgd") or self.compress != NONE):
@@ -249,7 +278,7 @@ class Gossip(Pattern):
         return [Group(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
 
     def mixed_bytes(self, facts: Facts) -> int:
-        """What a peer sends to a neighbour in a round."""
+        """Return the bytes that a peer sends to one neighbor per round."""
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         if self.compress != NONE:
             trained = CompressionPlan(self.compress, facts, of_gradients=False).payload_bytes()
@@ -327,7 +356,7 @@ class GossipCosts(CostModel[Gossip]):
         partners = f"{most} neighbour{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbours on average"
         often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"
         what = f"parameters, {once:,} bytes to {partners} {often}; at evaluations and saves the mean of all"
-        if pattern.rule == "adpsgd":  # an offer and its answer take two steps at least
+        if pattern.rule == "adpsgd":  # an offer and its answer take at least two steps
             mean, tail = min(2, pattern.every) * (workers - 1) / workers, 0
             what = f"parameters, {once:,} bytes to a neighbour whenever both are ready; at evaluations and saves the mean of all"
         total = config.total_steps(facts.train_examples)
@@ -361,7 +390,7 @@ class GossipCosts(CostModel[Gossip]):
 
 class GossipRecovery(Recovery[Gossip]):
     def byzantine_tolerance(self, config: Config) -> int:
-        """Wherever in the graph they stand."""
+        """Return the number of Byzantine peers that are tolerated at any position in the graph."""
         return self.pattern.combine.bears(self.pattern.graph_of(config.workers, config).fewest)
 
     def sync_period(self, facts: Facts, config: Config) -> int:
@@ -384,7 +413,7 @@ class GossipRecovery(Recovery[Gossip]):
 
 class GossipResolver(OptionResolver[Gossip]):
     def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
-        """The whole path of a graph's file: a resume may start elsewhere."""
+        """Make the path of a graph file absolute, because the run may be resumed from another directory."""
         path = parse(self.pattern.chosen_graph).path
         return ({"graph": f"file:{os.path.abspath(path)}"} if path else {}), ""
 

@@ -1,4 +1,4 @@
-"""The section of a run's report on its peers: who talks to whom, and what each has learnt."""
+"""The "Peers" section of a run's report, with the communication graph and each peer's pictures."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, Sectio
 if TYPE_CHECKING:
     from weft.events import Event
 
-MOST_STEPS = 6  # of which pictures are shown
+MOST_STEPS = 6  # the maximum number of steps whose pictures are shown
 MOST_PEERS = 16
 MOST_ROWS = 24
-SIDE = 240  # of the drawing of the graph
+SIDE = 240  # the width and height of the graph drawing
 
 
 def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
     drawn: dict[int, dict[int, str]] = {}  # by step and peer
     distances: dict[int, float] = {}  # by step
-    taken: dict[tuple[int, int], tuple[int, float]] = {}  # by who took and who gave: exchanges, sum of weights
+    taken: dict[tuple[int, int], tuple[int, float]] = {}  # (receiver, sender) -> (exchanges, sum of weights)
     for event in events:
         values = event.values
         if event.kind == "picture":
@@ -52,7 +52,7 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
 
 
 def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
-    """Steps below one another, peers side by side."""
+    """Arrange the pictures in a grid with one row per step and one column per peer."""
     if not drawn:
         return ()
     steps = sorted(drawn)
@@ -63,7 +63,7 @@ def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
 
 
 def draw(pairs: Collection[tuple[int, int]]) -> str:
-    """As SVG: peers on a circle."""
+    """Draw the graph as SVG, with the peers on a circle."""
     peers = sorted({peer for pair in pairs for peer in pair})
     middle, radius, dot = SIDE / 2, SIDE / 2 - 14, max(2.0, min(8.0, 160 / len(peers)))
     turn = 2 * math.pi / len(peers)

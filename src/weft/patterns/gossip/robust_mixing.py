@@ -1,4 +1,4 @@
-"""Mixing where some neighbours may lie: a peer looks at each neighbour's model by itself, and a rule that few can move far takes the place of the weighted mean."""
+"""Byzantine-robust mixing, in which a peer combines its neighbors' individual models with a robust rule."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ class RobustMixing:
     def mix(
         self, buffers: Sequence[Tensor], begun: Sequence[Tensor], takes: Mapping[int, float], gives: Collection[int]
     ) -> dict[int, float]:
-        """``buffers`` become what the rule makes of the neighbours' and this peer's own. ``begun``: this peer's as of the last round, from which liars lead astray.
+        """Replace ``buffers`` with the robust aggregate of this peer's model and its neighbors' models.
 
-        Returns ``takes`` without those whose models were not finite."""
+        ``begun`` is this peer's model after the previous round, which simulated attacks use as their origin. Return
+        ``takes`` without the peers whose models were non-finite.
+        """
         own = flattened(buffers)
         given = self.link.collect(own, takes, gives)
         believed = self.liars.believed(given, flattened(begun), self.link.rank)
@@ -29,7 +31,7 @@ class RobustMixing:
         return {rank: takes[rank] for rank in believed}
 
     def mean_of_all(self, buffers: Sequence[Tensor]) -> None:
-        """``buffers`` become what the rule makes of all peers' models, the same on each."""
+        """Replace ``buffers`` with the robust aggregate of all peers' models, which is identical on every peer."""
         given = dict(enumerate(self.link.all_gather(flattened(buffers))))
         believed = self.liars.believed(given)
         fill(buffers, self.combine(torch.stack(list(believed.values())), len(given) - len(believed)))
@@ -40,12 +42,15 @@ class RobustMixing:
         if self.combine.rule == "mean":
             return own + sum((weights[rank] * (model - own) for rank, model in models.items()), torch.zeros_like(own))
         known = len(weights) - len(models)
-        if len(models) < self.combine.least_without(known):  # so few have sent numbers that the rule would say nothing
+        if len(models) < self.combine.least_without(known):  # too few finite models for the rule
             return own
         return self.combine(torch.stack(list(models.values())), known)
 
     def _clipped(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
-        """No neighbour draws this peer further than ``radius`` times as far as the median one is away (He et al. 2022, arXiv 2202.01545)."""
+        """Mix with each neighbor's difference clipped to ``radius`` times the median distance.
+
+        See He et al. 2022, arXiv 2202.01545.
+        """
         ways = {rank: model - own for rank, model in models.items() if rank != self.link.rank}
         if not ways:
             return own

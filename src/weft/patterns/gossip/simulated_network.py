@@ -1,7 +1,8 @@
-"""Links that lose messages and deliver late (`drop=`, `delay=`), to try a rule on a network that one does not have.
+"""Simulated message loss and latency, for the ``drop`` and ``delay`` options.
 
-Both ends of a link draw its fate from the run's seed, so a run gives the same numbers in one process and in many. Nobody sleeps: each peer has a clock
-that its own computing moves on, and that a message moves on to the time of its arrival.
+Both ends of an edge derive its behavior from the run's seed, so the results are the same with threads and with
+processes. Latency is simulated without sleeping. Each peer has a virtual clock that advances with its compute time and
+jumps to the arrival time of a message.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from weft.patterns.gossip.graph import Graph
 
 @dataclass(frozen=True)
 class SimulatedNetwork:
-    """``drop``: the probability that a link fails in a round; ``one_way``: each direction fails by itself. ``delay_s``: what a message takes on average."""
+    """A network in which an edge fails with probability ``drop`` per round, and the mean latency is ``delay_s``.
+
+    If ``one_way`` is true, the two directions of an edge fail independently.
+    """
 
     seed: int
     drop: float
@@ -23,18 +27,21 @@ class SimulatedNetwork:
     one_way: bool
 
     def loses(self, sender: int, receiver: int, number: int) -> bool:
-        """Whether the message of round ``number`` is lost."""
+        """Return True if the message of round ``number`` is lost."""
         ends = (sender, receiver) if self.one_way else sorted((sender, receiver))
         return bool(self.drop) and sender != receiver and self._uniform("drop", number, *ends) < self.drop
 
     def seconds(self, sender: int, receiver: int, number: int) -> float:
-        """How long it takes: exponentially distributed."""
+        """Return the latency of a message, which is exponentially distributed."""
         if sender == receiver or not self.delay_s:
             return 0.0
         return -self.delay_s * math.log1p(-self._uniform("delay", number, sender, receiver))
 
     def neighbours(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
-        """What is left of ``graph.takes`` and ``graph.gives``. The weight of a lost message stays with its sender, so that the sum over all peers stays."""
+        """Return ``graph.takes`` and ``graph.gives`` without the failed edges.
+
+        The sender keeps the weight of a lost message, which preserves the sum over all peers.
+        """
         takes = {k: weight for k, weight in graph.takes(peer, number).items() if not self.loses(k, peer, number)}
         gives = []
         for receiver in graph.gives(peer, number):

@@ -1,4 +1,4 @@
-"""The model of a peer under `gossip`, and how it mixes with its neighbours'."""
+"""Factories for the replica and the exchange of a ``gossip`` peer."""
 
 from __future__ import annotations
 

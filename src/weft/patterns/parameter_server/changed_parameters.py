@@ -1,4 +1,4 @@
-"""A task may write to parameters if it restores them: the servers hold these, and would never have what a worker's copy was changed to."""
+"""Detection of tasks that modify parameters on a worker, where the servers would never see the change."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from weft.patterns.parameter_server.pattern import LOST_CHANGE
 
 
 class ChangedParameters:
-    """Looks whether parameters are after the task's own code what they were before. Of one that is written to, a copy is kept from the next time on."""
+    """A check that the task restores every parameter that it writes to.
+
+    After the first write to a parameter, later calls compare it with a copy.
+    """
 
     def __init__(self, params: Mapping[str, Tensor], who: str) -> None:
-        """``params``: those that only the task may write to meanwhile. ``who``: the task, for messages."""
+        """Watch ``params``, which only the task may write to during a check. ``who`` names the task in messages."""
         self.params, self.who = params, who
-        self.written: set[str] = set()  # at some time, by name
+        self.written: set[str] = set()  # the parameters that have ever been written to
 
     @contextmanager
     def during(self, method: str, step: int) -> Iterator[None]:
-        """TaskError if the task's ``method``, at work on ``step``, leaves one changed."""
+        """Raise TaskError if the task's ``method`` leaves a parameter changed. ``step`` is used in the message."""
         was = [(p._version, p.data_ptr()) for p in self.params.values()]
         before = {name: self.params[name].detach().clone() for name in self.written}
         yield

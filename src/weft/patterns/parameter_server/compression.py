@@ -1,7 +1,7 @@
-"""What travels between a worker and a server, made small by a codec: large tensors' pieces encoded, the rest as it is.
+"""Compression of the data between workers and servers. Small tensors stay uncompressed.
 
-Gradients go with error feedback: what an encoding leaves out is added to the same worker's next (codecs/error_feedback.py says why). Both sides make a ShardCompressor of
-the same facts, and so agree on its bytes.
+Gradients use error feedback, which adds the compression error to the same worker's next push (see
+codecs/error_feedback.py). Both sides build a ``ShardCompressor`` from the same facts, so they agree on the layout.
 """
 
 from __future__ import annotations
@@ -21,17 +21,20 @@ from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
 from weft.patterns.parameter_server.tensor_layout import Flat
 
-ALIGNED = 8  # bytes: every part begins at a multiple
+ALIGNED = 8  # the byte alignment of each span
 
 
 class CodecSpan(NamedTuple):
-    """Neighbours in a Flat's memory that are treated alike, ``numel`` numbers from byte ``begin``. ``codec``: None where they travel as they are."""
+    """A contiguous span of ``numel`` elements from byte ``begin`` of a flat buffer.
+
+    ``codec`` is None if the span is sent uncompressed.
+    """
 
     begin: int
     numel: int
     dtype: torch.dtype
     codec: Codec | None
-    wire: torch.dtype  # of what the codec makes
+    wire: torch.dtype  # the dtype of the codec's output
 
 
 class ShardCompressor:
@@ -53,14 +56,14 @@ class ShardCompressor:
                     wire = codec.encode(torch.zeros(numel, dtype=dtype), self.keys(0, 0)).dtype
                 self.runs.append(CodecSpan(begin, numel, dtype, codec, wire))
                 begin += numel * dtype.itemsize
-        self.residuals: dict[int, Tensor] = {}  # by run; what was not sent yet
-        self.before: dict[int, Tensor] = {}  # as they were before the compressor that was packed last
+        self.residuals: dict[int, Tensor] = {}  # error-feedback residuals, by span
+        self.before: dict[int, Tensor] = {}  # the residuals before the last call to ``pack``
 
     def keys(self, batch: int, share: int) -> Keys:
         return Keys(self.seed, batch, share)
 
     def at(self, batch: int) -> int:
-        """How many bytes one of this batch has."""
+        """Advance the codecs' warmup to ``batch``, and return the compressed size in bytes."""
         done = min(1.0, batch / self.warmup) if self.warmup else 1.0
         total = 0
         for run in self.runs:
@@ -75,7 +78,7 @@ class ShardCompressor:
         return math.ceil(nbytes / ALIGNED) * ALIGNED
 
     def pack(self, memory: Bytes, batch: int, share: int, feedback: bool) -> Bytes:
-        """Compress ``memory``, which holds a shard's flat buffer, into a new array; ``memory`` is not changed."""
+        """Compress a shard's flat buffer into a new array, without changing ``memory``."""
         packed, at, whole = np.zeros(self.at(batch), np.uint8), 0, torch.from_numpy(memory)
         for k, run in enumerate(self.runs):
             values = whole[run.begin : run.begin + run.numel * run.dtype.itemsize].view(run.dtype)
@@ -93,12 +96,12 @@ class ShardCompressor:
         return codec.encode_with_feedback(values, residual, self.keys(batch, share))
 
     def take_back(self) -> None:
-        """What was packed last does not count."""
+        """Roll the residuals back to their values before the last call to ``pack``."""
         self.residuals |= self.before
         self.before = {}
 
     def unpack(self, packed: Bytes, memory: Bytes, batch: int, share: int) -> None:
-        """Into such memory."""
+        """Decompress ``packed`` into the shard's flat buffer ``memory``."""
         given, whole, at = torch.from_numpy(packed), torch.from_numpy(memory), 0
         assert len(packed) == self.at(batch)
         for run in self.runs:
@@ -115,7 +118,7 @@ class ShardCompressor:
 def shard_compressors(
     compress: str, all_flats: Sequence[Flat], shapes: Mapping[str, Sequence[int]], total_steps: int, seed: int
 ) -> list[ShardCompressor]:
-    """By shard; none where nothing is compressed."""
+    """Return one compressor per shard, or an empty list if compression is disabled."""
     if compress == NONE:
         return []
     return [ShardCompressor(flat, shapes, parse(compress), total_steps, seed) for flat in all_flats]

@@ -1,4 +1,4 @@
-"""Rows of sparse parameters, read from the servers just before a module looks them up."""
+"""On-demand fetching of sparse embedding rows from the servers."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from weft.patterns.update import Rows, Update
 
 
 class EmbeddingLookup:
-    """Before a module looks up rows of a sparse parameter, these are read from the servers: no more of it travels.
+    """Forward pre-hooks that fetch only the embedding rows that a module is about to look up.
 
-    A table is read through nn.Embedding and nn.EmbeddingBag alone; a task that uses one in another way is told."""
+    A sparse table must be read through ``nn.Embedding`` or ``nn.EmbeddingBag``. A gradient for any other row raises
+    TaskError.
+    """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection) -> None:
         self.replica, self.connection, self.version = replica, connection, 0
-        self.places = {  # by parameter: on which server, which of its tables, from and to which row
+        self.places = {  # by parameter: (server, table index, start row, stop row)
             name: [
                 (server, k, table.piece.start, table.piece.stop)
                 for server, flat in enumerate(connection.flats)
@@ -57,7 +59,7 @@ class EmbeddingLookup:
                 table[own] = values.view(-1, *table.shape[1:])
 
     def rows(self, update: Update) -> list[list[SomeRows]]:
-        """What of their gradients goes to each server, table by table."""
+        """Split the sparse gradients by server and table."""
         result: list[list[SomeRows]] = [[] for _ in self.connection.flats]
         for server, flat in enumerate(self.connection.flats):
             for table in flat.tables:

@@ -1,14 +1,16 @@
-"""Who holds which shard, and who leads: views, numbered by epochs, and how the next one is found when a server is gone. Pure.
+"""Views, which assign shards to servers, and the pure logic that computes the next view after a failure.
 
-A view names for each shard the servers that hold a copy of it, in a chain (van Renesse and Schneider, OSDI'04) whose first takes pushes and answers
-reads, and the server that leads: closes batches and tells all to apply them. In its epoch nobody else does either. The next epoch is granted by a
-majority of the members that the run began with, workers included, each of which promises to take nothing more of an earlier one. An update is
-applied anywhere only once all copies of all shards have it, so:
+A view names the coordinator and, for each shard, a chain of replicas (van Renesse and Schneider, OSDI'04). The head of
+a chain accepts pushes and answers reads. Only the coordinator closes batches. Views are numbered by epochs. A new epoch
+needs the votes of a majority of the run's original processes, including the workers, and each voter promises to ignore
+earlier epochs. No replica applies an update until all replicas of all shards have it. This guarantees that:
 
-- whatever was applied somewhere is with every copy that is left, and the next epoch applies it everywhere (``decide``);
-- nothing is done in a view before a majority has it, and nobody grants an epoch to one whose view is older than his own: so no later view is formed by
-  members that slept through this one;
-- who was left out, partitioned or frozen can apply nothing more: some member of every chain has promised not to take part.
+- Every surviving replica has every update that was applied anywhere, so the next epoch can apply it everywhere
+  (``decide``).
+- Processes that missed a view cannot form a later one. A view only becomes active once a majority has it, and no
+  process votes for a candidate whose view is older than its own.
+- An excluded, partitioned or frozen server cannot apply further updates, because every chain has a member that has
+  promised to ignore it.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ from weft.resilience.scoreboard import Scores
 
 
 class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """``chains``: by shard, the members that hold it, the one that serves it first; ``since``: in which epoch each was given it."""
+    """The coordinator (``lead``) and the shard placement of one epoch.
+
+    ``chains`` lists each shard's servers, head first. ``since`` holds the epoch in which each of them got the shard.
+    """
 
     epoch: int
     lead: int
@@ -34,7 +39,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     since: list[list[int]]
 
     def is_of(self, servers: Collection[int], shards: int) -> bool:
-        """It names so many shards, each with servers among these; else whoever sent it is not to be believed."""
+        """Return True if the view is well formed, has ``shards`` shards and names only the given ``servers``."""
         members = {self.lead, *(member for chain in self.chains for member in chain)}
         alike = len(self.chains) == len(self.since) == shards
         return (
@@ -49,7 +54,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     @property
     def servers(self) -> set[int]:
-        """That hold something, or lead."""
+        """The coordinator and all servers that hold a shard."""
         return {self.lead, *(member for chain in self.chains for member in chain)}
 
     def served_by(self, member: int) -> list[int]:
@@ -59,21 +64,24 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
         return [shard for shard, chain in enumerate(self.chains) if member in chain]
 
     def behind(self, shard: int, member: int) -> list[int]:
-        """The servers after this one in the shard's chain."""
+        """Return the servers that follow ``member`` in the shard's chain."""
         chain = self.chains[shard]
         return chain[chain.index(member) + 1 :] if member in chain else []
 
 
 def first_view(members: Sequence[int], replicas: int) -> View:
-    """The initial view: one shard per server in ``members``, with its replicas on the servers that follow."""
+    """Return the initial view: one shard per server in ``members``, with its replicas on the servers that follow."""
     n = len(members)
     chains = [[members[(shard + k) % n] for k in range(replicas)] for shard in range(n)]
     return View(0, members[0], chains, [[0] * replicas for _ in chains])
 
 
 class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A copy of a shard after ``version`` updates. ``joined``: the update that it has, and was not told to apply; -1: none. ``square``: of the norm of
-    its part of that. ``batch``: of which it is."""
+    """The status of a shard replica after ``version`` updates.
+
+    ``joined`` is the version of its pending update, or -1 if it has none. ``square`` and ``batch`` are that update's
+    squared norm on this shard and its global batch.
+    """
 
     shard: int
     version: int
@@ -83,8 +91,11 @@ class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What a server that grants an epoch has: its copies, as of the view of epoch ``of``, after ``version`` updates, the last of which had this ``norm``.
-    Batches before ``lowest``, and those ``closed``, are in them."""
+    """The status that a server sends with its vote.
+
+    The server's view has the epoch ``of``. It has applied ``version`` updates, and the last one had the norm ``norm``.
+    Those updates cover all batches before ``lowest`` and the batches in ``closed``.
+    """
 
     of: int
     version: int
@@ -97,8 +108,11 @@ class Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 @dataclass(frozen=True)
 class Decision:
-    """``version``: to which all copies go; ``norm``: of the update that leads there; ``fresh``: (shard, member) that must be given a copy; ``lowest``,
-    ``closed``: batches that are then done."""
+    """A new view and the state that training continues from.
+
+    All replicas move to ``version``, whose update has the norm ``norm``. ``fresh`` lists the (shard, server) pairs that
+    need a state transfer. All batches before ``lowest`` and those in ``closed`` are then complete.
+    """
 
     view: View
     version: int
@@ -113,9 +127,12 @@ def majority(members: int) -> int:
 
 
 def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas: int) -> Decision:
-    """The next view. ``told``: by server that granted ``epoch``; ``base``: the newest view that one of them has. PeerLost if of a shard no copy is left."""
+    """Compute the view for ``epoch``. Raise PeerLost if a shard has no replica left.
+
+    ``told`` holds the status of each server that granted the epoch, and ``base`` is the newest view among them.
+    """
     since = [dict(zip(*both, strict=True)) for both in zip(base.chains, base.since, strict=True)]
-    valid = {  # not those of one that was left out meanwhile, and is to be given them anew
+    valid = {  # excludes outdated replicas on servers that were dropped from a chain in the meantime
         (c.shard, m): c
         for m, t in told.items()
         for c in t.copies
@@ -131,7 +148,7 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
     copies = list(valid.values())
     top = max(max(c.version, c.joined) for c in copies)
     if any(top not in (c.version, c.joined) for c in copies):
-        top -= 1  # nobody can have been told to apply it
+        top -= 1  # some replica lacks this update, so no server has applied it
     norm = norm_of(top, chains, valid, told)
     fresh = fill(chains, sorted(told), replicas)
     order_by_load(chains, fresh)
@@ -148,7 +165,7 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
 def norm_of(
     version: int, chains: Sequence[Sequence[int]], valid: Mapping[tuple[int, int], CopyState], told: Mapping[int, Told]
 ) -> float:
-    """The norm of the update that produces ``version``.
+    """Return the norm of the update that produces ``version``.
 
     It is taken from a server that applied the update, or else computed from the shards' pending parts of it.
     """
@@ -163,7 +180,11 @@ def norm_of(
 
 
 def fill(chains: list[list[int]], servers: Sequence[int], replicas: int) -> list[tuple[int, int]]:
-    """Copies for shards that have too few, on servers that hold least; then from those that hold more than one above others to these. What was added."""
+    """Add missing replicas to ``chains`` and balance them across the servers. Return the new (shard, server) pairs.
+
+    New replicas go to the least loaded servers. Replicas are then moved until the loads differ by at most one, if
+    possible.
+    """
     held = Counter(dict.fromkeys(servers, 0))
     held.update(member for chain in chains for member in chain)
     fresh: list[tuple[int, int]] = []
@@ -197,7 +218,10 @@ def fill(chains: list[list[int]], servers: Sequence[int], replicas: int) -> list
 
 
 def order_by_load(chains: list[list[int]], fresh: Collection[tuple[int, int]]) -> None:
-    """In each chain first who has the shard and serves fewest others; of equals who was first."""
+    """Choose each chain's head: the server that already has the shard and heads the fewest other chains.
+
+    Ties keep the existing order.
+    """
     serves = Counter[int]()
     for shard, chain in enumerate(chains):
         able = [m for m in chain if (shard, m) not in fresh]
@@ -208,28 +232,32 @@ def order_by_load(chains: list[list[int]], fresh: Collection[tuple[int, int]]) -
 
 
 class Voter:
-    """What one member has promised. A view that it was told of counts as a promise, too."""
+    """One process's view and the highest epoch that it has promised. Adopting a view also counts as a promise."""
 
     def __init__(self, view: View) -> None:
         self.view, self.promised = view, view.epoch
-        self.replaced: set[int] = set()  # servers in whose place is another since the view was made
+        self.replaced: set[int] = set()  # servers that were restarted since the view was formed
 
     def __bytes__(self) -> bytes:
         return msgspec.msgpack.encode((self.promised, self.view))
 
     def be(self, data: bytes) -> None:
-        """The one whose ``bytes`` these are; none: it had promised nothing."""
+        """Restore the state from the output of ``bytes(voter)``. Empty ``data`` leaves it unchanged."""
         if data:
             self.promised, self.view = msgspec.msgpack.decode(data, type=tuple[int, View])
 
     @property
     def is_free(self) -> bool:
-        """It may still take part in its view."""
+        """Whether the process may still act in its view, because it has not promised a later epoch."""
         return self.promised == self.view.epoch
 
     def grants(self, epoch: int, candidate: int, view: View, is_there: Callable[[int], bool]) -> bool:
-        """``view``: the candidate's, which must not be older than ours: what was done in ours would be undone. Who hears the coordinator follows nobody else: else
-        two servers that do not reach each other would take turns."""
+        """Decide whether to vote for ``candidate``, and record the promise if so.
+
+        The candidate's ``view`` must not be older than ours, or it could undo updates. A process that can still reach
+        the coordinator votes for no other candidate. Otherwise, two servers that cannot reach each other would take
+        turns.
+        """
         if epoch <= self.promised or view.epoch < self.view.epoch:
             return False
         if candidate != view.lead and view.lead not in self.replaced and is_there(view.lead):

@@ -1,17 +1,22 @@
-"""What workers and servers tell each other: msgpack of a known schema in a frame's metadata, tensors as raw bytes in its payload.
+"""The messages between workers and servers.
 
-    worker -> lead       Join, Ask(done)                lead -> worker      Welcome, Train, Evaluate, Finish, Moved
-    worker -> servers    Pull, Look, Push               servers -> worker   Values, Rows, Ack, Refused
-    lead -> servers      Close, Apply, Collect, Leave   servers -> lead     Joined, State
-                         Scored
-    along a chain        Copy
-    candidate -> all     Propose                        all -> candidate    Grant, Deny
-    candidate -> servers Install                        servers -> candidate Ready; who has a shard -> who shall   State
+A frame's metadata holds the message as msgpack with a fixed schema, and its payload holds tensors as raw bytes.
 
-A push is held until the coordinator, which hears from the worker that all servers have it, closes its batch: so all servers apply the same
-shares in the same order, each share once, and nothing of a batch that is refused. Every message is of an ``epoch`` (membership.py); one of
-another epoch is not taken. With one server a push says that it has all, too, and asks: what it is answered by is the next Train, with the values
-as they are now, so that a share takes one question and one answer.
+    Sender        Receiver      Messages                               Replies
+    worker        coordinator   Join, Ask                              Welcome, Train, Evaluate, Finish, Moved
+    worker        server        Pull, Look, Push                       Values, Rows, Ack, Refused
+    coordinator   server        Close, Apply, Collect, Scored, Leave   Joined, State
+    server        next replica  Copy
+    server        new replica   State
+    candidate     all           Propose                                Grant, Deny
+    candidate     server        Install                                Ready
+
+Servers hold a pushed gradient until the coordinator closes its batch, which happens after the workers report that all
+servers have their pushes. All servers therefore apply the same local batches, exactly once and in the same order, and
+apply nothing from a rejected batch. Messages from another ``epoch`` are ignored (see membership.py).
+
+With a single server, a Push also acts as the Ask, and the Train in reply carries the current values. Each local batch
+then takes only one round trip.
 """
 
 from __future__ import annotations
@@ -30,20 +35,24 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class Join(Message, frozen=True):
-    """``model``: (name, shape, dtype) of each parameter and buffer, to be compared with the servers'."""
+    """A worker's request to join. ``model`` lists the name, shape and dtype of each parameter and buffer."""
 
     model: list[tuple[str, list[int], str]]
 
 
 class Welcome(Message, frozen=True):
-    """Payload: what no server trains (frozen parameters, buffers), end to end, as the coordinator has it."""
+    """The reply to Join. The payload is the coordinator's frozen parameters and constant buffers, concatenated."""
 
     view: View
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A share that all servers have. ``loss``: its sum over examples, ``weight``: how many the task counts; ``drawn``: examples of its global batch;
-    ``version``: the oldest at which a part of the parameters was read; ``has``: shard 0, as it was read for it."""
+    """A worker's report that all servers have the gradient of a local batch.
+
+    ``loss`` is the sum over its examples, and ``weight`` is their number according to the task. ``drawn`` is the size
+    of the global batch. ``version`` is the oldest version among the shards that were read. ``has`` is true if the
+    worker still holds the values of shard 0.
+    """
 
     batch: int
     share: int
@@ -55,17 +64,20 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 class Ask(Message, frozen=True):
-    """For work. ``part``: the one of an evaluation that is done, its sums in the payload (float64)."""
+    """A request for work. If ``part`` is set, the payload holds the float64 sums of that evaluation part."""
 
     epoch: int
     done: Done | None = None
     part: int | None = None
-    number: int = 0  # of that evaluation
+    number: int = 0  # identifies the evaluation
 
 
 class Train(Message, frozen=True):
-    """Share ``share`` of batch ``batch``, at ``version`` or a later one. ``given``: the version of shard 0, if the coordinator serves it and is there: its values
-    come along, unless the worker has them. It is as if they had been pulled."""
+    """An order to compute local batch ``share`` of global batch ``batch``, at ``version`` or later.
+
+    If ``given`` is not -1, this message also acts as the reply to a Pull of shard 0 with that version. The payload then
+    holds the values, unless the worker already has them.
+    """
 
     epoch: int
     batch: int
@@ -87,8 +99,11 @@ class Finish(Message, frozen=True):
 
 
 class Pull(Message, frozen=True):
-    """Values of ``version`` or later; none are sent if the worker ``has`` the newest. ``exact``: as they are, where gradients are computed
-    at others (``ahead``)."""
+    """A request for a shard's values at ``version`` or later.
+
+    The reply has no payload if the worker already ``has`` the newest version. ``exact`` requests the actual values
+    instead of the predicted ones (see the ``ahead`` option).
+    """
 
     epoch: int
     shard: int
@@ -104,7 +119,10 @@ class Values(Message, frozen=True):
 
 
 class Look(Message, frozen=True):
-    """Rows of the shard's table number ``table``, at ``version`` or later. Payload: their places in it, ``count`` numbers of int64."""
+    """A request for rows of a shard's sparse ``table``, at ``version`` or later.
+
+    The payload holds ``count`` row indices as int64.
+    """
 
     epoch: int
     shard: int
@@ -120,8 +138,12 @@ class Rows(Message, frozen=True):
 
 
 class Push(Message, frozen=True):
-    """Gradients of a share, computed at ``version``. ``absent``: places of pieces that no example touched. ``rows``: how many of each table,
-    whose places (int64) and values follow in the payload, table by table. ``done``, to the only server: no Ack is sent, but what is to be done next."""
+    """The gradients of a local batch, computed at ``version``.
+
+    ``absent`` lists the indices of the pieces without a gradient. ``rows`` counts the rows of each sparse table, whose
+    int64 indices and values follow the dense gradients in the payload. ``done`` is set if there is only one server,
+    which then replies with the next order instead of an Ack.
+    """
 
     epoch: int
     shard: int
@@ -146,7 +168,10 @@ class Ack(Message, frozen=True):
 
 
 class Close(Message, frozen=True):
-    """Batch ``batch`` of these shares is update ``version``: their sum times ``factor``. ``wait``: to be told (Joined) and not applied before Apply."""
+    """An order to form update ``version`` as ``factor`` times the sum of the local batches ``shares`` of ``batch``.
+
+    If ``wait`` is true, servers reply with Joined and only apply the update after Apply.
+    """
 
     epoch: int
     version: int
@@ -157,7 +182,10 @@ class Close(Message, frozen=True):
 
 
 class Copy(Message, frozen=True):
-    """A joined update of a shard, from each in its chain to the next. Payload as of a Push. ``square``: of its norm."""
+    """A shard's aggregated gradient, forwarded along its chain.
+
+    The payload is laid out like that of a Push. ``square`` is the gradient's squared norm.
+    """
 
     epoch: int
     shard: int
@@ -169,7 +197,7 @@ class Copy(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """All copies of the shard have the update."""
+    """A confirmation that all replicas of the shard have the update."""
 
     epoch: int
     shard: int
@@ -178,7 +206,7 @@ class Joined(Message, frozen=True):
 
 
 class Apply(Message, frozen=True):
-    """``norm``: of the whole joined gradient."""
+    """An order to apply the pending update. ``norm`` is the gradient norm over all shards."""
 
     epoch: int
     version: int
@@ -186,14 +214,14 @@ class Apply(Message, frozen=True):
 
 
 class Scored(Message, frozen=True):
-    """An evaluation has counted. Each server keeps the scores, for it may come to lead, and its schedule may watch them."""
+    """The scores after an evaluation. Every server needs them for its scheduler, and in case it becomes coordinator."""
 
     epoch: int
     scores: Scores
 
 
 class Collect(Message, frozen=True):
-    """A shard as it is after ``version`` updates is wanted."""
+    """A request for the state of a shard after ``version`` updates."""
 
     epoch: int
     shard: int
@@ -201,7 +229,10 @@ class Collect(Message, frozen=True):
 
 
 class State(Message, frozen=True):
-    """Payload: the tensors of ``tree`` (JSON), end to end, in the order of ``tensors``: (name, shape, dtype)."""
+    """The state of a shard, as the JSON ``tree``.
+
+    The payload holds its tensors, concatenated in the order of ``tensors``, which lists (name, shape, dtype).
+    """
 
     epoch: int
     shard: int
@@ -211,32 +242,32 @@ class State(Message, frozen=True):
 
 
 class Leave(Message, frozen=True):
-    """The run has ended."""
+    """A notice that the run has ended."""
 
 
 class Busy(Message, frozen=True):
-    """The coordinator saves or evaluates, and gives no sign of life meanwhile; or has done so."""
+    """A notice that the coordinator starts or ends an evaluation or checkpoint, during which it sends no heartbeats."""
 
     epoch: int
     busy: bool
 
 
 class Misses(Message, frozen=True):
-    """To the coordinator: a server that the sender cannot reach."""
+    """A report to the coordinator that the sender cannot reach a server."""
 
     epoch: int
     member: int
 
 
 class Propose(Message, frozen=True):
-    """The sender, whose view this is, wants to lead ``epoch``."""
+    """A request to lead ``epoch``. ``view`` is the sender's current view."""
 
     epoch: int
     view: View
 
 
 class Grant(Message, frozen=True):
-    """Nothing of an earlier epoch is taken any more. ``view``: the newest that the member has; ``told``: what a server has."""
+    """A vote, which promises to ignore earlier epochs. ``view`` is the voter's view, and servers also set ``told``."""
 
     epoch: int
     view: View
@@ -244,16 +275,18 @@ class Grant(Message, frozen=True):
 
 
 class Deny(Message, frozen=True):
-    """The sender has promised ``promised``, and its view is of epoch ``of``."""
+    """A rejection. The sender has promised the epoch ``promised``, and its view has the epoch ``of``."""
 
     promised: int
     of: int
 
 
 class Install(Message, frozen=True):
-    """A view that a majority has granted. All copies go to ``version``, by the update of this ``norm`` that they hold,
-    and give up what they hold beyond; ``fresh``: (shard, member) that are given a copy. ``lowest``, ``closed``: batches before the one, and
-    these, are done. ``scores``: the newest that any server has."""
+    """An order to adopt a view that a majority has granted.
+
+    All replicas move to ``version`` and discard any later update. ``scores`` are the newest validation scores of any
+    server. ``Decision`` describes the other fields.
+    """
 
     view: View
     version: int
@@ -269,7 +302,7 @@ class Ready(Message, frozen=True):
 
 
 class Moved(Message, frozen=True):
-    """To workers: what they were at is to be done anew, by this view."""
+    """A notice to workers that they must switch to ``view`` and repeat their current work."""
 
     view: View
 
@@ -313,9 +346,9 @@ def encode(message: Any) -> bytes:
     return _encoder.encode(message)
 
 
-@lru_cache(maxsize=1)  # it is looked at when its payload is placed, and again when all of it is there
+@lru_cache(maxsize=1)  # each message is decoded twice: to place its payload, and after the payload has arrived
 def decode(data: bytes) -> Any:
-    """CommError if it is none of these."""
+    """Decode a message. Raise CommError if it does not match the schema."""
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

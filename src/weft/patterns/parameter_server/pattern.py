@@ -1,9 +1,13 @@
-"""Servers hold the parameters, each a range of them, and step them; workers borrow them, compute gradients and push these (Li et al. 2014).
+"""The parameter server pattern (Li et al. 2014).
 
-How far a worker may be ahead is one number, ``staleness``: 0 is synchronous and gives one process's numbers; s lets a share of batch b be
-computed on parameters that lack the last s batches (stale synchronous parallel, Ho et al. 2013); none sets no bound. ``backup_workers``: a
-batch is closed without so many of its shares, the slowest (Chen et al. 2016). Late gradients are corrected: divided by how late they are
-(``rate``), or moved to where the parameters are now (``dc``, Zheng et al. 2017); by default as the task's optimizer needs it.
+Each server holds and updates one shard of the parameters. Workers pull the parameters and push gradients.
+
+``staleness`` bounds how far a worker may run ahead. With 0, training is synchronous and matches a single process. With
+s, a gradient may be computed on parameters that lack the last s updates (stale synchronous parallel, Ho et al. 2013).
+"none" removes the bound. ``backup_workers`` closes a global batch without its slowest local batches (Chen et al. 2016).
+
+Stale gradients can be scaled down by their staleness (``rate``) or delay-compensated (``dc``, Zheng et al. 2017). By
+default, the correction is chosen to suit the task's optimizer.
 """
 
 from __future__ import annotations
@@ -41,14 +45,14 @@ if TYPE_CHECKING:
 
 SERVER = "server"
 TRANSPORTS = ("shm", "tcp", "inproc")
-#: What `correction=auto` does beside letting fresh shares count more: docs/parameter_server.md tells what each is worth.
-TOGETHER = 1 / 3  # of the run is synchronous, while the learning rate is high
+#: Settings of `correction=auto`. See docs/parameter_server.md for the effect of each.
+TOGETHER = 1 / 3  # the initial fraction of the run that is synchronous, while the learning rate is high
 PATIENCE = 1.0
 AHEAD = 0.75
-MOST_AHEAD = 8  # pushes of one worker that lie in shared memory; more go through sockets
-ROWWISE = ("SparseAdam",)  # beside ELEMENTWISE: each number by itself, of sparse gradients
+MOST_AHEAD = 8  # the most pending pushes per worker in shared memory; further ones use sockets
+ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
-#: Why a task must not write to parameters; ``changed_parameters`` looks whether it does.
+#: The end of the error message for a task that modifies parameters (see ``changed_parameters``).
 LOST_CHANGE = (
     "and the servers, which hold the parameters, would not have that: let the optimizer do it (a class of your own whose step does), or keep an average "
     f"in buffers (register_buffer). {OTHER_WRITES}"
@@ -57,6 +61,33 @@ LOST_CHANGE = (
 
 @dataclass(frozen=True)
 class ParameterServer(ParameterServerOptions):
+    """Parameter server training: servers hold and update the parameters, and workers compute the gradients.
+
+    Args:
+        servers: The number of server processes, which hold equal shards of the parameters.
+        staleness: The number of batches that a worker may run ahead. 0 is synchronous, and "none" is unbounded.
+        start: The number of initial batches that are synchronous regardless of ``staleness``.
+        patience: How long a worker waits before it runs ahead, as a multiple of the median local batch time.
+        replicas: The number of servers that hold each shard. With 2 or more, a server can fail without data loss.
+        detect_s: The seconds without a heartbeat after which a replicated server counts as failed.
+        num_shares: The number of local batches per global batch. 0 uses one per worker.
+        backup_workers: The number of slowest local batches that are dropped from each global batch.
+        correction: The correction for stale gradients: "auto", "none", "rate" or "dc".
+        dc_lambda: The strength of the delay compensation, for ``correction="dc"``.
+        ahead: The number of updates by which the parameters are extrapolated for workers, or 0 to disable that.
+        clip_norm: The maximum L2 norm of the aggregated gradient, or None to disable clipping.
+        compress: The codec for pushed gradients.
+        compress_values: The codec for pulled parameters: "none" or "bf16".
+        accumulate: The number of micro-batches per local batch.
+        autocast: "bf16" for mixed precision, or "none".
+
+    Raises:
+        ConfigError: If an option is invalid or conflicts with another one.
+
+    Example:
+        >>> weft.run("digits", weft.ParameterServer(servers=2, staleness=4), workers=3)
+    """
+
     name: ClassVar[str] = "ps"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(
@@ -141,7 +172,7 @@ class ParameterServer(ParameterServerOptions):
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:
-        """The size of each parameter, in the units between which it may be cut: rows if it is sparse, else single numbers."""
+        """Return the size of each trainable parameter in units of sharding: rows if it is sparse, else elements."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
             for p in facts.params
@@ -149,11 +180,14 @@ class ParameterServer(ParameterServerOptions):
         }
 
     def borrows(self, facts: Facts) -> bool:
-        """Whether workers of a server's host compute with parameters where it has them."""
+        """Return True if workers on a server's host may use the parameters directly from its shared memory."""
         return not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
-        """Bytes of the parameters that a worker reads in a server's memory. Only those that lie whole on one server count; others are put together in the worker's."""
+        """Return the bytes of the parameters that a worker uses directly from a server's memory.
+
+        Parameters that are split across servers do not count, because the worker assembles them in its own memory.
+        """
         if not self.borrows(facts):
             return 0
         sizes, sparse = self.sizes(facts), {p.name for p in facts.params if p.sparse}
@@ -161,11 +195,11 @@ class ParameterServer(ParameterServerOptions):
         return sum(sizes[p.name].nbytes for p in held if p.stop - p.start == sizes[p.name].numel)
 
     def cuts(self, facts: Facts) -> bool:
-        """Whether a parameter may lie on several servers."""
+        """Return True if a parameter may be split across servers."""
         return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
-        """Each server's. ConfigError if there are more servers than can hold something."""
+        """Return the pieces of each server. Raise ConfigError if a server would get none."""
         sizes = self.sizes(facts)
         return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
 
@@ -173,14 +207,14 @@ class ParameterServer(ParameterServerOptions):
         return [Group(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
 
     def heap_bytes(self, facts: Facts, workers: int) -> int:
-        """What a member sends from at once: a worker, pushes that wait for their batch; a server, what workers are still reading."""
+        """Return the send buffer size per process: enough for a worker's pending pushes or a server's read versions."""
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
         return max(self.under_way * dense, versions * -(-dense // self.servers))
 
     @property
     def under_way(self) -> int:
-        """Pushes of a worker that lie in its memory at once: one that it writes, and those that servers read until their batch is closed."""
+        """The number of push buffers per worker: the one being written and those that servers still read."""
         return 2 + (MOST_AHEAD if self.bound is None else min(self.bound, MOST_AHEAD))
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
@@ -252,13 +286,13 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         dense, lent = dense_bytes(facts), transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
-        comes_apart = pattern.servers > 1 and not is_read_in_place  # and is put together in the model's own memory
+        comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
         slots = pattern.under_way if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
         return {
             "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
-            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's, and as they go
-            "pushed": (slots - 1) * dense,  # read where they lie, and not given back
+            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's and the send buffer
+            "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
             "activations": facts.activation_bytes // pattern.accumulate,
             "buffers": sum(b.nbytes for b in facts.buffers),
         }
@@ -280,8 +314,8 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
         )  # held; as read; to look ahead from
         result = {
-            "parameters": whole + kept * part,  # as built, to cut or to save
-            "gradients": (2 * pattern.replicas - 1) * part,  # joined, and as one passes them on
+            "parameters": whole + kept * part,  # the full model is needed for sharding and saving
+            "gradients": (2 * pattern.replicas - 1) * part,  # aggregated and forwarded gradients
             "pushed": came * part,
             "optimizer": pattern.replicas * optimizer // pattern.servers,
         }
@@ -307,7 +341,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
             return pattern
         if pattern.staleness == 0 or pattern.start or pattern.patience or pattern.ahead:
             return replace(pattern, correction="none")
-        keeps_earlier_values = not any(p.sparse for p in facts.params)  # at which `dc` and `ahead` look
+        keeps_earlier_values = not any(p.sparse for p in facts.params)  # `dc` and `ahead` need them
         if keeps_earlier_values and not facts.optimizer.has_momentum:
             return replace(pattern, correction="dc", patience=PATIENCE)
         start = int(TOGETHER * pattern.workload.total_updates(facts, config))
@@ -332,5 +366,5 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
 
 
 def dense_bytes(facts: Facts) -> int:
-    """What travels whole, up and down."""
+    """Return the bytes of the dense parameters and running buffers, which are sent in full in both directions."""
     return sum(p.nbytes for p in facts.params if p.trainable and not p.sparse) + facts.running_bytes

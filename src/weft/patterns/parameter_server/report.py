@@ -1,4 +1,4 @@
-"""The section of a run's report on late gradients."""
+"""The gradient staleness section of a run's report."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A worker's side of all conversations with the servers: what it asks for, how it waits, and whom it follows when a server is lost."""
+"""The worker's side of the protocol: requests to the servers, voting and failover."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from weft.patterns.parameter_server.shard import Pushed, check_finite
 from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)
-LOOK_S = 0.25  # how often one that waits looks whether those are there for whom others may follow
+LOOK_S = 0.25  # the interval at which a waiting worker checks for lost servers and stop requests
 
 
 class ServerConnection:
-    """A worker's side of all conversations."""
+    """A worker's connection to all servers."""
 
     def __init__(self, ctx: Context, own: Sequence[Flat]) -> None:
         assert ctx.elastic.endpoint is not None
@@ -51,19 +51,19 @@ class ServerConnection:
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}
         self.seq = self.bytes_sent = self.messages = 0
-        self.over = False  # the coordinator has closed its link with no error
+        self.over = False  # the coordinator has disconnected without an error
         self.is_welcome = False
         self.forget()
 
     def forget(self) -> None:
-        """What was read. Memory of its own: what an earlier server still sends may come into the old one."""
-        self.values: dict[int, Bytes] = {}  # by shard, what came of it: its server's own memory, if that is here
-        self.lent: set[int] = set()  # of which it is that
-        self._taken: dict[int, Bytes] = {}  # where values are put that are not read where they lie
+        """Discard all pulled values. Later pulls use new memory, because a former server may still write to the old."""
+        self.values: dict[int, Bytes] = {}  # the received values by shard, possibly in the server's shared memory
+        self.lent: set[int] = set()  # the shards whose values are in shared memory
+        self._taken: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
         self.has_none()
 
     def has_none(self) -> None:
-        """Mark the local values of all shards as unusable for computing gradients, so that they are fetched again."""
+        """Mark the local values of all shards as outdated, so that they are pulled again."""
         self.has = [-1] * len(self.flats)
 
     @property
@@ -75,7 +75,7 @@ class ServerConnection:
         return self.voter.view.epoch
 
     def send(self, server: int, message: m.Any, payload: Sequence[Any] = ()) -> Sending | None:
-        """To one that may have gone: then somebody follows it, or ``hear`` says that nobody does."""
+        """Send a message. With replicas, skip a lost server, because ``hear`` handles the failover."""
         if self.replicated and server not in self.endpoint.peers:
             return None
         self.seq += 1
@@ -87,12 +87,14 @@ class ServerConnection:
 
     @property
     def looks(self) -> bool:
-        """It has something to look at while it waits."""
+        """Whether the worker must poll while it waits, for lost replicas or for a request to leave."""
         return self.replicated or not self.votes
 
     def hear(self) -> tuple[int, Any]:
-        """The next message that is of this epoch: (who, what). A server that is slow is waited for; one that is gone or silent is an error, unless
-        another may follow it."""
+        """Wait for the next message of the current epoch, and return ``(sender, message)``.
+
+        A lost or silent server raises an error, unless a replica can take over.
+        """
         while True:
             try:
                 event = self.endpoint.recv_any(LOOK_S if self.looks else None, self._place)
@@ -100,7 +102,7 @@ class ServerConnection:
                 if self.is_leaving():
                     raise Over from None
                 self.look_for_lead()
-                continue  # nobody has anything to say; who does not even answer is told of as Silent
+                continue  # unresponsive servers are reported separately, by a Silent event
             if event.peer not in self.servers:
                 continue
             if isinstance(event, Joined) and self.votes:
@@ -116,13 +118,14 @@ class ServerConnection:
                 if isinstance(message, BETWEEN_EPOCHS):
                     self.vote(event.peer, message)
                 elif isinstance(message, m.Welcome) and self.is_welcome:
-                    continue  # of one that was asked before another led
+                    continue  # a duplicate reply from a previous coordinator
                 elif getattr(message, "epoch", self.epoch) == self.epoch:
                     return event.peer, message
 
     def is_over(self, lost: Lost) -> bool:
         self.reasons[lost.peer] = lost.reason if lost.error is None else str(lost.error)
-        if lost.error is not None and not self.replicated:  # else another follows it, or the launcher ends the run
+        # otherwise a replica takes over, or the launcher ends the run
+        if lost.error is not None and not self.replicated:
             raise lost.error
         if lost.error is None and lost.left and lost.peer == self.view.lead:
             self.over = True
@@ -134,13 +137,13 @@ class ServerConnection:
         return server in self.endpoint.peers and server not in self.endpoint.silent
 
     def look_for_lead(self) -> None:
-        """PeerLost if a server is missed and nobody follows it."""
+        """Raise PeerLost if a server is unreachable and no replica has taken over within the timeout."""
         there = set(self.endpoint.peers) - self.endpoint.silent
         gone = sorted(self.view.servers - there)
         if not (self.replicated and gone):
             self.gone_since = None
             return
-        if not self.votes:  # who takes the place of one of them has no address of who came later
+        if not self.votes:  # a replacement server does not know the addresses of workers that joined later
             self.endpoint.reach(gone)
         self.gone_since = self.gone_since or time.monotonic()
         if time.monotonic() - self.gone_since > self.endpoint.deadline_s:
@@ -205,7 +208,7 @@ class ServerConnection:
         return self.welcome_bytes if isinstance(message, m.Welcome) else 0
 
     def _may_be_rows(self, rows: m.Rows, head: Head) -> bool:
-        """What was looked up in another epoch, as much as it was: nobody waits for it any more."""
+        """Return True if the payload size is plausible for the reply to a lookup from an earlier epoch."""
         if not 0 <= rows.shard < len(self.flats) or not 0 <= rows.table < len(self.flats[rows.shard].tables):
             return False
         table = self.flats[rows.shard].tables[rows.table]
@@ -216,7 +219,7 @@ class ServerConnection:
         return self.reads[shard].at(0) if self.reads else self.flats[shard].nbytes
 
     def read_of(self, shard: int) -> Bytes:
-        """What came of it, whole."""
+        """Remove and return the received values of a shard, decompressing them if necessary."""
         came = self.values.pop(shard)
         if not self.reads:
             return came
@@ -234,13 +237,13 @@ class ServerConnection:
             raise CommError(f"server {server} said {type(message).__name__} out of turn", (server,))
         return message
 
-    # -- what a worker wants
+    # -- requests
 
     def join(self, model: list[tuple[str, list[int], str]], nbytes: int) -> np.ndarray[Any, Any]:
-        """``nbytes``: of what no server trains."""
+        """Join the run, and return the frozen parameters and constant buffers, which take ``nbytes`` bytes."""
         self.welcome, self.welcome_bytes = np.empty(0, np.uint8), nbytes
         if not self.votes and not self.view.servers & set(self.endpoint.peers):
-            raise Over  # while this one was on its way here
+            raise Over  # the run ended while this worker was starting
         while True:
             try:
                 self.send(self.view.lead, m.Join(model))
@@ -251,18 +254,21 @@ class ServerConnection:
             return self.welcome
 
     def ask(self, done: m.Done | None, part: Part | None, asked: bool) -> m.Train | m.Evaluate | m.Finish:
-        """``asked``: the push did."""
+        """Report the finished work and return the next order. ``asked`` is true if the push included the request."""
         if part is None and not asked:
             self.send(self.view.lead, m.Ask(self.epoch, done))
         elif part is not None:
             self.send(self.view.lead, m.Ask(self.epoch, None, part.part, part.number), [part.sums])
-        if self.is_leaving():  # what is done is told; what would come is for others
+        if self.is_leaving():  # the finished work is reported, and other workers take over the rest
             raise Over
         return cast(m.Train | m.Evaluate | m.Finish, self.expect((m.Train, m.Evaluate, m.Finish)))
 
     def pull(self, version: int, given: int = -1, exact: bool = False) -> list[int]:
-        """The shards' values, at that version or later, are in ``values``, where they have changed; which have. ``given``: the first's came with the
-        order; ``exact``: not those at which gradients are computed."""
+        """Fetch all shards at ``version`` or later into ``values``, and return the shards that changed.
+
+        ``given`` is the version of shard 0 if it came with the order, and otherwise -1. ``exact`` requests the actual
+        values instead of the predicted ones.
+        """
         asked = range(1 if given >= 0 else 0, len(self.flats))
         if exact:
             self.has_none()
@@ -278,12 +284,12 @@ class ServerConnection:
         return sorted(self.values)
 
     def begin(self) -> list[Bytes]:
-        """Memory for the gradients that are pushed next; what was pushed before may still be read."""
+        """Return a buffer per shard for the next push. Servers may still be reading the previous buffers."""
         self.grads = [buffers.take() for buffers in self.buffers]
         return self.grads
 
     def look(self, shard: int, table: int, places: torch.Tensor, version: int) -> torch.Tensor:
-        """Rows of a shard's table, (K, width)."""
+        """Fetch the rows ``places`` of a shard's sparse table, with shape (len(places), width)."""
         own = self.flats[shard].tables[table]
         self.looked_bytes = len(places) * own.row_bytes
         look = m.Look(self.epoch, shard, version, table, len(places))
@@ -300,7 +306,7 @@ class ServerConnection:
         rows: Sequence[Sequence[SomeRows]],
         done: m.Done,
     ) -> bool:
-        """``grads``, and rows of tables, are with all servers; whether that was said with the push, and more asked for."""
+        """Push ``grads`` and the sparse ``rows`` to all servers. Return True if the push also asked for more work."""
         alone = len(self.flats) == 1
         for shard, memory in enumerate(self.grads):
             counts = [len(each.places) for each in rows[shard]]
@@ -334,8 +340,8 @@ class Part(NamedTuple):
 
 
 class Redo(Exception):
-    """Another leads, or serves a shard: what this worker was at is to be asked for anew."""
+    """A signal that the view has changed, so the worker must drop its current work and ask again."""
 
 
 class Over(Exception):
-    """The run has ended while this worker was at something that nobody waits for."""
+    """A signal that the run has ended or the worker is leaving, so its current work is no longer needed."""

@@ -1,7 +1,8 @@
-"""A server process: one thread that waits for whatever comes, and gives it to the part that it is for.
+"""The event loop of a server process.
 
-Every process has a ``Server`` with its shards. The first also has a ``Coordinator``. With replicas any may come to lead, so
-each has one, and a ``Replication`` that says when. What comes with a frame is checked before any memory is given for it.
+Every server process has a ``Server``, which holds its shards, and the first one also has a ``Coordinator``. With
+replicas, any server can become the coordinator, so each has a ``Coordinator`` and a ``Replication``. A message is
+validated before memory is allocated for its payload.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from weft.patterns.parameter_server.serving.message_validation import GRADIENTS
 from weft.patterns.parameter_server.serving.server import Handlers, Server
 from weft.patterns.parameter_server.tensor_layout import flats
 
-TICK_S = 0.5  # after which one that hears nothing looks whether it shall stop
-UNSETTLED_TICK_S = 0.02  # the same while a server is missed
-FOLLOWED = 8  # batches at a time by which one who comes back catches up with the data: it answers in between
+TICK_S = 0.5  # the interval at which an idle server checks for a stop request
+UNSETTLED_TICK_S = 0.02  # the same interval during a failover
+FOLLOWED = 8  # batches that a restarted server skips at a time, so that it stays responsive while catching up
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
@@ -35,7 +36,7 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
 
 
 class ServerProcess:
-    """Takes messages one by one: from workers, from other servers, and from itself."""
+    """A single-threaded dispatcher for messages from workers, other servers and the server itself."""
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
@@ -53,7 +54,7 @@ class ServerProcess:
     def run(self) -> Iterator[SafePoint]:
         server, coordinator = self.server, self.coordinator
         if coordinator is None:
-            server.built.let_go()  # only who leads makes a whole
+            server.built.let_go()  # only the coordinator reassembles the full model
         if self.replication is not None and self.replication.is_blank:
             self.replication.come_back()
         try:
@@ -62,7 +63,7 @@ class ServerProcess:
                     yield from self.follow()
                     continue
                 yield from coordinator.lead()
-                if coordinator.leads and not server.left:  # else another leads now
+                if coordinator.leads and not server.left:  # otherwise another server has taken over
                     coordinator.finish()
                     return
         except GeneratorExit:
@@ -71,7 +72,7 @@ class ServerProcess:
             raise
 
     def follow(self) -> Iterator[SafePoint]:
-        """One turn of a server that does not lead."""
+        """Serve one event as a follower, and yield a safe point if an update was applied."""
         version = self.server.version
         self.turn()
         if self.server.version > version:
@@ -86,14 +87,14 @@ class ServerProcess:
     # -- messages
 
     def turn(self) -> None:
-        """Serve what comes next, if anything does in time."""
+        """Wait briefly for the next event and serve it, then run the periodic checks."""
         coordinator, replication = self.coordinator, self.replication
         waits_s = [TICK_S if replication is None or replication.succession.is_settled else UNSETTLED_TICK_S]
         if coordinator is not None:
             waits_s += coordinator.presence.waits(time.monotonic())
         self.receive(min(waits_s))
         if coordinator is not None:
-            coordinator.hand_out()  # also to one who has come back, or has waited long enough
+            coordinator.hand_out()  # a worker may have recovered, or waited long enough
             coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
         if replication is not None:
             replication.succession.tend()
@@ -135,7 +136,7 @@ class ServerProcess:
         return (self.replication or self.server).is_current(message)
 
     def place(self, head: Head) -> Sequence[memoryview]:
-        """Memory for a payload. CommError, which ends the connection, if the frame is not what it should be."""
+        """Validate a frame and return memory for its payload. Raise CommError, closing the connection, if invalid."""
         message = m.decode(head.meta)
         if why := self.refusal(message, head):
             raise CommError(f"{why}; it was a {type(message).__name__}", (head.sender,))
@@ -144,19 +145,19 @@ class ServerProcess:
         return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
 
     def refusal(self, message: m.Any, head: Head) -> str:
-        """Why it cannot be taken; empty if it can."""
+        """Return the reason to reject a message, or "" if it is valid."""
         if type(message) not in self.handlers:
             return f"member {head.sender} said what is not for this server"
         if why := self.server.validator.problem(message, head.sender, head.payload_bytes):
             return why
         if not self.is_current(message):
-            return ""  # it is not looked at
+            return ""  # it will be ignored
         if self.coordinator is not None and (why := self.coordinator.refusal(message, head.sender)):
             return why
         return self.server.refusal(message, head.sender)
 
     def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
-        """The push that goes to the coordinator asks for more work, too."""
+        """Store a push and acknowledge it, or treat it as a request for work if it includes ``done``."""
         if not self.server.hold(peer, push, memory, row_memory):
             return
         if self.coordinator is not None and push.done is not None:
@@ -164,11 +165,11 @@ class ServerProcess:
         else:
             self.server.outbox.send(peer, m.Ack(self.server.epoch, push.shard, push.batch, push.share))
 
-    # -- who comes and goes
+    # -- membership
 
     @property
     def receives_workers(self) -> bool:
-        """Whether this server leads, or will once a majority has heard of it."""
+        """Whether this server is the coordinator, or will be once a majority has adopted its view."""
         is_elected = self.replication is not None and bool(self.replication.adopted)
         return is_elected or (self.coordinator is not None and self.coordinator.leads)
 
@@ -180,7 +181,7 @@ class ServerProcess:
         if self.replication is not None:
             self.replication.succession.on_come(peer)
         if peer not in self.server.servers and self.receives_workers:
-            self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # another may have led at the start
+            self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # the view may have changed since the start
 
     def on_lost(self, lost: Lost) -> None:
         if self.replication is not None and self.replication.has_missed_the_end(lost):
@@ -206,5 +207,8 @@ class ServerProcess:
             raise DeadlineExceeded(text, (silent.peer,))
 
     def is_ours_to_miss(self, server: int) -> bool:
-        """The coordinator tells of any other server that is gone, and the others only of the coordinator."""
+        """Return True if this server must report the loss of ``server``.
+
+        The coordinator reports any other server, and the other servers only report the coordinator.
+        """
         return self.server.voter.view.lead in (server, self.server.rank)

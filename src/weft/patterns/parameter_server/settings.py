@@ -1,4 +1,4 @@
-"""The options of the parameter server, and which go together."""
+"""The options of the parameter server pattern and their validation."""
 
 from __future__ import annotations
 
@@ -135,22 +135,22 @@ class ParameterServerOptions(Pattern):
 
     @property
     def pushed(self) -> Spec:
-        """How gradients are encoded, if they are."""
+        """The parsed codec for pushed gradients."""
         return parse(self.compress)
 
     @property
     def predicts(self) -> bool:
-        """What is read to compute gradients is not what is there."""
+        """Whether workers compute gradients on extrapolated parameters."""
         return self.ahead > 0
 
     @property
     def runs_ahead(self) -> bool:
-        """Parameters may be stepped while a worker still computes at those before."""
+        """Whether an update can be applied while a worker still uses the previous parameters."""
         return self.staleness != 0 or self.backup_workers > 0
 
     @property
     def waits(self) -> bool:
-        """Nothing of an update is applied before all servers have it joined."""
+        """Whether an update is only applied after all servers have aggregated it."""
         return self.replicas > 1 or self.resolver.clips_gradients
 
     @property

@@ -1,4 +1,4 @@
-"""What one server holds: its pieces of the parameters, the optimizer that steps them, and what it needs of earlier versions."""
+"""A server's shard: its parameter pieces, their optimizer, and the earlier versions that are still needed."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ from weft.patterns.training.rng_state import drawing_for_step, seed_everything
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters
 
-BLOCK = 1 << 18  # numbers: joined before they leave the cache
+BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
 
 
 def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
-    """The name, shape and dtype of each parameter and buffer."""
+    """Return the name, shape and dtype of each parameter and buffer."""
     return [(n, list(t.shape), str(t.dtype).removeprefix("torch.")) for n, t in tensors_of(model).items()]
 
 
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
-    """What no server steps and no step changes: frozen parameters, and buffers that stay."""
+    """Return the tensors that training does not change: frozen parameters and constant buffers."""
     running, trained = {b.name for b in facts.running}, {p.name for p in facts.params if p.trainable}
     frozen = [
         p for n, p in model.named_parameters() if n not in trained
@@ -52,7 +52,10 @@ def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
 
 @dataclass
 class Pushed:
-    """A share's gradients on this server. ``absent``: places of pieces that no example touched; ``version``: on which they were computed."""
+    """The gradients of one local batch for one shard, computed at ``version``.
+
+    ``absent`` holds the indices of the pieces without a gradient.
+    """
 
     memory: Bytes
     version: int
@@ -63,7 +66,10 @@ class Pushed:
 
 
 class Built:
-    """What every worker builds for itself, or a checkpoint's: of it a server's shards are cut, and on the coordinator a whole one is put together again."""
+    """The full model on a server, freshly initialized or loaded from a checkpoint.
+
+    Shards are created from it, and the coordinator reassembles them into it for checkpoints.
+    """
 
     def __init__(self, ctx: Context) -> None:
         assert ctx.elastic.endpoint is not None
@@ -72,13 +78,13 @@ class Built:
         self.seed, self.step_draws = config.seed, ctx.facts.optimizer.is_random
         self.schedule_metric = ctx.facts.schedule_metric
         seed_everything(key_int(config.seed, "data"))
-        self.train, _ = self.task.data()  # it may draw what model() draws after it
+        self.train, _ = self.task.data()  # as on workers, because model() may depend on it
         seed_everything(key_int(config.seed, "init"))
         self.model = place_model(self.task.model(), ctx.device, ctx.facts.casting)
         self.first_names = first_names(self.model)
         self.params = trainable(self.model)
         for p in self.params.values():
-            p.data = p.data.contiguous()  # pieces are of the numbers in their order
+            p.data = p.data.contiguous()  # pieces are ranges of the flattened parameter
         self.version = ctx.resume.step if ctx.resume else 0
         self.loaded = ctx.resume.parts[FIRST_PART] if ctx.resume else None
         if self.loaded is not None:
@@ -86,7 +92,7 @@ class Built:
             self.model.load_state_dict(self.loaded["model"])
 
     def optimizer(self, params: Mapping[str, nn.Parameter]) -> tuple[torch.optim.Optimizer, Any]:
-        """Another one, of all parameters, and its schedule."""
+        """Create the task's optimizer and scheduler for ``params``, and load their saved state when resuming."""
         optimizer = self.task.optimizer(Parameters(params))
         schedule = make_schedule(self.task, optimizer, self.total_steps, self.schedule_metric)
         names = {id(p): n for n, p in params.items()}
@@ -104,21 +110,21 @@ class Built:
         return optimizer, schedule
 
     def let_go(self) -> None:
-        """Free the full model and the training set: only start-up and reassembling a whole model need them."""
+        """Free the full model and the training set, which are only needed to create shards and checkpoints."""
         del self.model, self.params, self.train
 
 
 class ShardCopy:
-    """One server's copy of a shard: its pieces, and the optimizer that steps them."""
+    """One server's replica of a shard, with the optimizer that updates it."""
 
     def __init__(self, built: Built, flat: Flat, pattern: ParameterServer) -> None:
         self.flat, self.pattern = flat, pattern
-        #: What the task's optimizer is made of, and goes on to hold (in groups of its own, in other optimizers, in hooks): their memory becomes this
-        #: server's. Of a single server it is the model itself, at which hooks may look.
+        #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
+        #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
         self.given = built.params
         if pattern.servers > 1:
             self.given = {n: nn.Parameter(p.detach()) for n, p in built.params.items()}
-        # The task may have kept its model, and take the optimizer's parameters from there.
+        # The task may have kept a reference to its model, and take the optimizer's parameters from there.
         with exchanged(built.model, {id(built.params[n]): p for n, p in self.given.items()}):
             self.optimizer, self.schedule = built.optimizer(self.given)
         if pattern.servers > 1 and has_hooks(self.optimizer):
@@ -129,18 +135,18 @@ class ShardCopy:
         first = next(iter(flat.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
         self.version = built.version
-        self.square = 0.0  # of the norm of what is joined, or was stepped by last
+        self.square = 0.0  # the squared norm of the pending or last applied gradient
         self.buffers = Buffers(built.endpoint, flat.nbytes)
         self.memory = self.buffers.take()
         self.values, self.running = flat.views(self.memory)
         self._take_pieces(built)
-        self.versions: dict[int, Bytes] = {}  # as they were read; the newest is ``memory`` itself
-        self.ahead: tuple[int, Bytes] | None = None  # from which version, and where that is thought to lead
+        self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
+        self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
         self.take(flat.memory(), frozenset(), [])
 
     @torch.no_grad()
     def _take_pieces(self, built: Built) -> None:
-        """The optimizer is left these to step, and their state to keep."""
+        """Copy this shard's pieces from the full model, and restrict the optimizer and its state to them."""
         shapes = {n: p.shape for n, p in built.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
         for piece, values in zip(self.flat.pieces, self.values, strict=True):
@@ -160,7 +166,7 @@ class ShardCopy:
             running.copy_(buffers[fact.name].reshape(-1))
         for name, p in self.given.items():
             if name not in self.stepped:
-                p.data = p.data.new_empty(0)  # another server's
+                p.data = p.data.new_empty(0)  # it belongs to another shard
                 self.optimizer.state.pop(p, None)
         for group, members in zip(self.optimizer.param_groups, built.groups, strict=True):
             group["params"] = [self.stepped[n] for n in members if n in self.stepped]
@@ -173,13 +179,19 @@ class ShardCopy:
     # -- versions
 
     def read(self) -> Bytes:
-        """The values as they are now, to be sent (tell ``buffers``): they stay so until nobody reads them, and ``forget``."""
+        """Return the current values for sending. The caller must register the send with ``buffers``.
+
+        The memory stays unchanged until all readers have finished and ``forget`` has released it.
+        """
         self.versions[self.version] = self.memory
         return self.memory
 
     def read_ahead(self) -> Bytes:
-        """The same, of where the parameters will be when a gradient that is computed there is applied. As they are before ``start``, and until three
-        versions are known: also after a resume, and of a copy just given to this server."""
+        """Return the values extrapolated by ``ahead`` updates, with the same rules as ``read``.
+
+        Return the current values before step ``start``, and until three versions are known. The history is empty after
+        a resume or a state transfer.
+        """
         before, earlier = (self.versions.get(self.version - k) for k in (1, 2))
         if before is None or earlier is None or self.version < self.pattern.start:
             return self.read()
@@ -198,7 +210,7 @@ class ShardCopy:
         return self.ahead[1]
 
     def forget(self, needed: Iterable[int]) -> None:
-        """All versions but these, if they are looked at again, and the newest."""
+        """Release old versions, except for those that delay compensation (``needed``) or extrapolation still uses."""
         keep = {self.version, *(needed if self.pattern.correction == "dc" else ())}
         if self.pattern.predicts:
             keep |= {self.version - 1, self.version - 2}
@@ -206,7 +218,7 @@ class ShardCopy:
             self.buffers.leave(self.versions.pop(version))
 
     def _make_room(self) -> None:
-        """What is stepped must not be what somebody reads, or what is needed as it was."""
+        """Move the values to a new buffer before a step if the current one is being read or must be preserved."""
         looks_back = self.pattern.predicts or self.pattern.correction == "dc"
         if self.pattern.predicts:
             self.versions[self.version] = self.memory
@@ -223,24 +235,24 @@ class ShardCopy:
             p = self.stepped[piece.name]
             p.data = values.view(p.shape)
 
-    # -- an update
+    # -- updates
 
     def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[SomeRows]) -> None:
-        """A joined gradient, to be the next step. ``absent``: places of pieces that have none."""
+        """Set the aggregated gradient for the next step. ``absent`` lists the pieces without a gradient."""
         self.joined, self.absent, self.rows = memory, absent, list(rows)
         self.grads, self.joined_running = self.flat.views(memory)
-        self.summed = self.grads  # by piece: what is stepped by
+        self.summed = self.grads  # the gradient of each piece that the next step uses
 
     @torch.no_grad()
     def join(self, pushed: Sequence[Pushed], factor: float) -> None:
-        """The shares' sum times ``factor``, in the order in which they are given."""
+        """Aggregate the pushed gradients: sum them in the given order, and multiply by ``factor``."""
         self._join_running(pushed)
         self.rows = [self._joined_rows(k, pushed, factor) for k in range(len(self.tables))]
         self.absent = frozenset.intersection(*(each.absent for each in pushed))
         self.summed = self._summed(pushed, factor)
 
     def _summed(self, pushed: Sequence[Pushed], factor: float) -> list[Tensor]:
-        """By piece. Of a single share it is what was pushed, where it lies, if that is all that is done with it."""
+        """Return the aggregated dense gradient of each piece. A single push that needs no changes is used in place."""
         dc, alone = self.pattern.correction == "dc", not self.pattern.waits
         scales = [self._scale(each) for each in pushed]
         late = [dc and each.version < self.version for each in pushed]
@@ -268,7 +280,7 @@ class ShardCopy:
         return self.grads
 
     def _joined_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> SomeRows:
-        """The same of a table: rows that several have touched add up."""
+        """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
         places = torch.cat([each.rows[k].places for each in pushed])
         values = torch.cat([each.rows[k].values * self._scale(each) for each in pushed])
         shape = (len(self.tables[k]), self.flat.tables[k].width)
@@ -292,14 +304,14 @@ class ShardCopy:
                 joined.copy_(torch.stack([buffers[k] for buffers, weight in given if weight or not total]).amax(0))
 
     def measure(self) -> None:
-        """The square of the norm of what is joined."""
+        """Store the squared norm of the aggregated gradient in ``square``."""
         numbers = [grad for k, grad in enumerate(self.grads) if k not in self.absent]
         numbers += [rows.values for rows in self.rows]
         self.square = math.fsum(float(torch.linalg.vector_norm(n, dtype=torch.float64)) ** 2 for n in numbers)
 
     @torch.no_grad()
     def step(self, scale: float = 1.0) -> None:
-        """By what is joined, times ``scale``."""
+        """Run one optimizer step with the aggregated gradient, multiplied by ``scale``."""
         if scale != 1.0:
             for target in self.flat.parameters(self.joined):
                 target.mul_(scale)
@@ -317,7 +329,7 @@ class ShardCopy:
             self.optimizer.step()
         self._take_back()
         for p in self.stepped.values():
-            p.grad = None  # it may be a worker's memory
+            p.grad = None  # it may point to a worker's shared memory
         self.summed = self.grads
         if self.schedule is not None:
             self.schedule.step()
@@ -326,7 +338,7 @@ class ShardCopy:
         self.version += 1
 
     def _take_back(self) -> None:
-        """Some optimizers, and hooks of theirs, assign new tensors (p.data = p.data - lr * p.grad): what workers read takes their values."""
+        """Copy parameters back into the shard's memory if the optimizer or a hook has reassigned ``p.data``."""
         held = [*zip(self.flat.pieces, self.values, strict=True)]
         held += [(table.piece, rows) for table, rows in zip(self.flat.tables, self.tables, strict=True)]
         for piece, values in held:
@@ -338,7 +350,7 @@ class ShardCopy:
     # -- state
 
     def state(self) -> dict[str, Any]:
-        """This shard's values, running buffers and optimizer state by name, and the scheduler's state."""
+        """Return the shard's values, running buffers and optimizer state by name, and the scheduler's state."""
         return {
             "values": {p.name: v for (p, _), v in zip(held_of(self.flat), [*self.values, *self.tables], strict=True)},
             "running": {fact.name: v for fact, v in zip(self.flat.running, self.running, strict=True)},
@@ -348,7 +360,7 @@ class ShardCopy:
 
     @torch.no_grad()
     def become(self, state: Mapping[str, Any], version: int) -> None:
-        """Another server's copy of this shard, as its ``state`` says."""
+        """Load the ``state`` of another replica of this shard at ``version``."""
         for (piece, _), values in zip(held_of(self.flat), [*self.values, *self.tables], strict=True):
             values.copy_(state["values"][piece.name].view(values.shape))
         for fact, running in zip(self.flat.running, self.running, strict=True):
@@ -362,7 +374,7 @@ class ShardCopy:
 
 
 def whole_state(built: Built, parts: Sequence[Mapping[str, Any]], flats: Sequence[Flat]) -> dict[str, Any]:
-    """As one process would have it. ``parts``: every shard's ``state``, in order."""
+    """Merge the states of all shards, given in order as ``parts``, into the state of a single process."""
     with torch.no_grad():
         buffers = dict(built.model.named_buffers())
         for part, flat in zip(parts, flats, strict=True):
@@ -390,18 +402,24 @@ def whole_state(built: Built, parts: Sequence[Mapping[str, Any]], flats: Sequenc
 
 @torch.no_grad()
 def predicted(now: Tensor, before: Tensor, earlier: Tensor, ahead: float) -> Tensor:
-    """``ahead`` updates on, along the parabola through the last three versions (Newton's backward differences). SpecTrain (Chen et al. 2018) and
-    linear weight prediction (Kosson et al. 2021) go along the line through two. We depart, as with momentum 0.9 the parabola stays stable up
-    to twice their step."""
+    """Extrapolate ``ahead`` updates along the parabola through the last three versions (Newton's backward differences).
+
+    SpecTrain (Chen et al. 2018) and linear weight prediction (Kosson et al. 2021) use a line through two versions
+    instead. With momentum 0.9, the parabola stays stable at up to twice the step size.
+    """
     move = now - before
     bend = move - (before - earlier)
     return now + ahead * move + ahead * (ahead + 1) / 2 * bend
 
 
 def moved(grad: Tensor, way: Tensor, strength: float) -> Tensor:
-    """What a gradient would be ``way`` from where it was computed: g + lambda g*g * way with lambda = strength / |g| (Zheng et al. 2017, DC-ASGD-a
-    with m = 0). In proportion to g, so that it is the same however a batch is cut into shares. We depart: what is added is |g| at most, as
-    the model of the curvature holds near where g was computed; so no number turns round, or more than doubles."""
+    """Estimate the gradient at a point that is offset by ``way`` from where ``grad`` was computed.
+
+    The estimate is ``g + lambda * g * g * way`` with ``lambda = strength / |g|`` (DC-ASGD-a with m = 0, Zheng et al.
+    2017). It is proportional to g, so it does not depend on how a batch is split. Unlike the paper, we clamp the
+    correction to |g|, because the curvature estimate only holds locally. No element changes its sign or more than
+    doubles.
+    """
     return grad.addcmul(grad.abs(), way.mul(strength).clamp_(-1, 1))
 
 
@@ -420,14 +438,14 @@ def check_finite(flat: Flat, pushed: Pushed, batch: int) -> None:
 
 
 def cut(state: Mapping[str, Any], start: int, stop: int, numel: int) -> dict[str, Any]:
-    """The optimizer state for elements ``start`` to ``stop`` of a parameter that has ``numel`` elements."""
+    """Return the optimizer state for elements ``start`` to ``stop`` of a parameter with ``numel`` elements."""
     if stop - start == numel:
         return dict(state)
     return {k: v.reshape(-1)[start:stop].clone() if is_large(k, v) else v for k, v in state.items()}
 
 
 def put_together(values: Sequence[Any], key: str, shape: Sequence[int]) -> Any:
-    """Undoes ``cut``."""
+    """Concatenate the pieces of one optimizer state entry. This is the inverse of ``cut``."""
     if len(values) == 1 or not is_large(key, values[0]):
         return values[0]
     return torch.cat([v.reshape(-1) for v in values]).view(tuple(shape))

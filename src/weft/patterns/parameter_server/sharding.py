@@ -1,5 +1,7 @@
-"""Which server holds which part of the parameters: ranges of equal bytes of all parameters laid end to end (Li et al., OSDI'14), so that
-one large tensor lies on several servers. An optimizer that does not treat each number by itself is given whole tensors, balanced by bytes.
+"""The assignment of parameters to servers.
+
+The concatenated parameters are split into ranges of equal size in bytes (Li et al., OSDI'14), so a large tensor can
+span several servers. For an optimizer that is not elementwise, whole tensors are assigned and balanced by size.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from typing import NamedTuple
 
 from weft.errors import ConfigError
 
-LINE = 64  # bytes: no two servers' parts share a line of the cache
+LINE = 64  # shard boundaries are aligned to a cache line of this many bytes
 
 
 class Size(NamedTuple):
@@ -25,7 +27,7 @@ class Size(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Numbers ``start`` to ``stop`` (not included) of a tensor, flat."""
+    """The elements from ``start`` up to but excluding ``stop`` of a flattened tensor."""
 
     name: str
     start: int
@@ -33,7 +35,7 @@ class Piece(NamedTuple):
 
 
 def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
-    """Each server's pieces, in the tensors' order. ConfigError if one would have none."""
+    """Split the tensors evenly and return each server's pieces in order. Raise ConfigError if a server gets none."""
     total = sum(size.nbytes for size in sizes.values())
     bounds = [total * k // servers // LINE * LINE for k in range(servers)] + [total]
     result: list[list[Piece]] = [[] for _ in range(servers)]
@@ -51,7 +53,10 @@ def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
 
 
 def whole(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
-    """The same without cutting a tensor: the largest first, each to the server that has least (Graham 1969: at most 4/3 of the best)."""
+    """Assign whole tensors, largest first, to the least loaded server. Return each server's pieces.
+
+    The largest load is at most 4/3 of the optimum (Graham 1969).
+    """
     held = [0] * servers
     owner: dict[str, int] = {}
     for name in sorted(sizes, key=lambda name: -sizes[name].nbytes):

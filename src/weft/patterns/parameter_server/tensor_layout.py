@@ -1,4 +1,4 @@
-"""How the pieces of tensors that one server holds lie in memory, and on the wire."""
+"""The layout of a shard's tensors in memory and on the wire."""
 
 from __future__ import annotations
 
@@ -17,13 +17,17 @@ from weft.patterns.facts import BufferFact, Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.sharding import Piece
 
-PLACE = 8  # bytes of a row's number
+PLACE = 8  # bytes per row index
 NOTHING = torch.empty(0)
-LARGE = 1 << 22  # bytes: memcpy writes so much past the cache, and torch does not
+LARGE = 1 << 22  # from this many bytes, memcpy bypasses the cache and PyTorch's copy does not
 
 
 class Kind(NamedTuple):
-    """All that is of one ``dtype``: from which byte on, ``places`` of how many numbers each, ``numel`` in all. ``trained`` of them come first."""
+    """The region of a flat buffer that holds one ``dtype``, starting at byte ``begin``.
+
+    ``places`` and ``sizes`` are the indices and element counts of its tensors. Of its ``numel`` elements, the first
+    ``trained`` belong to parameters and the rest to running buffers.
+    """
 
     dtype: torch.dtype
     begin: int
@@ -34,9 +38,11 @@ class Kind(NamedTuple):
 
 
 class Flat:
-    """Pieces of tensors end to end in memory, those of one dtype together, and after the parameters the running buffers: what travels
-    between a worker and this server, in one stretch of ``nbytes``. Of ``tables`` (pieces of sparse parameters) only rows do. Both sides
-    make it of the same facts."""
+    """The layout of a shard's flat buffer of ``nbytes`` bytes, which workers and servers send as one block.
+
+    Tensors are grouped by dtype, with the parameter pieces before the running buffers. Sparse ``tables`` are not in the
+    buffer, because they are sent row by row. Both sides build the layout from the same facts.
+    """
 
     def __init__(
         self,
@@ -48,7 +54,7 @@ class Flat:
         self.pieces, self.running, self.tables = list(pieces), list(running), list(tables)
         held: list[tuple[torch.dtype, int]] = [(dtypes[p.name], p.stop - p.start) for p in pieces]
         held += [(dtype := dtype_of(b), b.nbytes // dtype.itemsize) for b in running]
-        # wide types first: each begins at a multiple of its size
+        # Put the widest dtypes first, so that every tensor is aligned.
         order = sorted(range(len(held)), key=lambda k: (-held[k][0].itemsize, str(held[k][0]), k))
         self.kinds: list[Kind] = []
         self.nbytes = 0
@@ -60,7 +66,7 @@ class Flat:
             self.nbytes += sum(sizes) * dtype.itemsize
 
     def views(self, memory: Bytes) -> tuple[list[Tensor], list[Tensor]]:
-        """Flat tensors of each piece, and of each running buffer, in such memory."""
+        """Return 1-D views into ``memory`` for the parameter pieces and for the running buffers."""
         tensors = [NOTHING] * (len(self.pieces) + len(self.running))
         for kind in self.kinds:
             whole = numbers_in(memory, kind.begin, kind.numel, kind.dtype)
@@ -69,19 +75,19 @@ class Flat:
         return tensors[: len(self.pieces)], tensors[len(self.pieces) :]
 
     def parameters(self, memory: Bytes) -> list[Tensor]:
-        """All pieces of one dtype as one tensor."""
+        """Return one view per dtype that covers all parameter pieces of that dtype."""
         return [numbers_in(memory, kind.begin, kind.trained, kind.dtype) for kind in self.kinds if kind.trained]
 
     def memory(self) -> Bytes:
         return np.zeros(self.nbytes, np.uint8)
 
     def holds(self, lent: memoryview | None) -> bool:
-        """It is such memory, as its sender has it."""
+        """Return True if the sender's shared memory ``lent`` has the size of this layout."""
         return lent is not None and len(lent) == self.nbytes
 
 
 class Table(NamedTuple):
-    """Rows ``piece.start`` to ``piece.stop`` of a sparse parameter, each ``width`` numbers."""
+    """The rows ``piece.start`` to ``piece.stop`` of a sparse parameter, each with ``width`` elements."""
 
     piece: Piece
     width: int
@@ -93,7 +99,7 @@ class Table(NamedTuple):
 
 
 class SomeRows(NamedTuple):
-    """``places`` (K,) int64 in a table; ``values`` (K, width)."""
+    """Selected rows of a table: int64 indices ``places`` with shape (K,), and ``values`` with shape (K, width)."""
 
     places: Tensor
     values: Tensor
@@ -104,7 +110,7 @@ def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
 
 
 def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SomeRows]:
-    """Each table's rows in ``memory``, which holds the row indices of all tables followed by the values of all."""
+    """Return each table's rows from ``memory``, which holds the indices of all tables followed by their values."""
     at, places, result = 0, [], []
     for count in counts:
         places.append(numbers_in(memory, at, count, torch.int64))
@@ -117,8 +123,10 @@ def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> li
 
 
 def numbers_in(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Tensor:
-    """A copy where they do not begin at a multiple of their size. One call of torch: a slice and two views take three times as long, and a small step is
-    made of such calls."""
+    """View ``numel`` elements of ``memory`` from byte ``begin`` as a tensor, or copy them if they are misaligned.
+
+    This uses a single PyTorch call. A slice and two views take three times as long, which matters for small models.
+    """
     if not numel:
         return torch.empty(0, dtype=dtype)
     if begin % dtype.itemsize:
@@ -127,12 +135,12 @@ def numbers_in(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Ten
 
 
 def are_places(places: Tensor, rows: int) -> bool:
-    """Whether all of them are places in a table of so many rows."""
+    """Return True if all ``places`` are valid indices into a table with ``rows`` rows."""
     return not len(places) or bool((places.min() >= 0) & (places.max() < rows))
 
 
 def bytes_of(tensor: Tensor) -> memoryview:
-    """The bytes of a tensor's numbers; a copy only where they do not lie end to end."""
+    """Return the bytes of a tensor, copying only if it is not contiguous."""
     return byte_view(tensor.contiguous()).numpy().data
 
 
@@ -141,7 +149,7 @@ def dtype_of(fact: BufferFact) -> torch.dtype:
 
 
 def flats(pattern: ParameterServer, facts: Facts) -> list[Flat]:
-    """Each server's. The first has the running buffers, too."""
+    """Return the layout of each shard. The first shard also holds the running buffers."""
     dtypes = {p.name: cast(torch.dtype, getattr(torch, p.dtype)) for p in facts.params}
     widths = {p.name: math.prod(p.shape[1:]) for p in facts.params if p.sparse}
     result = []
@@ -153,8 +161,8 @@ def flats(pattern: ParameterServer, facts: Facts) -> list[Flat]:
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Flat tensors, each into its own."""
-    large = LARGE if torch.get_num_threads() == 1 else math.inf  # torch copies with all of its threads, numpy with one
+    """Copy each 1-D source tensor into its target."""
+    large = LARGE if torch.get_num_threads() == 1 else math.inf  # PyTorch copies with all threads, NumPy with one
     small = [k for k, target in enumerate(targets) if target.nbytes < large]
     if small:
         torch._foreach_copy_([targets[k] for k in small], [sources[k] for k in small])
@@ -168,5 +176,5 @@ def numbers_of(flat: Tensor) -> Bytes:
 
 
 def held_of(flat: Flat) -> list[tuple[Piece, int]]:
-    """Every piece, and how many numbers are one of its."""
+    """Return every piece with its elements per unit: 1 for a dense piece, and the row width for a table."""
     return [*((piece, 1) for piece in flat.pieces), *((table.piece, table.width) for table in flat.tables)]

@@ -1,10 +1,14 @@
-"""Who works on what, and what may be read: the book of the server that hands out work. Pure.
+"""The coordinator's queue of local batches. It does no I/O.
 
-The unit is a share: a global batch is cut into as many as there were workers at the start, and each is computed by whoever is free, its own
-worker first. So a slow worker holds up one share, not a worker's worth of every batch, and one that is gone only leaves its share to another.
-A batch is closed when its shares are in (all, or all but ``backups``: Chen et al. 2016), and becomes one update. A share of batch b is
-handed out once every batch before b - staleness is closed (Ho et al. 2013, with batches as clocks): 0 is one process's order, None no
-bound; 0 for all before ``start``. If updates are made in the batches' order, none of its gradients is later than ``staleness`` updates. Before a pause nothing beyond it is handed out, so that there the state is that of so many whole batches.
+Each global batch is split into a fixed number of local batches (``Share``). Any free worker can compute one, but
+prefers the one with its own index. A slow or lost worker therefore only delays its current local batch.
+
+A global batch is closed and becomes one update when all but ``backups`` of its local batches are done (Chen et al.
+2016). Work on batch b starts once every batch before b - staleness is closed (Ho et al. 2013, with batches as clocks).
+A staleness of 0 is synchronous and None is unbounded. Batches before ``start`` are always synchronous. If updates are
+applied in batch order, no gradient is more than ``staleness`` updates old.
+
+No batch beyond a pause is assigned, so the state at a pause contains only complete batches.
 """
 
 from __future__ import annotations
@@ -24,16 +28,20 @@ class Share(NamedTuple):
 
 @dataclass
 class _Open:
-    """A batch that is not closed. ``free``: nobody is at it; ``held``: by whom; ``in_``: who is done, with all servers."""
+    """The local batches of an open global batch: unassigned (``free``), assigned (``held``) or ``done``."""
 
     free: set[int]
     held: dict[int, set[int]] = field(default_factory=dict)
     done: set[int] = field(default_factory=set)
-    weight: float = 0.0  # of these
+    weight: float = 0.0  # the total weight of those that are done
 
 
 class WorkQueue:
-    """``begin``: the first batch that is not closed; ``closed``: those after it that are; ``start``: how many are synchronous."""
+    """A queue that assigns local batches to workers within the staleness bound.
+
+    ``begin`` is the first batch that is not closed, and ``closed`` lists the later ones that are. The first ``start``
+    batches are synchronous.
+    """
 
     def __init__(
         self,
@@ -45,34 +53,36 @@ class WorkQueue:
         closed: Collection[int] = (),
     ) -> None:
         self.shares, self.staleness, self.backups, self.start = shares, staleness, backups, start
-        self.lowest = begin  # all batches before it are closed
-        self._closed = set(closed)  # above ``lowest``
-        self._next = max([begin, *(batch + 1 for batch in closed)])  # the first that is not begun
-        self.limit = self._next  # the next pause: batches before it may begin
-        self.closed = begin + len(self._closed)  # how many are closed, of the run
-        self._open = {b: self._all_free() for b in range(begin, self._next) if b not in self._closed}  # those begun
+        self.lowest = begin  # all earlier batches are closed
+        self._closed = set(closed)  # closed batches above ``lowest``
+        self._next = max([begin, *(batch + 1 for batch in closed)])  # the first batch that has not started
+        self.limit = self._next  # the next pause; only earlier batches may start
+        self.closed = begin + len(self._closed)  # the number of closed batches in the whole run
+        self._open = {b: self._all_free() for b in range(begin, self._next) if b not in self._closed}  # started batches
 
     def _all_free(self) -> _Open:
         return _Open(set(range(self.shares)))
 
     @property
     def bound(self) -> int | None:
-        """How far ahead anybody may be now."""
+        """The staleness bound that currently applies."""
         return 0 if self.lowest < self.start else self.staleness
 
     @property
     def begun(self) -> int:
-        """Batches of which something was handed out."""
+        """The number of batches that have been started."""
         return self._next
 
     def is_open(self, batch: int) -> bool:
         return self.lowest <= batch < self.limit and batch not in self._closed
 
     def take(self, worker: int, ahead: bool = True, there: Collection[int] = ()) -> Share | None:
-        """What this worker shall do now; None: nothing may begin. ``ahead``: also of a new batch while others are open.
+        """Assign a local batch to ``worker``, or return None if none may start.
 
-        ``there``: workers that answer. While batches are done one by one, what is such a worker's own share is left to it, however late it asks: so each
-        computes one share of each batch, and what a task counts by its calls (to freeze a layer, to warm up) are steps, as in one process.
+        ``ahead`` allows starting a new global batch while others are open. ``there`` lists the responsive workers,
+        whose own local batches are reserved for them during synchronous training. Each worker then computes exactly one
+        local batch per step, so a task that counts its calls (to freeze a layer, for example) behaves as in a single
+        process.
         """
         left_to = set(there) - {worker} if self.bound == 0 else set()
         for batch in self._startable(ahead):
@@ -98,8 +108,11 @@ class WorkQueue:
         return self._open[batch]
 
     def done(self, share: Share, weight: float = 1.0) -> list[int]:
-        """All servers have it. The shares of its batch, in order, if it closes with this; a share that is not waited for changes nothing.
-        ``weight``: of its examples; a batch is not closed early with shares of nothing."""
+        """Mark a local batch as done. If that closes its global batch, return the sorted indices of the included ones.
+
+        Otherwise return an empty list. Duplicates and late results are ignored. A batch does not close early while the
+        total ``weight`` of its examples is 0.
+        """
         batch = self._open.get(share.batch)
         if batch is None or share.share in batch.done:
             return []
@@ -118,7 +131,7 @@ class WorkQueue:
         return sorted(batch.done)
 
     def lost(self, worker: int) -> list[Share]:
-        """What it was at, which is free again."""
+        """Unassign and return the local batches of a lost worker."""
         freed = []
         for number, batch in sorted(self._open.items()):
             for share, holders in list(batch.held.items()):
@@ -129,13 +142,15 @@ class WorkQueue:
         return freed
 
     def pause(self, at: int) -> None:
-        """Nothing from batch ``at`` on is handed out, or, where it is begun already, from the next that is not."""
+        """Stop assigning work at batch ``at``, or at the first unstarted batch if ``at`` has already started."""
         self.limit = max(at, self._next)
 
 
 class Patience:
-    """How long a worker that is done waits for open batches before it goes ahead of them: ``shares`` times as long as a share usually takes.
-    Equal workers are then synchronous, and one that is much slower is not waited for."""
+    """The time that an idle worker waits before it runs ahead: ``shares`` times the median local batch time.
+
+    Workers of equal speed therefore stay synchronous, while a much slower one does not block them.
+    """
 
     def __init__(self, shares: float) -> None:
         self.shares = shares
@@ -147,13 +162,13 @@ class Patience:
         self._begun[worker] = now
 
     def ends(self, worker: int, now: float) -> None:
-        """It asks for more."""
+        """Record that the worker has finished and asks for more work."""
         if (begun := self._begun.pop(worker, None)) is not None:
             self._took.append(now - begun)
         self._waits[worker] = now
 
     def left(self, worker: int, now: float) -> float:
-        """Seconds that it still waits."""
+        """Return the seconds that the worker must still wait."""
         if not self.shares:
             return 0.0
         usual = statistics.median(self._took) if self._took else math.inf

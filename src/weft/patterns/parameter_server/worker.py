@@ -1,6 +1,6 @@
-"""The role of a worker under a parameter server: ask for a share, read what has changed, compute, push, ask again.
+"""The worker loop: ask for a local batch, pull the changed parameters, compute the gradients and push them.
 
-It keeps nothing that the others need: who comes after it goes on with its share.
+A worker holds no state that others need, so another worker can take over its local batch.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from weft.patterns.update import Dense, Update
 
 
 class ParameterTransfer:
-    """Between the model and the memory in which its parts travel. Parameters lie where they came, as far as that is possible.
+    """The transfer of tensors between the model and the communication buffers, without copies where possible.
 
-    That may be memory of a server of this host (``borrows``). Then it steps them where they lie, once all who computed there have let go of them; while
-    somebody has not, it steps a copy.
+    With ``borrows``, parameters may point into the shared memory of a server on the same host. The server updates that
+    memory in place if all workers have released it, and otherwise updates a copy.
     """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection, borrows: bool) -> None:
@@ -41,18 +41,18 @@ class ParameterTransfer:
         whole = {p.name for flat in connection.flats for p in flat.pieces if p.stop - p.start == params[p.name].numel()}
         self.movable = {n: p for n, p in movable(params).items() if n in whole}
         self._nothing = {n: torch.zeros((), dtype=p.dtype).expand(p.shape) for n, p in self.movable.items()}
-        self._versions: dict[str, int] = {}  # of those that lie where they came, as they came
+        self._versions: dict[str, int] = {}  # the version counters of the parameters that alias a receive buffer
         self.running = list(replica.running.values())
         self._read = [torch.zeros_like(buffer) for buffer in self.running]
 
     @torch.no_grad()
     def take(self, shards: Sequence[int]) -> None:
-        """What came of them, into the model."""
+        """Load the received values of ``shards`` into the model."""
         for shard in shards:
             flat, lent = self.connection.flats[shard], shard in self.connection.lent
             stays = self.borrows or not lent
             if not stays:
-                self.connection.lent.discard(shard)  # given back as soon as it is copied
+                self.connection.lent.discard(shard)  # released as soon as it is copied
             pieces, running = flat.views(self.connection.read_of(shard))
             targets, sources = [], []
             for piece, values in zip(flat.pieces, pieces, strict=True):
@@ -66,7 +66,7 @@ class ParameterTransfer:
             copy_all(targets, sources)
             for kept, value in zip(self._read, running, strict=False):
                 kept.copy_(value.view(kept.shape))
-        for buffer, kept in zip(self.running, self._read, strict=True):  # our own last share has moved them
+        for buffer, kept in zip(self.running, self._read, strict=True):  # undo the updates of our last local batch
             buffer.copy_(kept)
 
     def let_go(self) -> None:
@@ -86,7 +86,7 @@ class ParameterTransfer:
 
     @torch.no_grad()
     def give(self, update: Update) -> list[list[int]]:
-        """The gradients, to where they are pushed from; the places of those that are missing, by server."""
+        """Copy the gradients to the push buffers. Return, for each server, the indices of pieces without a gradient."""
         missing = []
         for flat, memory in zip(self.connection.flats, self.connection.begin(), strict=True):
             pieces, running = flat.views(memory)
@@ -107,14 +107,14 @@ class ParameterTransfer:
 
 
 def flat_of(p: torch.Tensor) -> torch.Tensor:
-    """Its numbers in order, to be written to."""
+    """Return a writable 1-D view of ``p``, making it contiguous if necessary."""
     if not p.is_contiguous():
         p.data = p.data.contiguous()
     return p.data.view(-1)
 
 
 def work(ctx: Context) -> Iterator[SafePoint]:
-    """Until there is nothing left to do."""
+    """Run a worker until the run ends. This is the entry point of the worker role."""
     connection = ServerConnection(ctx, flats(cast(ParameterServer, ctx.pattern), ctx.facts))
     replica = WorkerModel(ctx)
     pattern = cast(ParameterServer, ctx.pattern)
@@ -146,7 +146,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     transfer.take(connection.pull(order.version, order.given))
                 else:
                     transfer.take(connection.pull(order.version, exact=pattern.predicts))
-                if pattern.runs_ahead:  # what was read is given back before others' shares are applied
+                if pattern.runs_ahead:  # release the read buffers before other workers' gradients are applied
                     connection.endpoint.look((), "a look")
                 pulled = time.perf_counter()
                 lookup.begin(order.version)
@@ -168,7 +168,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                     )
                 computed = time.perf_counter()
                 absent, rows = transfer.give(update), lookup.rows(update)
-                del update  # as large as the model: the next one needs the room
+                del update  # it is as large as the model, so free it before the next step
                 transfer.let_go()
                 done = m.Done(
                     order.batch,
@@ -192,7 +192,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 report.memory, watched = (memory.peak_bytes, memory.held_bytes), watched + 1
                 memory = memory if watched < WATCHED_STEPS else None
             step = max(step, order.batch + 1)
-            report.losses, report.weights, report.examples = [], [], 0  # the coordinator tells these of all
+            report.losses, report.weights, report.examples = [], [], 0  # the coordinator reports these for all workers
             report.wait_s, report.exchange_s = asked - begun, pulled - asked + time.perf_counter() - computed
             report.bytes_sent, report.messages = connection.bytes_sent - sent, connection.messages - messages
             yield SafePoint(step, False, False, report, dict, False, dict, dict, follows=True)
@@ -201,11 +201,11 @@ def work(ctx: Context) -> Iterator[SafePoint]:
 
 
 def take_over(replica: WorkerModel, data: np.ndarray[Any, Any], ctx: Context) -> None:
-    """What no server trains, as the first server has it."""
+    """Load the coordinator's frozen parameters and constant buffers from ``data``."""
     at = 0
     with torch.no_grad():
         for tensor in untrained(replica.model, ctx.facts):
-            if not tensor.numel():  # torch gives no view of nothing
+            if not tensor.numel():  # an empty tensor cannot be viewed as another dtype
                 continue
             part = torch.from_numpy(data[at : at + tensor.nbytes].copy()).view(tensor.dtype)
             tensor.copy_(part.view(tensor.shape))

@@ -1,4 +1,4 @@
-"""A worker's model, whose parameters are the servers', and the data of whichever share it is given."""
+"""A parameter server worker's model and its access to arbitrary local batches."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from weft.patterns.update import Update
 
 
 class ShareFeeds:
-    """Any share of any batch: a feed for each share that this worker was ever given, brought to the batch that is asked for."""
+    """Random access to local batches, with one feed for each local batch index that this worker has been given."""
 
     def __init__(self, ctx: Context, train: Any) -> None:
         self.ctx, self.train = ctx, train
         self.begin = ctx.resume.step if ctx.resume else 0
         self._feeds: dict[int, Feed] = {}
-        self._next: dict[int, int] = {}  # the batch that each draws next
-        self._first: dict[str, Any] = {}  # the cursor where all begin
+        self._next: dict[int, int] = {}  # the next global batch of each feed
+        self._first: dict[str, Any] = {}  # the initial state of all feeds
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
                 "nobody can join a run that was resumed and whose data is streamed: where the stream stands is in its checkpoint. Resume it "
@@ -54,7 +54,7 @@ class ShareFeeds:
 
     def _make(self, share: int) -> Feed:
         train = self.train
-        if self._feeds and isinstance(train, IterableDataset):  # one that others are in the middle of
+        if self._feeds and isinstance(train, IterableDataset):  # another feed is already consuming this stream
             seed_everything(key_int(self.ctx.config.seed, "data"))
             train, _ = self.ctx.task.data()
         feed = make_feed(train, dataclasses.replace(self.ctx, rank=share))
@@ -70,7 +70,7 @@ class ShareFeeds:
 
 
 class WorkerModel(Replica):
-    """A model whose parameters are the servers'."""
+    """A replica whose parameters are held and updated by the servers."""
 
     why_buffers_fixed = "what servers hold was settled before training"
 
@@ -80,7 +80,7 @@ class WorkerModel(Replica):
             ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world)
         )  # a share, to begin with
         super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
-        if ctx.resume is not None:  # servers send tensors only
+        if ctx.resume is not None:  # servers only send tensors
             load_extra_state(self.model, ctx.resume.parts[FIRST_PART].get("model", {}))
         self.feeds = ShareFeeds(ctx, self.train)
         self.drawn_in_all = 0
@@ -106,7 +106,7 @@ class WorkerModel(Replica):
             ) from error
 
     def of_share(self, batch: int, share: int) -> Update:
-        """Its part of the joined gradient."""
+        """Compute the gradient contribution of local batch ``share`` of global batch ``batch``."""
         seed_everything(key_int(self.seed, "share", batch, share))
         feed, draw = self.feeds.at(batch, share)
         self.feed, self.drawn_in_all = cast(Feed, Located(feed, draw)), draw.total
@@ -115,7 +115,7 @@ class WorkerModel(Replica):
 
 
 class Located:
-    """A feed of one draw."""
+    """A feed that always returns the same draw."""
 
     def __init__(self, feed: Feed, draw: Draw) -> None:
         self.batch, self.missing, self._draw = feed.batch, feed.missing, draw

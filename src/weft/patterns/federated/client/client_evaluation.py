@@ -1,4 +1,4 @@
-"""How well a federated model serves each single client, by that client's own held-out examples."""
+"""Per-client evaluation of a federated model on each client's own validation examples."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from weft.patterns.training.replica import EVAL_SHARE, Replica
 from weft.patterns.training.rng_state import host_state_kept
 from weft.patterns.training.running_buffers import aside
 
-MAX_EVALUATED = 1000  # clients; of more a random part is taken
+MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
 
 
 class ClientEvaluation:
-    """Evaluates the global model, and what clients have for themselves, client by client.
+    """Per-client evaluation of the global model and of the personalized models.
 
-    ``held_out`` has the held-out examples of each client. It is empty if the task does not tell whose they are.
+    ``held_out`` lists each client's validation examples. It is empty if the task does not assign them to clients.
     """
 
     def __init__(
@@ -41,10 +41,11 @@ class ClientEvaluation:
     @host_state_kept()
     @torch.no_grad()
     def evaluate(self, names: Sequence[str]) -> dict[str, float]:
-        """Return metrics to add to those of the whole held-out set, whose ``names`` are given. All workers call together.
+        """Return the per-client metrics that supplement the validation metrics ``names``. All workers must call this.
 
-        Each metric is given as its mean over the tenth of clients with the greatest losses. Where clients have models of their own, the metrics of these over all
-        held-out examples are added. If the server has no whole model, only the clients' own are evaluated.
+        Each ``worst_*`` metric is the mean over the 10% of clients with the highest loss. With personalization, the
+        result also has the metrics of the personalized models over all evaluated examples. If the server has no
+        complete model, only the personalized models are evaluated.
         """
         clients = self._chosen()
         of_global, of_personal, personal_totals = self._evaluate_clients(clients, len(names))
@@ -66,7 +67,7 @@ class ClientEvaluation:
         return result
 
     def _chosen(self) -> list[int]:
-        """Return the clients that have held-out examples, ``MAX_EVALUATED`` at most."""
+        """Return up to ``MAX_EVALUATED`` clients that have validation examples."""
         clients = [client for client, examples in enumerate(self.held_out) if len(examples)]
         if len(clients) <= MAX_EVALUATED:
             return clients
@@ -74,9 +75,9 @@ class ClientEvaluation:
         return sorted(rng.choice(clients, MAX_EVALUATED, replace=False).tolist())
 
     def _evaluate_clients(self, clients: Sequence[int], num_metrics: int) -> tuple[Tensor, Tensor, Totals]:
-        """Return the metrics of the global model and of the clients' own models, by client, and the totals of the latter.
+        """Return the per-client metrics of the global model, those of the personalized models, and the latter's totals.
 
-        A client's row is (1, *metrics), or zeros if there is no such model for it.
+        A client's row is ``(1, *metrics)``, or zeros if that model does not exist for the client.
         """
         replica, global_model = self.replica, self.training.global_model
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
@@ -98,7 +99,7 @@ class ClientEvaluation:
         return found[0], found[1], personal_totals
 
     def _evaluate_model(self, client: int) -> Totals:
-        """Evaluate the model, as it is, on the client's held-out examples."""
+        """Evaluate the worker's current model on the client's validation examples."""
         replica, facts, examples = self.replica, self.replica.ctx.facts, self.held_out[client]
         totals, size = Totals(replica.task, facts.sums), EVAL_SHARE * replica.ctx.config.batch
         with aside(replica.buffers.running_places), evaluating(replica.model, facts.evaluates_with_gradients):
@@ -108,7 +109,7 @@ class ClientEvaluation:
         return totals
 
     def _personalise_model(self, client: int) -> bool:
-        """Make the worker's model the client's own. Returns False if it has taken no part yet, and has none."""
+        """Turn the worker's model into the client's personalized model. Return False if the client has none yet."""
         if self.personal is not None:
             return self.personal.load_into_model(client)
         self.training.train(client, epochs=self.rule.epochs)

@@ -1,4 +1,4 @@
-"""What corrects how clients drift apart: SCAFFOLD's control variates, and FedDyn's gradients. Each client keeps some of it from round to round."""
+"""Client drift corrections that persist across rounds: SCAFFOLD's control variates and FedDyn's gradients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 class Corrections(ABC):
-    """What each client keeps, and the server for all, to correct the gradients of local training."""
+    """The client and server state that corrects the gradients of local training."""
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         self.names = list(params)
@@ -24,31 +24,31 @@ class Corrections(ABC):
         self.sums = FlatBuffers(
             params, link
         )  # over the clients of this worker; after the exchange, over all of the round
-        self.rows: dict[int, int] = {}  # of the clients that are now trained, in ``before``
-        self.before: list[Tensor] = []  # what each of these has kept, (clients, *shape)
+        self.rows: dict[int, int] = {}  # the row in ``before`` of each client that is being trained
+        self.before: list[Tensor] = []  # the stored state of those clients, (clients, *shape)
 
     def start_round(self) -> None:
         torch._foreach_zero_(self.sums.buffers)
 
     def start_clients(self, clients: Sequence[int]) -> None:
-        """Prepare for these clients, which are trained next, side by side."""
+        """Load the state of ``clients``, which are trained together next."""
         self.rows = {client: row for row, client in enumerate(clients)}
         kept = [self.kept.get(client, self.none) for client in clients]
         self.before = [torch.stack(each) for each in zip(*kept, strict=True)]
 
     @abstractmethod
     def correct(self, gradients: list[Tensor]) -> None:
-        """Correct the gradients of one step, (clients, *shape), of the first of these clients."""
+        """Correct one step's gradients in place. They have shape (k, *shape) and belong to the first k clients."""
 
     @abstractmethod
     def end_client(self, client: int, updates: list[Tensor]) -> None:
-        """Keep what will correct this client in later rounds. Only clients whose update counts come here."""
+        """Store the client's correction for later rounds. This is only called if its update was accepted."""
 
     @abstractmethod
     def update_server(self, clients: int, gradient: list[Tensor]) -> None:
-        """After the exchange, update what the server keeps, and correct the ``gradient`` by which it will step.
+        """Update the server's state after the exchange, and correct the server's ``gradient`` in place.
 
-        ``clients`` is the number of all clients, including those that took no part.
+        ``clients`` is the total number of clients, including those that did not take part in the round.
         """
 
     def named(self, tensors: Sequence[Tensor]) -> dict[str, Tensor]:
@@ -59,19 +59,22 @@ class Corrections(ABC):
 
 
 def make_corrections(pattern: Federated, params: Mapping[str, nn.Parameter], link: Link) -> Corrections | None:
-    """Make the corrections that the pattern's options ask for, if any."""
+    """Create the drift correction that the pattern's options select, or return None."""
     if pattern.control:
         return Scaffold(params, link)
     return Dynamic(params, link, pattern.dynamic) if pattern.dynamic else None
 
 
 class Scaffold(Corrections):
-    """Control variates (Karimireddy et al. 2020). A client's next one is the mean of its gradients on the way, which is the paper's option II where it steps by SGD,
-    and holds for other optimizers, too."""
+    """SCAFFOLD control variates (Karimireddy et al. 2020).
+
+    A client's new control variate is the mean of its gradients during the round. This equals the paper's option II for
+    SGD, and also works for other optimizers.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         super().__init__(params, link)
-        self.seen: list[Tensor] = []  # gradients so far, in sum
+        self.seen: list[Tensor] = []  # the sum of each client's gradients so far
         self.steps: list[int] = []
 
     def start_clients(self, clients: Sequence[int]) -> None:
@@ -98,8 +101,12 @@ class Scaffold(Corrections):
 
 
 class Dynamic(Corrections):
-    """FedDyn (Acar et al. 2021, arXiv 2111.04263): beside the pull of strength ``alpha`` to where the round began, each client is corrected by the gradient at which it ended
-    last, and the server goes on along the sum of all ways so far. So clients that each come to their optimum come to the common one."""
+    """FedDyn dynamic regularization (Acar et al. 2021, arXiv 2111.04263).
+
+    In addition to a proximal term of strength ``alpha``, each client subtracts the gradient at the end of its previous
+    round. The server adds the accumulated client updates to its step. As a result, clients that converge locally
+    converge to the global optimum.
+    """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, alpha: float) -> None:
         super().__init__(params, link)

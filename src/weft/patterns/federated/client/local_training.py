@@ -1,4 +1,4 @@
-"""What a client of a federated round does: some steps of the task's optimizer on its own examples."""
+"""Local training: the steps of the task's optimizer that a client takes on its own examples."""
 
 from __future__ import annotations
 
@@ -24,42 +24,44 @@ from weft.patterns.training.replica import Replica
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Parameters, count_examples
 
-ROUND_BITS = 32  # by which a round's number is shifted, to stand beside a client's in one key
+ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 
 
 class Trained(NamedTuple):
-    loss: float  # the mean over all examples it was trained on
-    weight: float  # of one of these examples, as num_examples counts them; 0: none counts
+    loss: float  # the mean over all examples that the client trained on
+    weight: float  # the mean weight per example according to num_examples, or 0 if no example counts
 
 
 class LocalTraining:
-    """Trains the worker's model on the examples of one client. Each client begins with a new state of the optimizer."""
+    """A trainer that runs the worker's model on one client's examples, with a fresh optimizer state per client."""
 
     def __init__(
         self, replica: Replica, global_model: GlobalModel, selection: ClientSelection, examples: Sequence[Indices]
     ) -> None:
         self.replica, self.global_model, self.selection = replica, global_model, selection
-        self.examples = examples  # of each client
+        self.examples = examples  # by client
         self.optimizer = replica.optimizer  # the task's, whose learning rate follows its schedule
-        # torch warns where a schedule goes on before any step, as where no client of a round is trained here
+        # PyTorch warns if a scheduler steps before its optimizer, which happens if this worker has no client in a
+        # round.
         self.optimizer._opt_called = True  # type: ignore[attr-defined]
-        #: Steps for the current client. An optimizer that may keep more than its state (hooks, unknown classes) is made anew for each.
+        #: The optimizer of the current client. It is recreated for each client if it may hold data outside of its
+        #: ``state``, because it has hooks or its class is unknown.
         self.client_optimizer = self.optimizer
         self.is_renewed = type(self.optimizer) not in ELEMENTWISE or has_hooks(self.optimizer)
         self.start_round()
         self.reset_optimizer()
 
     def start_round(self) -> None:
-        """Let all clients of a round train with the learning rate that the schedule now gives."""
+        """Record the optimizer's current hyperparameters, so that all clients of the round use the same ones."""
         self.options = options_of(self.optimizer)
 
     @torch.enable_grad()
     def train(
         self, client: int, pull: float = 0.0, corrections: Corrections | None = None, epochs: int | None = None
     ) -> Trained:
-        """Train the model, as it is, for a client's steps of this round, or for ``epochs``.
+        """Train the current model on the client's data, for this round's steps or for ``epochs`` epochs.
 
-        ``pull``: strength of the penalty on the squared distance to the global model (FedProx).
+        ``pull`` is the strength of the proximal term, which penalizes the distance to the global model (FedProx).
         """
         replica, task, params = self.replica, self.replica.task, self.replica.params
         seed_everything(key_int(replica.seed, "client", replica.step, client))
@@ -83,15 +85,15 @@ class LocalTraining:
         return Trained(loss_sum / weight if weight else 0.0, weight / examples)
 
     def reset_optimizer(self) -> None:
-        """Forget what the optimizer keeps of the last client. Some keep numbers in their groups, too."""
-        set_options(self.optimizer, self.options)  # the schedule goes on from these
+        """Clear the previous client's optimizer state, including values that it stored in the parameter groups."""
+        set_options(self.optimizer, self.options)  # the scheduler continues from these values
         if self.is_renewed:
             self.client_optimizer = self.replica.task.optimizer(Parameters(self.replica.params))
         self.client_optimizer.state.clear()
         set_options(self.client_optimizer, self.options)
 
     def fetch(self, indices: Indices) -> Any:
-        """Return the batch of these examples. The time is reported as loading."""
+        """Load the batch with these indices, and count the time as data loading."""
         begun = time.perf_counter()
         batch = self.replica.feed.batch(indices)
         self.replica.report.data_s += time.perf_counter() - begun
@@ -99,7 +101,7 @@ class LocalTraining:
 
     @torch.no_grad()
     def _correct_gradients(self, pull: float, corrections: Corrections | None) -> None:
-        """Correct the gradients, also of parameters that no example used: they are pulled, too."""
+        """Add the proximal term and the drift correction to all gradients, even those of unused parameters."""
         params = self.replica.params.values()
         for p in params:
             p.grad = torch.zeros_like(p) if p.grad is None else p.grad
@@ -111,7 +113,7 @@ class LocalTraining:
             corrections.correct([gradient[None] for gradient in gradients])
 
     def _batches(self, client: int, epochs: int | None) -> Iterator[Indices]:
-        """Yield the batches of pass after pass over the client's examples, each in a new order."""
+        """Yield the indices of the client's batches, reshuffling its examples for each epoch."""
         replica, own, size = self.replica, self.examples[client], self.replica.ctx.config.batch
         left = self.selection.steps[client] if epochs is None else epochs * -(-len(own) // size)
         for number in itertools.count():
@@ -121,8 +123,9 @@ class LocalTraining:
             order = shuffled(own, keys, replica.seed, "order", number)
             cuts = [*range(0, len(own), size), len(own)]
             if replica.running and size > 2 and len(own) % size == 1 and len(own) > 1:
-                cuts[-2] -= 1  # BatchNorm needs two examples to normalise by
+                cuts[-2] -= 1  # BatchNorm needs at least two examples per batch
             batches = list(itertools.pairwise(cuts))[:left]
-            least = min(replica.ctx.facts.least_examples, len(own))  # a single example reuses the one before it
+            # a batch of one example also gets the previous example
+            least = min(replica.ctx.facts.least_examples, len(own))
             yield from (order[min(low, high - least) : high] for low, high in batches)
             left -= len(batches)

@@ -1,4 +1,4 @@
-"""Models, or parts of one, that clients of a federated run have for themselves."""
+"""Personalized models, or parts of a model, that stay on the clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ NORMS = (
 
 
 def own_parts(model: nn.Module, rule: str) -> list[str]:
-    """Parameters that never leave a client: "norms" (Li et al. 2021, FedBN), or the "head", the last layer (Arivazhagan et al. 2019, FedPer)."""
+    """Return the names of the parameters that never leave a client.
+
+    ``rule`` is "norms" for the normalization layers (FedBN, Li et al. 2021) or "head" for the last layer (FedPer,
+    Arivazhagan et al. 2019).
+    """
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if rule == "norms":
         homes = {name for name, module in model.named_modules() if isinstance(module, NORMS)}
@@ -42,41 +46,41 @@ def own_parts(model: nn.Module, rule: str) -> list[str]:
 
 
 class PersonalModels:
-    """The parts of the model that stay with each client (FedBN, FedPer), or with Ditto a whole model beside the server's."""
+    """Each client's personal layers (FedBN, FedPer), or its complete personal model (Ditto)."""
 
     def __init__(self, replica: Replica, pattern: Federated, training: LocalTraining) -> None:
         self.training, self.global_model, self.pull = training, training.global_model, pattern.personal.pull
         places = {name: k for k, name in enumerate(replica.params)}
         names = list(places) if pattern.personal.rule == "ditto" else replica.ctx.facts.federated.personal_params
         like: dict[str, Tensor] = {name: replica.params[name] for name in names}
-        self.places = [places[name] for name in names]  # among all parameters
+        self.places = [places[name] for name in names]  # indices into the list of all parameters
         self.start = [self.global_model.start[place] for place in self.places]
-        self.received = [torch.empty_like(start) for start in self.start]  # the server's, while a client's are there
+        self.received = [torch.empty_like(start) for start in self.start]  # a backup of the server's values
         like |= {} if pattern.personal.rule == "head" else replica.running
         self.kept, self.model = ClientState(like), list(like.values())
 
     def load_into_model(self, client: int) -> bool:
-        """Put what the client has for itself into the worker's model. Returns False if it has nothing yet."""
+        """Load the client's personal tensors into the worker's model. Return False if it has none yet."""
         if client in self.kept:
             torch._foreach_copy_(self.model, self.kept.get(client))
         return client in self.kept
 
     def by_place(self, client: int) -> dict[int, Tensor]:
-        """Return the client's own parameters, by their place among all; it has none before it first takes part."""
-        return dict(zip(self.places, self.kept.get(client), strict=False))  # running buffers come after
+        """Return the client's personal parameters by parameter index. The result is empty before its first round."""
+        return dict(zip(self.places, self.kept.get(client), strict=False))  # drops the trailing running buffers
 
     def enter(self, client: int) -> None:
-        """Let the client start the round with its own parts, in place of the server's."""
+        """Replace the server's values with the client's personal parameters as the starting point of training."""
         torch._foreach_copy_(self.received, self.start)
         if self.load_into_model(client):
             torch._foreach_copy_(self.start, self.model[: len(self.start)])
 
     def leave(self) -> None:
-        """Let the next client start from the server's parts again."""
+        """Restore the server's values as the starting point for the next client."""
         torch._foreach_copy_(self.start, self.received)
 
     def keep_parts(self, trained: ClientUpdates) -> None:
-        """Keep each client's own parts as it has trained them, and take them out of its update."""
+        """Store each client's trained personal parameters, and zero them in its update."""
         for row, client in enumerate(trained.clients):
             updates = [trained.updates[place][row] for place in self.places]
             start = self.kept.get(client, self.start)[: len(updates)]
@@ -84,7 +88,7 @@ class PersonalModels:
             torch._foreach_zero_(updates)
 
     def train_whole(self, client: int) -> None:
-        """Train the client's whole model, pulled towards the global one (Ditto)."""
+        """Train the client's personal model with a proximal term toward the global model (Ditto)."""
         self.load_into_model(client)  # a new client starts from the global model
         loss = self.training.train(client, self.pull).loss
         if math.isfinite(loss) and all(t.isfinite().all() for t in self.model):

@@ -1,4 +1,4 @@
-"""Trains the clients of a worker one after the other, on one model; `vectorized` trains many at once."""
+"""Sequential training of a worker's clients on a single model. See ``vectorized`` for the batched version."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.patterns.federated.pattern import Federated
 
 
 class SequentialClients:
-    """Trains clients one by one, each from where the round starts for it."""
+    """A trainer that runs one client at a time and restores the model in between."""
 
     def __init__(
         self,
@@ -27,7 +27,7 @@ class SequentialClients:
         self.pull = pattern.prox + pattern.dynamic
 
     def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
-        """Yield one client's update at a time. It lies in the memory of the model, and holds until the next is asked for."""
+        """Yield one client's update at a time. It aliases the model's memory and is only valid until the next one."""
         global_model, parts = self.training.global_model, self.personal_parts
         number = self.training.replica.step
         for client in clients:

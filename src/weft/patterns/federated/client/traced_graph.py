@@ -1,4 +1,4 @@
-"""What torch has traced (make_fx), with less to do: vmap and gradients leave much that is worked out twice, or is the same at every call."""
+"""Optimization passes for ``make_fx`` graphs, in which vmap and autograd leave many repeated or constant nodes."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ aten = torch.ops.aten
 
 VIEWS = {aten.view.default, aten._unsafe_view.default}
 SHAPING = VIEWS | {aten.expand.default}
-#: These take no more than shape, type and device from their argument.
+#: Operations that use only the shape, dtype and device of their argument.
 FILLED = {aten.scalar_tensor.default, aten.new_zeros.default, aten.new_ones.default, aten.zeros_like.default}
 FILLED |= {aten.ones_like.default, aten.full_like.default, aten.new_full.default}
-KEPT = 2**16  # numbers of a constant; a larger one would take memory between the calls
+KEPT = 2**16  # maximum elements of a folded constant; larger ones would hold too much memory between calls
 
 
 def compiled(traced: fx.GraphModule, given: Sequence[Tensor]) -> Traced:
-    """The same operations, called by torch itself and not one by one from Python: half the time for a small model. Where this torch cannot, as they are."""
+    """Compile the graph with TorchScript, or return it unchanged if that fails.
+
+    Avoiding the Python overhead per operation halves the time for a small model.
+    """
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # that TorchScript is not developed any more
+            warnings.simplefilter("ignore")  # TorchScript is deprecated
             script: Traced = torch.jit.trace(lambda *tensors: traced(*tensors), tuple(given), check_trace=False)
         return script
     except Exception:
@@ -33,13 +36,17 @@ def compiled(traced: fx.GraphModule, given: Sequence[Tensor]) -> Traced:
 
 
 def simplified(traced: fx.GraphModule, given: Sequence[Tensor]) -> fx.GraphModule:
-    """``given``: what it was traced with. As it is where an operation changes what it is given, or draws. The results can be changed: each has its own memory."""
+    """Fold constants and remove redundant operations. ``given`` holds the inputs that the graph was traced with.
+
+    A graph with in-place or random operations is returned unchanged. The outputs of a simplified graph do not share
+    memory, so the caller may modify them.
+    """
     if not all(map(is_pure, traced.graph.nodes)):
         return traced
     constants = Constants(traced)
     constants.run(*given)
     if constants.nodes.intersection(traced.graph.output_node().all_input_nodes):
-        return traced  # a constant result would be the same memory at every call
+        return traced  # a constant output would share its memory across calls
     _fold(traced, constants.values)
     _merge(traced.graph)
     traced.graph.eliminate_dead_code()
@@ -60,12 +67,12 @@ def is_pure(node: fx.Node) -> bool:
 
 
 class Constants(fx.Interpreter):
-    """What does not depend on the tensors that are given."""
+    """An interpreter that finds the nodes whose values do not depend on the graph's inputs."""
 
     def __init__(self, traced: fx.GraphModule) -> None:
         super().__init__(traced)
         self.nodes = set[fx.Node]()
-        self.values: dict[fx.Node, Tensor] = {}  # but for large ones
+        self.values: dict[fx.Node, Tensor] = {}  # excludes large tensors
 
     def run_node(self, n: fx.Node) -> Any:
         value, inputs = super().run_node(n), n.all_input_nodes
@@ -91,7 +98,7 @@ def _fold(traced: fx.GraphModule, constants: dict[fx.Node, Tensor]) -> None:
 
 
 def _merge(graph: fx.Graph) -> None:
-    """Replace repeated operations on the same inputs with the first, and bypass operations that change nothing."""
+    """Eliminate common subexpressions and no-op nodes."""
     known: dict[tuple[Any, str, str], fx.Node] = {}
     for node in graph.nodes:
         if node.op != "call_function":
@@ -105,7 +112,7 @@ def _merge(graph: fx.Graph) -> None:
 
 
 def _unchanged(node: fx.Node) -> fx.Node | None:
-    """What gives the same as this operation on it."""
+    """Return an earlier node with the same value if ``node`` is a no-op, and otherwise None."""
     source = node.args[0] if node.args else None
     if not isinstance(source, fx.Node):
         return None
@@ -122,7 +129,7 @@ def _alike(before: Any, after: fx.Node) -> bool:
 
 
 def _part(traced: fx.GraphModule, given: Sequence[Tensor]) -> None:
-    """Results that lie in the memory of another, or of what is given, are copied."""
+    """Clone the outputs that share memory with an input or with another output."""
     taken, output = {place(t) for t in given}, traced.graph.output_node()
     results = list(cast(Sequence[fx.Node], output.args[0]))
     for k, tensor in enumerate(traced(*given)):

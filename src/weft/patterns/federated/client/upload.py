@@ -1,4 +1,4 @@
-"""What the clients of a federated round send to the server."""
+"""The upload of client updates to the server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from weft.patterns.training.replica import Replica
 
 
 class Upload:
-    """Turns what clients have trained into what arrives at the server: without the parts that stay with each client, and through a codec."""
+    """The path from client to server, which removes personal parameters from updates and applies compression."""
 
     def __init__(self, replica: Replica, pattern: Federated, personal_parts: PersonalModels | None) -> None:
         self.replica, self.personal_parts = replica, personal_parts
@@ -27,7 +27,7 @@ class Upload:
             self.compression = ClientCompression(replica.params, spec, own, seed=seed, rounds=rounds, feedback=True)
 
     def send(self, trained: ClientUpdates) -> ClientUpdates:
-        """Return what arrives at the server. Clients whose update is not finite send nothing."""
+        """Return the updates as the server receives them. Non-finite updates are dropped."""
         updates = trained.finite_only()
         if self.personal_parts is not None:
             self.personal_parts.keep_parts(updates)
@@ -35,4 +35,4 @@ class Upload:
             return updates
         for row, client in enumerate(updates.clients):
             self.compression.transmit([update[row] for update in updates.updates], self.replica.step, client)
-        return updates.finite_only()  # a codec may hold a smaller range than the updates
+        return updates.finite_only()  # a codec with a narrow range can overflow

@@ -1,7 +1,8 @@
-"""Clients side by side: each parameter with a dimension more, so that one step of all of them is one call of each operation.
+"""Vectorized client training, in which each parameter has an extra leading dimension for the clients.
 
-What the task's loss does with one example is traced once, over clients and examples (torch.func.vmap, make_fx), and then carried out without vmap's
-way through Python. A batch's mean is a weighted sum over its examples: so clients whose batches differ in size stand in one stack.
+The task's loss for one example is mapped over clients and examples with ``torch.func.vmap``. It is traced once per
+shape with ``make_fx``, which avoids vmap's Python overhead. A batch's mean loss is computed as a weighted sum over its
+examples, so clients with different batch sizes can be stacked.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.optimizers.elementwise_optimizers import is_large, plain_step
 from weft.task import Task, count_examples
 
-#: The tolerance for a gradient computed example by example, relative to its largest magnitude. Losses use it too.
+#: The tolerance for per-example gradients, relative to their largest magnitude. It also applies to losses.
 TOLERANCE = {torch.float64: 1e-9, torch.float32: 1e-3}
-TRIED = 32  # examples of a batch on which that is tried
+TRIED = 32  # the batch size of the preflight check
 
 
 class Loss(nn.Module):
-    """The task's, of one model: what functional_call can give other parameters."""
+    """The task's loss wrapped as a module, so that ``functional_call`` can substitute the parameters."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
@@ -46,7 +47,7 @@ class Loss(nn.Module):
 
 
 class Step:
-    """Gradients and losses of models side by side, each on a batch of its own."""
+    """A traced function that computes the gradients and losses of stacked models, each on its own batch."""
 
     def __init__(self, loss: Loss, names: Sequence[str]) -> None:
         self.loss, self.names = loss, [f"model.{name}" for name in names]
@@ -55,8 +56,14 @@ class Step:
     def __call__(
         self, params: Sequence[Tensor], leaves: Sequence[Tensor], spec: Any, weights: Tensor
     ) -> tuple[Sequence[Tensor], Tensor]:
-        """``params``: (clients, *shape) each; ``leaves`` of a batch (clients, examples, ...), and ``spec``, how they stand in it; ``weights`` (clients, examples).
-        Gradients as ``params`` are, and the weighted sums of the losses (clients,)."""
+        """Return the gradients, shaped like ``params``, and the weighted loss of each client, (clients,).
+
+        Args:
+            params: The stacked parameters, each (clients, *shape).
+            leaves: The flattened batch, each (clients, examples, ...).
+            spec: The pytree structure of the batch.
+            weights: The weight of each example, (clients, examples).
+        """
         key = tuple(t.shape for t in (*params, *leaves))
         if key not in self._traced:
             self._traced[key] = self._trace(spec, [*params, *leaves, weights])
@@ -80,8 +87,11 @@ class Step:
 
 
 def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
-    """Why models like this cannot be trained side by side; empty: a step of two gives what each alone gives, also by other examples than it was traced with.
-    ``batch``: of so many examples, from all over the training set."""
+    """Return the reason why this model's clients cannot be vectorized, or "" if they can.
+
+    The check compares the gradients of two stacked models with plain autograd, including on examples that were not used
+    for tracing. ``batch(n)`` must return n examples from across the training set.
+    """
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     leaves, spec = tree_flatten(batch(2 * TRIED))
     if not all(isinstance(leaf, Tensor) and leaf.dim() and len(leaf) == 2 * TRIED for leaf in leaves):
@@ -105,11 +115,11 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
                 both = [torch.stack([leaf] * 2) for leaf in own]
                 found, _ = step(twice, both, spec, twice[0].new_full((2, TRIED), 1 / TRIED))
             for gradient, alone in zip(found, given, strict=True):
-                if alone is None:  # side by side it would have one, of zeros, and by weight decay or momentum they move
+                if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
                     return "a parameter takes no part in its loss"
                 if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
                     return "its loss is not the mean of its examples' losses"
-    except Exception as error:  # of the task's code under vmap, whatever it may be
+    except Exception as error:  # the task's code can raise anything under vmap
         return (
             f"its loss cannot be taken example by example ({type(error).__name__}: {str(error).splitlines()[0][:200]})"
         )
@@ -117,7 +127,7 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
 
 
 class VectorizedClients:
-    """Trains the clients of a worker, as many at a time as the pattern has memory for."""
+    """A trainer that stacks as many of a worker's clients as fit in the memory budget."""
 
     def __init__(
         self,
@@ -136,11 +146,11 @@ class VectorizedClients:
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
         self.groups = [[places[id(p)] for p in group["params"]] for group in training.optimizer.param_groups]
         self.rows, self.values = stacked_zeros(self.global_model.start, rows, self.global_model.separate)
-        self.inputs: dict[int, list[Tensor]] = {}  # so many clients' values
-        self.first: dict[int, list[nn.Parameter]] = {}  # the same, as the optimizer steps them
+        self.inputs: dict[int, list[Tensor]] = {}  # views of the first n clients' values, by n
+        self.first: dict[int, list[nn.Parameter]] = {}  # the same views as parameters for the optimizer
 
     def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
-        """Yield the updates of some clients at a time. They hold until the next are asked for."""
+        """Yield the updates of one group of clients at a time. They are only valid until the next group."""
         left = len(clients)
         while left:
             turn = self.turns.next()
@@ -148,7 +158,7 @@ class VectorizedClients:
             yield self._train(turn)
 
     def _train(self, turn: Turn) -> ClientUpdates:
-        """Train some clients. Those that have made all their steps stay as they are while the others go on."""
+        """Train one group of clients. Clients that finish early stay unchanged while the others continue."""
         turns, corrections, clients, round_number = self.turns, self.corrections, turn.clients, self.replica.step
         others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
         start_rows, start_values = self._start(others)
@@ -156,19 +166,19 @@ class VectorizedClients:
         if corrections is not None:
             corrections.start_clients(clients)
         active, computed, stepped = 0, 0, list[nn.Parameter]()
-        lost = list[Tensor]()  # of each step, by client
+        lost = list[Tensor]()  # the per-client losses of each step
         left = np.searchsorted(-np.asarray(turn.steps), -np.arange(turn.steps[0])).tolist()
         for number, now in enumerate(left):
             if now != active:
                 stepped, active = self._hand_over(stepped, now), now
-                computed = self._room(now)  # with some that are done, or none, so that few sizes are traced
+                computed = self._room(now)  # padded with unused rows, so that few sizes need tracing
                 if computed not in self.inputs:
                     self.inputs[computed] = [value[:computed] for value in self.values]
             batch, spec, weights = turns.batch(turn.begin + number, computed)
             gradients, losses = self.step(self.inputs[computed], batch, spec, weights)
             for p, gradient, start in zip(stepped, gradients, start_values, strict=True):
                 p.grad = gradient if computed == active else gradient[:active]
-                if self.pull:  # before what corrects: SCAFFOLD's control variates are of all that moves a client
+                if self.pull:  # before the correction, because SCAFFOLD's control variates include this term
                     p.grad.add_(p - start[:active], alpha=self.pull)
             if corrections is not None:
                 corrections.correct([cast(Tensor, p.grad) for p in stepped])
@@ -192,7 +202,7 @@ class VectorizedClients:
         return ClientUpdates(clients, (sums / counts.sum(0)).tolist(), updates, [1.0] * len(clients), flat)
 
     def _own_start(self, client: int) -> list[Tensor] | None:
-        """Return the parameters from which the client starts, or None if they are those of the round."""
+        """Return the client's starting parameters, or None if it starts from this round's global model."""
         own = {} if self.personal_parts is None else self.personal_parts.by_place(client)
         if not own and client not in self.global_model.late:
             return None
@@ -202,7 +212,11 @@ class VectorizedClients:
         return start
 
     def _start(self, others: Mapping[int, Sequence[Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
-        """Return the parameters from which clients start, laid out as ``rows`` and ``values`` are, or one row for all. ``others`` has, by row, those that differ."""
+        """Return the clients' starting parameters in the layouts of ``rows`` and ``values``.
+
+        ``others`` maps a row to starting parameters that differ from the global model. If it is empty, the result has a
+        single row that broadcasts to all clients.
+        """
         global_model = self.global_model
         if not others:
             return global_model.start_flat, [t[None] for t in global_model.start]
@@ -213,7 +227,11 @@ class VectorizedClients:
         return rows, values
 
     def _check(self, drawn: Mapping[int, Indices], losses: Tensor) -> None:
-        """In rounds 1, 2, 4, 8, ...: a loss that is no mean over examples may show by few of them only. ``drawn``: by row."""
+        """Raise TaskError if a vectorized loss differs from the task's loss. ``drawn`` maps each row to its batch.
+
+        This runs in rounds 1, 2, 4, 8, ..., because a loss that is not a per-example mean may differ only on some
+        batches.
+        """
         task = self.replica.task
         for row, indices in drawn.items():
             loss = float(losses[row])
@@ -225,14 +243,14 @@ class VectorizedClients:
                 )
 
     def _room(self, active: int) -> int:
-        """Among the whole stack, its half, its quarter ..., the least that has room."""
+        """Return the smallest of the sizes n, n // 2, n // 4, ... that fits ``active`` clients in a stack of n."""
         room = len(self.values[0])
         while room // 2 >= active:
             room //= 2
         return room
 
     def _hand_over(self, before: Sequence[nn.Parameter], active: int) -> list[nn.Parameter]:
-        """To the optimizer, the first ``active`` clients' parameters, with what it keeps of them."""
+        """Point the optimizer at the first ``active`` clients' parameters, and slice its state to match."""
         optimizer = self.training.optimizer
         if active not in self.first:
             self.first[active] = [nn.Parameter(value[:active]) for value in self.values]

@@ -1,4 +1,7 @@
-"""What clients that are trained side by side go through: drawn and fetched for some rounds at once. One by one that took as long as the training of small models."""
+"""Batches for vectorized clients, sampled and loaded for several rounds at once.
+
+Loading each batch separately would take as long as training a small model.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,15 @@ from weft.data.partition import Indices
 from weft.data.seeding import shuffled
 from weft.patterns.federated.client.local_training import ROUND_BITS, LocalTraining
 
-FETCHED = 4096  # examples at once, where a batch of all has fewer
-DRAWN = 4  # times as many steps are drawn at once, for indices take little memory
+FETCHED = 4096  # examples loaded at once, unless a single step needs more
+DRAWN = 4  # indices are cheap, so they are sampled this many times further ahead than examples are loaded
 
 
 class Turn(NamedTuple):
-    """Some clients of a round; who makes most steps stands first. ``begin``: the first step, among those that were drawn together."""
+    """A group of clients that are trained together, sorted by decreasing number of steps.
+
+    ``begin`` is the index of the group's first step among the steps that were sampled together.
+    """
 
     clients: list[int]
     steps: list[int]
@@ -28,18 +34,21 @@ class Turn(NamedTuple):
 
 
 class Turns:
-    """Batches of all steps are (rows, examples, ...): a row for each client. What fills them up weighs nothing, and is of the same client."""
+    """A source of client groups and their stacked batches, which have shape (clients, examples, ...).
+
+    Short batches are padded with an example of the same client, which gets the weight 0.
+    """
 
     def __init__(self, training: LocalTraining, rows: int) -> None:
         self.training, self.rows = training, rows
         self.batch_size = training.replica.ctx.config.batch
-        self.examples = min(self.batch_size, max(map(len, training.examples)))  # of each batch
-        self.ahead = max(1, FETCHED // (rows * self.examples))  # steps whose examples are fetched at once
+        self.examples = min(self.batch_size, max(map(len, training.examples)))  # the padded batch size
+        self.ahead = max(1, FETCHED // (rows * self.examples))  # steps that are loaded at once
         self.left = deque[Turn]()
         self.indices: Indices = np.empty((0, 0, 0), np.int64)  # (steps, rows, examples)
-        self.counts = np.empty((0, 0))  # examples of each batch that count, (steps, rows)
-        self.weights: Sequence[Tensor] = ()  # of each step, what each example weighs in its batch
-        self.fetched, self.leaves = -1, list[Sequence[Tensor]]()  # a piece of ``ahead`` steps
+        self.counts = np.empty((0, 0))  # batch sizes without padding, (steps, rows)
+        self.weights: Sequence[Tensor] = ()  # the example weights of each step
+        self.fetched, self.leaves = -1, list[Sequence[Tensor]]()  # the loaded chunk of ``ahead`` steps
         self.spec: Any = None
 
     def next(self) -> Turn:
@@ -48,7 +57,7 @@ class Turns:
         return self.left.popleft()
 
     def batch(self, step: int, rows: int) -> tuple[list[Tensor], Any, Tensor]:
-        """(its leaves, how they stand in it, what examples weigh), of the first ``rows`` clients."""
+        """Return the flattened batch, its pytree structure and the example weights for the first ``rows`` clients."""
         piece, place = divmod(step, self.ahead)
         if piece != self.fetched:
             indices = self.indices[piece * self.ahead : (piece + 1) * self.ahead]
@@ -60,11 +69,11 @@ class Turns:
         return [leaf[place][:rows] for leaf in self.leaves], self.spec, self.weights[step][:rows]
 
     def _draw(self) -> None:
-        """The examples are those of the worker that plays them."""
+        """Group this worker's clients for the next few rounds, and sample the indices of their batches."""
         training, size, seed = self.training, self.batch_size, self.training.replica.seed
         keys, clients, steps, turn = list[int](), list[int](), list[int](), list[int]()
         number, total = 0, 0
-        for step, played in training.selection.steps_ahead():  # of each round, steps by client
+        for step, played in training.selection.steps_ahead():  # played maps each client to its number of steps
             own = list(played)
             for first in range(0, len(own), self.rows):
                 part = own[first : first + self.rows]
@@ -80,7 +89,7 @@ class Turns:
         order = np.lexsort((-made_by, turn_of))
         starts = np.searchsorted(turn_of, np.arange(number + 1))
         row = np.empty(len(order), np.int64)
-        row[order] = np.arange(len(order)) - starts[turn_of]  # order keeps turns together
+        row[order] = np.arange(len(order)) - starts[turn_of]  # order keeps each group contiguous
         longest = made_by[order[starts[:-1]]]
         begins = np.cumsum(longest) - longest
 

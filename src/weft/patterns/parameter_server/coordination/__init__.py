@@ -1,1 +1,1 @@
-"""The parts of a server that hand out work and close batches, and by which another comes to lead."""
+"""The coordinator, which assigns work and closes batches, and its election after a server fails."""

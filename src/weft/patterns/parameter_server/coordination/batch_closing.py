@@ -1,4 +1,4 @@
-"""The order in which batches become updates, and what each of them is made of."""
+"""The ordering of completed batches into updates."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weft.patterns.parameter_server.work_queue import Share
 
 
 class ClosedBatch(NamedTuple):
-    """A batch that is the next update. ``done``: what workers said of the shares that are in it."""
+    """A global batch that becomes the next update. ``done`` holds the workers' reports for its local batches."""
 
     version: int
     batch: int
@@ -20,32 +20,35 @@ class ClosedBatch(NamedTuple):
 
     @property
     def factor(self) -> float:
-        """By which the sum of the shares' gradients is multiplied."""
+        """The factor that scales the sum of the local gradients."""
         return self.done[0].drawn / sum(done.weight for done in self.done)
 
 
 class BatchClosing:
-    """Makes one update of each batch whose shares all servers have, on all servers in the same order: the batches', or, where ``in_order`` is
-    false, the one in which they were completed. Where servers ``wait`` for each other, there is one update at a time."""
+    """A sequencer that turns completed global batches into updates, in the same order on all servers.
+
+    Updates follow the batch order if ``in_order`` is true, and the completion order otherwise. If ``wait`` is true,
+    only one update is in progress at a time.
+    """
 
     def __init__(self, version: int, shards: int, in_order: bool, wait: bool) -> None:
-        self.version = version  # of the last update that servers were told of
+        self.version = version  # the last update that was announced to the servers
         self.shards, self.in_order, self.wait = shards, in_order, wait
-        self.is_joining = False  # an update that is not applied yet
+        self.is_joining = False  # an update is being aggregated and has not been applied
         self._done: dict[Share, m.Done] = {}
-        self._complete: dict[int, list[int]] = {}  # by batch: the shares that are in it
-        self._squares: dict[int, float] = {}  # by shard: of the norm of the update that is joined
+        self._complete: dict[int, list[int]] = {}  # the local batches of each completed global batch
+        self._squares: dict[int, float] = {}  # the squared norm of the pending update, by shard
 
     def add(self, share: Share, done: m.Done) -> None:
-        """A share that all servers have; the first worker that says so counts."""
+        """Record a local batch that all servers have received. Only the first report counts."""
         self._done.setdefault(share, done)
 
     def complete(self, batch: int, shares: list[int]) -> None:
-        """The batch waits for no others than these shares."""
+        """Mark ``batch`` as complete with the local batches ``shares``."""
         self._complete[batch] = shares
 
     def next(self) -> ClosedBatch | None:
-        """The batch that is the next update; None if it is not complete, or another is being joined."""
+        """Return the next batch to apply, or None if it is incomplete or another update is in progress."""
         batch = self.version if self.in_order else next(iter(self._complete), -1)
         if self.is_joining or batch not in self._complete:
             return None
@@ -63,7 +66,7 @@ class BatchClosing:
         return ClosedBatch(self.version, batch, shares, done)
 
     def joined(self, server: int, joined: m.Joined) -> float | None:
-        """A shard's update is joined on all its copies. The norm of the whole update, with the last of the shards."""
+        """Record that all replicas of a shard have the update. After the last shard, return the update's total norm."""
         if not self.is_joining or joined.version != self.version:
             raise CommError(f"server {server} joined update {joined.version}, out of turn", (server,))
         self._squares[joined.shard] = joined.square

@@ -1,4 +1,4 @@
-"""The checkpoint of a run with servers, which is the one that a single process would write."""
+"""Assembly of a checkpoint from the servers' shards, in the same format as a single-process checkpoint."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from weft.patterns.training.rng_state import host_state, seed_everything
 
 
 class CheckpointBuilder:
-    """Puts the shards' states together, and follows the run through the data, whose position is saved, too."""
+    """A builder that merges the shard states and tracks the data position for checkpoints."""
 
     def __init__(self, ctx: Context, built: Built, flats: Sequence[Flat]) -> None:
         self.built, self.flats = built, flats
         self.workers, self.seed = ctx.world, ctx.config.seed
         self.feed = make_feed(built.train, dataclasses.replace(ctx, rank=0))
-        self.position = built.version  # the next batch that the feed draws
+        self.position = built.version  # the index of the feed's next batch
         if ctx.resume is not None:
             self.feed.load_state_dict(ctx.resume.meta["sampler"])
             self.feed.load_stream_state(ctx.resume.parts[FIRST_PART].get("stream"))
 
     def follow(self, version: int) -> None:
-        """Go on in the data to where the run is after ``version`` updates."""
-        while self.position < version:  # batch by batch: of a stream all at once would take long
+        """Advance the data feed to its position after ``version`` updates."""
+        while self.position < version:  # one batch at a time, because skipping far ahead in a stream is slow
             self.feed.next()
             self.position += 1
 
@@ -39,7 +39,7 @@ class CheckpointBuilder:
         return {"sampler": self.feed.state_dict()}
 
     def parts(self, states: Sequence[dict[str, Any]], version: int) -> dict[str, Any]:
-        """The checkpoint after ``version`` updates. ``states``: of all shards, in order."""
+        """Return the checkpoint after ``version`` updates. ``states`` holds the state of each shard, in order."""
         whole = whole_state(self.built, states, self.flats)
         own = {
             "host_random": self._random_states(version),
@@ -50,7 +50,10 @@ class CheckpointBuilder:
         return {FIRST_PART: whole | own}
 
     def _random_states(self, version: int) -> list[torch.Tensor]:
-        """For a pattern whose ranks keep such: each its own. Here they follow from the share."""
+        """Create per-rank RNG states, for resuming with a pattern that needs them.
+
+        Parameter server workers have no RNG state to save, because they reseed for each local batch.
+        """
         states = []
         for rank in range(self.workers):
             seed_everything(key_int(self.seed, "worker", rank, version))

@@ -1,4 +1,4 @@
-"""The part of a server that leads: hands out shares, closes batches, and has the run evaluated, saved and stopped where nothing is half done."""
+"""The coordinator, which assigns local batches, closes global batches, and pauses to evaluate, save or stop."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from weft.patterns.training.evaluation import Totals
 
 
 class Coordinator:
-    """Decides what workers do, and when a batch is an update.
+    """The part of a server that assigns work and decides when a global batch is applied.
 
-    ``turn``: serves the next message of the process. ``may_lead``: False while an election leaves open who leads.
+    ``turn`` serves the process's next message. ``may_lead`` returns False while an election is undecided.
     """
 
     def __init__(self, server: Server, turn: Callable[[], None], may_lead: Callable[[], bool]) -> None:
@@ -40,11 +40,11 @@ class Coordinator:
         config = ctx.config
         is_open, patience = config.max_workers > 0, Patience(self.pattern.patience)
         self.presence = WorkerPresence(ctx.world, config.min_workers, is_open, patience, self.endpoint.deadline_s)
-        self.applied: deque[tuple[int, StepReport]] = deque()  # that nobody has been told of
+        self.applied: deque[tuple[int, StepReport]] = deque()  # updates that have not been reported yet
         self.evaluation = DistributedEvaluation(Totals(ctx.task, ctx.facts.sums))
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.stopping = False
-        self.announced = server.version  # the last update that was told of
+        self.announced = server.version  # the last update that was reported
         self.description = describe(server.built.model)
         self.untrained = [bytes_of(t) for t in untrained(server.built.model, ctx.facts)]
         self.checkpoint = CheckpointBuilder(ctx, server.built, server.flats)
@@ -52,7 +52,7 @@ class Coordinator:
         self.take_up()
 
     def take_up(self) -> None:
-        """The work, where nothing is under way."""
+        """Reset the work queue to the server's current version, with no work in progress."""
         pattern, shares = self.pattern, self.pattern.workload.num_local_batches(self.ctx.world)
         self.queue = WorkQueue(
             shares, self.server.open_from, pattern.bound, pattern.backup_workers, pattern.start, self.server.closed
@@ -71,7 +71,7 @@ class Coordinator:
         return [server for server in sorted(self.voter.view.servers) if server != self.rank]
 
     def lead(self) -> Iterator[SafePoint]:
-        """Until the run has ended, or another leads."""
+        """Coordinate training until the run ends or another server takes over."""
         total, epoch = self.ctx.total_steps, self.server.epoch
         self.checkpoint.follow(self.server.version)
         self.count_workers()
@@ -98,10 +98,10 @@ class Coordinator:
                 self.go_on()
 
     def go_on(self) -> None:
-        """To the next pause, or to where the run stops."""
+        """Let workers continue until the next pause, or until the step at which the run stops."""
         if self.server.version < self.ctx.total_steps:
             if self.stopping:
-                begun = self.queue.begun  # one more where nothing is under way: what is not new is not saved
+                begun = self.queue.begun  # if idle, run one more batch, because only a new step gets saved
                 self.queue.limit = min(self.ctx.total_steps, max(begun, self.queue.closed + 1))
             else:
                 self.queue.pause(self.next_pause(self.server.version))
@@ -111,24 +111,24 @@ class Coordinator:
         epoch = self.server.epoch
         self.tell_busy(True)
         yield self.safe_point(version, report)
-        if self.leads and self.server.epoch == epoch:  # else who leads now does it again
+        if self.leads and self.server.epoch == epoch:  # otherwise the new coordinator repeats this pause
             self.announced = version
         self.tell_busy(False)
 
     def tell_busy(self, busy: bool) -> None:
-        """While the run is saved nobody hears from this server: where another could take over, none should."""
+        """Announce that this server starts or stops being unresponsive, so that a pause does not cause a failover."""
         if self.pattern.replicas > 1:
             for member in self.endpoint.peers:
                 self.outbox.send(member, m.Busy(self.server.epoch, busy))
 
     def is_due(self, version: int) -> bool:
-        """It was a pause, and nobody is known to have saved and evaluated there."""
+        """Return True if the evaluation or checkpoint at ``version`` may still be outstanding."""
         if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version):
             return True
         return version > max(self.server.built.version, self.announced) and self.next_pause(version - 1) == version
 
     def next_pause(self, version: int) -> int:
-        """The next version at which the run is saved or evaluated."""
+        """Return the next version at which the run is saved or evaluated."""
         asked = [every for every in (self.ctx.save_every, self.ctx.config.eval_every, self.ctx.pause_at) if every]
         return min([self.ctx.total_steps, *((version // every + 1) * every for every in asked)])
 
@@ -155,10 +155,10 @@ class Coordinator:
         elif peer < self.ctx.world:
             raise Incompatible(why)
         else:
-            self.outbox.send(peer, m.Refused(why))  # who comes later does not end the run
+            self.outbox.send(peer, m.Refused(why))  # a worker that joins later must not end the run
 
     def count_workers(self) -> None:
-        """Whether there are enough."""
+        """Check whether there are enough workers, and report their number if the run is elastic."""
         self.presence.count(time.monotonic())
         if self.presence.is_open and self.leads:
             self.ctx.report_quorum(len(self.presence.workers))
@@ -175,17 +175,17 @@ class Coordinator:
         self.hand_out()
 
     def refusal(self, message: m.Any, sender: int) -> str:
-        """Why a message of this epoch cannot be taken; empty if it can."""
+        """Return the reason to reject a message of the current epoch, or "" if it is valid."""
         if isinstance(message, m.Ask | m.Joined) and self.voter.view.lead != self.rank:
             return f"member {sender} asked of this server what only the coordinator does"
         return self.server.validator.problem_of_done(message, sender, self.closing.version)
 
     def hand_out(self) -> None:
-        """Something to do for everybody who asks, as long as there is."""
+        """Assign work to idle workers while any is available."""
         if not self.leads or (self.presence.are_too_few and not self.stopping):
             return
-        silent = self.endpoint.silent  # who does not answer is not waited for
-        keep_own = self.presence.idle and not self.presence.is_open  # each of them computes its own shares
+        silent = self.endpoint.silent  # do not wait for unresponsive workers
+        keep_own = self.presence.idle and not self.presence.is_open  # each worker computes its own local batch
         there = self.presence.awaited.intersection(self.endpoint.peers) - silent if keep_own else set()
         for worker in [worker for worker in self.presence.idle if worker not in silent]:
             order = self.work_for(worker, there)
@@ -196,7 +196,7 @@ class Coordinator:
                 self.give(worker, order)
 
     def give(self, worker: int, order: m.Train | m.Evaluate) -> None:
-        """With shard 0 as it is now, if that will do."""
+        """Send ``order`` to a worker. Include the values of shard 0 if this server has a recent enough version."""
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
         if first is None or isinstance(order, m.Evaluate) or order.version > first.holding.version:
             self.outbox.send(worker, order)
@@ -209,7 +209,7 @@ class Coordinator:
         if (part := evaluation.take(worker)) is not None:
             return m.Evaluate(server.epoch, evaluation.number, part, evaluation.parts, server.version)
         share = self.queue.take(worker, not self.presence.patience.left(worker, time.monotonic()), there)
-        # what is closed may not be applied yet: then its reading waits
+        # A closed batch may not be applied yet. In that case the worker's read waits for it.
         version = self.closing.version if self.queue.bound is None else self.queue.lowest
         return None if share is None else m.Train(server.epoch, share.batch, share.share, version)
 
@@ -222,11 +222,11 @@ class Coordinator:
                 self.close_next()
 
     def has_all_of(self, share: Share) -> bool:
-        """As far as it can be seen here."""
+        """Return True if every shard that this server serves has the gradient of ``share``."""
         return all(share in self.server.shards[number].held for number in self.voter.view.served_by(self.rank))
 
     def close_next(self) -> None:
-        """Have all servers apply the batches whose turn it is."""
+        """Tell all servers to apply the batches that are ready, in order."""
         while self.leads and (closed := self.closing.next()) is not None:
             report = self.server.report
             report.losses, report.weights = [d.loss for d in closed.done], [d.weight for d in closed.done]
@@ -254,7 +254,7 @@ class Coordinator:
             self.applied.append((self.server.version, self.server.report))
             self.server.report = StepReport()
 
-    # -- who goes
+    # -- worker failures
 
     def on_lost_worker(self, lost: Lost) -> None:
         self.presence.leave(lost.peer)
@@ -271,15 +271,15 @@ class Coordinator:
         self.free(silent.peer)
 
     def free(self, worker: int) -> None:
-        """What it was at is for others."""
+        """Reassign the worker's unfinished work."""
         self.queue.lost(worker)
         self.evaluation.free(worker)
         self.hand_out()
 
-    # -- where nothing is half done
+    # -- evaluation and checkpoints
 
     def evaluate(self) -> dict[str, float]:
-        """Held-out metrics; the workers each take a part, added up in their order."""
+        """Distribute the validation set among the workers, and return the metrics."""
         self.evaluation.begin(self.pattern.workload.num_local_batches(self.ctx.world))
         self.hand_out()
         while not self.evaluation.is_done:
@@ -293,7 +293,7 @@ class Coordinator:
             raise Deposed(f"server {self.rank} does not lead any more, or not as it did")
 
     def collect(self) -> list[dict[str, Any]]:
-        """All shards' states, in order."""
+        """Gather the states of all shards, in order."""
         self.states, asked = {n: shard.holding.state() for n, shard in self.server.shards.items()}, -1
         while len(self.states) < len(self.server.flats):
             if asked != self.server.epoch:
@@ -308,5 +308,5 @@ class Coordinator:
         self.states[state.shard] = decode_state(peer, state, payload)
 
     def parts(self) -> dict[str, Any]:
-        """A checkpoint as one process would write it."""
+        """Gather the shards and return the contents of a checkpoint."""
         return self.checkpoint.parts(self.collect(), self.server.version)

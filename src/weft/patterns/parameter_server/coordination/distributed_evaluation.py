@@ -1,4 +1,4 @@
-"""An evaluation that is divided among the workers."""
+"""Evaluation that is distributed across the workers."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from weft.patterns.training.evaluation import Totals
 
 
 class DistributedEvaluation:
-    """Hands out parts of the held-out examples, and adds up what comes back in the order of the parts."""
+    """A tracker that assigns parts of the validation set to workers and sums the results in a fixed order."""
 
     def __init__(self, totals: Totals) -> None:
         self.totals = totals
-        self.number = 0  # of evaluations so far: a late answer belongs to an earlier one
-        self.workers: dict[int, int | None] = {}  # by part: who computes it; None: nobody
+        self.number = 0  # counts evaluations, to recognize late results of an earlier one
+        self.workers: dict[int, int | None] = {}  # the worker of each part, or None if it is unassigned
         self.sums: dict[int, NDArray[np.float64]] = {}  # by part
 
     def begin(self, parts: int) -> None:
-        """Another evaluation, of so many parts."""
+        """Start a new evaluation with ``parts`` parts."""
         self.number += 1
         self.workers, self.sums = dict.fromkeys(range(parts)), {}
 
     def take(self, worker: int) -> int | None:
-        """A part for this worker, its own if that is left; None if nothing is."""
+        """Assign a part to ``worker``, preferring the one with its own index. Return None if no part is left."""
         left = [part for part, who in self.workers.items() if who is None and part not in self.sums]
         if not left:
             return None
@@ -35,18 +35,18 @@ class DistributedEvaluation:
         return part
 
     def add(self, number: int, part: int, payload: Sequence[memoryview]) -> None:
-        """What a worker's part adds up to; the first answer counts."""
+        """Record the metric sums of a part of evaluation ``number``. Only the first result counts."""
         if number == self.number and part in self.workers:
             self.sums.setdefault(part, np.frombuffer(payload[0], np.float64))
 
     def free(self, worker: int) -> None:
-        """Leave what this worker was computing to others."""
+        """Unassign the worker's unfinished parts."""
         for part, who in self.workers.items():
             if who == worker and part not in self.sums:
                 self.workers[part] = None
 
     def drop(self) -> None:
-        """Give up the evaluation under way."""
+        """Abandon the current evaluation."""
         self.workers, self.sums = {}, {}
 
     @property
@@ -58,7 +58,7 @@ class DistributedEvaluation:
         return len(self.sums) == len(self.workers)
 
     def metrics(self) -> dict[str, float]:
-        """The task's metrics, once all parts are there."""
+        """Return the task's metrics. All parts must be finished."""
         self.totals.flat.copy_(torch.from_numpy(np.sum([self.sums[part] for part in sorted(self.sums)], axis=0)))
         self.workers = {}
         return self.totals.summary()

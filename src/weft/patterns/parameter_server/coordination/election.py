@@ -1,8 +1,9 @@
-"""Who leads next: what a replicated server does when another is gone, and when one that was gone is back, or another in its place.
+"""The election of a new view after a replicated server fails, returns or is replaced.
 
-One that misses the coordinator, or the coordinator, if it misses another, proposes the next epoch to all members. With the promises of a majority, and what the servers
-among them have, it forms a view (patterns/parameter_server/membership.py) and installs it on these: each takes its copies to the same version, and gives its shards to who
-shall have a copy. When all are ready the workers are told, and do anew what they were at. A proposer that is lost meanwhile is missed by the next.
+The coordinator proposes the next epoch if it loses a server, and another server does so if it loses the coordinator.
+Once a majority has granted the epoch, the proposer computes a view (see membership.py) and installs it on the servers
+that granted it. Each of them brings its shards to the same version and sends them to any new replicas. When all are
+ready, the workers receive the view and repeat their current work. If the proposer fails, the next server proposes.
 """
 
 from __future__ import annotations
@@ -17,26 +18,26 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import Told, View, decide, majority
 from weft.patterns.parameter_server.serving.server import Handlers, Server
 
-STAGGER_S = 0.15  # between those that may propose: the first one should be enough
-AGAIN_S = 0.1  # after which one that denied is asked again: it may have learned meanwhile what the others know
-ALL_S = 0.25  # how long a majority waits for the rest of the servers
-AWAY_S = 1.0  # so long between two looks at the others: it was not waiting for them
+STAGGER_S = 0.15  # the delay between candidates, so that usually only the first one proposes
+AGAIN_S = 0.1  # the retry interval after a denial, since the voter may have learned of the failure by then
+ALL_S = 0.25  # how long to wait for the remaining servers once there is a majority
+AWAY_S = 1.0  # a longer gap between checks means that this server was itself stalled
 
 
 @dataclass
 class Election:
-    """``epoch``, as it was proposed."""
+    """The votes for a proposed ``epoch``."""
 
     epoch: int
     begun: float
     asked: float
     grants: dict[int, tuple[View, Told | None]] = field(default_factory=dict)
     denied: set[int] = field(default_factory=set)
-    is_split: bool = False  # somebody has promised it, or a later one, to another
+    is_split: bool = False  # a voter has promised this epoch, or a later one, to another candidate
 
 
 class Candidate(Protocol):
-    """What an election needs to know and to ask of ``Replication``."""
+    """The interface of ``Replication`` that an election uses."""
 
     is_blank: bool
     is_active: bool
@@ -47,20 +48,22 @@ class Candidate(Protocol):
 
 
 class Succession:
+    """A server's failure detection and its part in elections."""
+
     def __init__(self, server: Server, candidate: Candidate, members: int) -> None:
         self.candidate = candidate
         self.server, self.endpoint, self.voter = server, server.endpoint, server.voter
         self.members, self.needed = members, majority(members)
         self.election: Election | None = None
-        self.awaited: set[int] = set()  # servers that are not ready for the view that we have formed
-        self.took_part: set[int] = set(server.servers)  # in the newest view, if only without a shard
-        self.missed: set[int] = set()  # by others, who told us
-        self.busy: set[int] = set()  # servers that had not answered when we came back
+        self.awaited: set[int] = set()  # servers that are not yet ready for the view that we proposed
+        self.took_part: set[int] = set(server.servers)  # servers in the newest view, even without a shard
+        self.missed: set[int] = set()  # servers that others have reported as unreachable
+        self.busy: set[int] = set()  # servers that had not responded when we restarted
         self.gone_since: dict[int, float] = {}
-        self.not_before = self.not_back_before = 0.0  # we propose nothing
-        self.not_told_before = 0.0  # the coordinator that we miss somebody
+        self.not_before = self.not_back_before = 0.0  # the earliest times for a proposal
+        self.not_told_before = 0.0  # the earliest time to report an unreachable server to the coordinator
         self.unsettled_since = self.tended = time.monotonic()
-        self.newest = 0  # epoch that we have heard of
+        self.newest = 0  # the highest view epoch seen so far
         self.reasons: dict[int, str] = {}
         self.handlers: Handlers = {
             m.Propose: self.on_propose,
@@ -72,35 +75,35 @@ class Succession:
             m.Misses: self.on_misses,
         }
 
-    # -- who is there
+    # -- failure detection
 
     def is_there(self, member: int) -> bool:
         return member == self.server.rank or (member in self.endpoint.peers and member not in self.endpoint.silent)
 
     @property
     def within_reach(self) -> set[int]:
-        """Who answers, or may yet."""
+        """The processes that are connected or may still respond."""
         return self.busy | set(self.endpoint.peers)
 
     @property
     def is_behind(self) -> bool:
-        """Others have a view that we are not in."""
+        """Whether another process has a newer view."""
         return self.newest > self.voter.view.epoch
 
     @property
     def is_settled(self) -> bool:
-        """Nobody is missed, and nothing is under way."""
+        """Whether all servers in the view are reachable and no election is in progress."""
         return self.election is None and not (self.gone_since.keys() & self.voter.view.servers) and self.voter.is_free
 
     def come_back(self) -> None:
-        """In another's place. Who leads, or is about to, shall have the time to say so."""
+        """Start as the replacement of a failed server. Delay proposals so that a coordinator can announce itself."""
         self.voter.replaced.add(self.server.rank)
         self.not_before = time.monotonic() + 2 * STAGGER_S
 
     def on_come(self, peer: int) -> None:
-        """A process that was not there before. A server that takes another's place has none of its copies."""
+        """Handle a newly connected process. A replacement server has none of its predecessor's shards."""
         self.busy.discard(peer)
-        if peer in self.server.servers and not self.candidate.is_blank:  # else it may have been there before us
+        if peer in self.server.servers and not self.candidate.is_blank:  # if we just restarted, the peer may not be new
             self.voter.replaced.add(peer)
             self.took_part.discard(peer)
             self.not_back_before = 0.0
@@ -113,9 +116,10 @@ class Succession:
             self.endpoint.patience[peer] = self.endpoint.deadline_s if busy.busy else self.server.pattern.detect_s
 
     def tend(self) -> None:
-        """Now and then, and after whatever came."""
+        """Update the failure detection and advance any election. Call this periodically and after every event."""
         now = time.monotonic()
-        if (away := now - self.tended) > AWAY_S:  # frozen, or at work: what was not heard meanwhile may be heard now
+        # time during which this server was stalled does not count toward the timeout
+        if (away := now - self.tended) > AWAY_S:
             self.unsettled_since += away
         self.tended = now
         for server in self.server.servers:
@@ -135,7 +139,7 @@ class Succession:
             self.tell_lead(now)
 
     def give_up_in_time(self, now: float) -> None:
-        """Nobody waits longer than the deadline for a view that he is in."""
+        """Raise PeerLost if this server has had no stable view for longer than the timeout."""
         is_inactive = self.voter.view.lead == self.server.rank and not self.candidate.is_active
         if self.is_settled and not self.is_behind and not self.awaited and not is_inactive:
             self.unsettled_since = now
@@ -182,7 +186,7 @@ class Succession:
     def on_misses(self, peer: int, misses: m.Misses, _: Any = None) -> None:
         self.missed.add(misses.member)
 
-    # -- an election
+    # -- elections
 
     def propose(self, now: float) -> None:
         epoch = max(self.voter.promised, self.newest) + 1
@@ -209,7 +213,7 @@ class Succession:
             self.ask(set(election.denied))
 
     def step_back(self, now: float) -> None:
-        """Others propose, too: the first of us goes on, with a later epoch."""
+        """Abandon the election after a conflict. Lower ranks retry first, with a later epoch."""
         self.election = None
         self.not_before = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
 
@@ -219,7 +223,7 @@ class Succession:
             self.server.outbox.send(peer, m.Grant(propose.epoch, self.voter.view, self.server.told()))
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
-            if self.voter.view.lead == self.server.rank:  # others may have granted it: we propose a later one
+            if self.voter.view.lead == self.server.rank:  # others may have granted it, so we must propose a later epoch
                 self.voter.promised = max(self.voter.promised, propose.epoch)
 
     def on_grant(self, peer: int, grant: m.Grant, _: Any = None) -> None:
@@ -234,7 +238,7 @@ class Succession:
             self.election.is_split |= deny.promised >= self.election.epoch
         if deny.promised > self.voter.promised:
             if self.election is None and self.voter.view.lead == self.server.rank and not self.is_behind:
-                self.missed.add(peer)  # it waits for a view that its proposer has not formed: it gets one
+                self.missed.add(peer)  # it is waiting for a view that was never formed, so propose a new one
             self.voter.promised = deny.promised
 
     def conclude(self, election: Election, now: float) -> None:
@@ -242,10 +246,10 @@ class Succession:
         base = max((election.grants[member][0] for member in told), key=lambda view: view.epoch)
         try:
             made = decide(election.epoch, self.server.rank, base, told, self.server.pattern.replicas)
-        except PeerLost as error:  # of those who hold the missing one somebody may answer yet
+        except PeerLost as error:  # a server that holds the missing shard may still respond
             if not (set(error.ranks) - told.keys()) & self.within_reach:
                 raise
-            if election.is_split:  # as who was cut off from us, and has promised another: it grants a later epoch only
+            if election.is_split:  # it may have promised another candidate, and then only grants a later epoch
                 self.step_back(now)
             elif now - election.asked > AGAIN_S:
                 election.asked = now
@@ -266,7 +270,7 @@ class Succession:
         for server in told:
             self.server.outbox.send(server, install)
 
-    # -- a view
+    # -- installing a view
 
     def on_install(self, peer: int, install: m.Install, _: Any = None) -> None:
         if self.voter.adopts(install.view):

@@ -1,4 +1,4 @@
-"""The part of a server that takes up a new view: which shards it holds copies of, and who leads."""
+"""A server's transition to a new view, which may change its shards and the coordinator."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ SAID_BETWEEN_EPOCHS = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready, m.Join, m
 
 
 class Replication:
-    """What a server does where several hold copies of each other's shards. ``take``: gives the process a message."""
+    """The replication state of a server, used with ``replicas`` above 1. ``take`` dispatches a message locally."""
 
     def __init__(self, server: Server, coordinator: Coordinator, take: Callable[..., None]) -> None:
         self.server, self.coordinator, self.take = server, coordinator, take
         self.ctx = ctx = server.ctx
         self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
         self.voter.be(ctx.elastic.remembered or b"")
-        self.kept = (-1, -1)  # what was promised, and the epoch of the view, as they are kept
+        self.kept = (-1, -1)  # the promised epoch and the view's epoch that were last persisted
         self.outbox.before_sending = self.keep_promise
-        self.expected: set[int] = set()  # shards of which we are to be given a copy
+        self.expected: set[int] = set()  # shards whose state we are waiting to receive
         self.is_blank = (
             ctx.elastic.remembered is not None
         )  # it took the place of one that was killed, and has none of its copies
-        self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # copies that came before their view
-        self.is_active = not self.is_blank  # all are ready for the view, and a majority has it
-        self.adopted: set[int] = set()  # who has it, as far as we know; empty before all servers are ready
+        self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # shard states that arrived before their view
+        self.is_active = not self.is_blank  # all servers are ready for the view, and a majority has adopted it
+        self.adopted: set[int] = set()  # processes known to have the view; empty until all servers are ready
         self.succession = Succession(server, self, ctx.world + len(server.flats))
         self.handlers: Handlers = {m.Ask: self.on_ask, m.State: self.on_state, **self.succession.handlers}
         self.expect_signs()
@@ -46,33 +46,36 @@ class Replication:
 
     @property
     def is_in_force(self) -> bool:
-        """Whether this server's view is the newest, and a majority has it."""
+        """Whether this server's view is the newest one and a majority has adopted it."""
         return self.is_active and self.voter.is_free and not self.succession.is_behind
 
     def come_back(self) -> None:
-        """To the others, who give it copies. What the one before had promised binds it, too."""
+        """Reconnect as the replacement of a failed server, whose promises still apply."""
         self.succession.come_back()
-        self.coordinator.presence.workers -= self.endpoint.reach(range(self.ctx.world))  # who computes answers later
+        self.coordinator.presence.workers -= self.endpoint.reach(range(self.ctx.world))  # busy workers respond later
         there = set(self.server.servers) - self.endpoint.reach(self.server.servers)
         self.succession.busy = self.endpoint.reach(there, self.server.pattern.detect_s)
         self.ctx.tell("back")
 
-    # -- frames
+    # -- messages
 
     def keep_promise(self) -> None:
-        """Before anybody hears of a promise it is kept for who may take this one's place."""
+        """Persist the current promise before any message reveals it, so that a replacement server honors it."""
         if self.kept != (now := (self.voter.promised, self.server.epoch)):
             self.kept = now
             self.ctx.elastic.remember(bytes(self.voter))
 
     def is_current(self, message: m.Any) -> bool:
-        """Whether it is of an epoch in which this server may still take part."""
+        """Return True if the message belongs to an epoch in which this server may still take part."""
         if isinstance(message, SAID_BETWEEN_EPOCHS):
             return True
         return self.server.is_current(message) and self.voter.is_free and not self.is_blank
 
     def puts_aside(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> bool:
-        """True for a copy that comes before its view: it is taken later. A server that is behind is told so."""
+        """Defer a shard state that arrives before its view, and return True in that case.
+
+        If another server sends a message from an outdated epoch, reply with ``Deny``.
+        """
         if isinstance(message, m.State) and message.epoch > self.server.epoch:
             self.early.append((peer, message, payload))
             return True
@@ -87,10 +90,10 @@ class Replication:
             self.adopted.add(peer)
             self.activate_if_known()
 
-    # -- a view
+    # -- installing a view
 
     def install(self, install: m.Install) -> None:
-        """It is this server's from now on: all its copies go to one version, and what is not applied is given up."""
+        """Switch to a new view. Bring all local shards to its version, and discard all other pending work."""
         server, coordinator = self.server, self.coordinator
         view, fresh = install.view, {(shard, member) for shard, member in install.fresh}
         self.is_active, coordinator.closing.is_joining, self.is_blank = False, False, False
@@ -100,7 +103,7 @@ class Replication:
         self.expect_signs()
         was = server.version
         coordinator.applied.clear()
-        server.take_scores(install.scores)  # they may be of the version that a copy has,
+        server.take_scores(install.scores)  # the scores may belong to a shard's current version
         for number, shard in list(server.shards.items()):
             if self.rank in view.chains[number] and (number, self.rank) not in fresh:
                 self.bring(shard, install)
@@ -109,7 +112,7 @@ class Replication:
                 del server.shards[number]
         server.version, server.norm, server.pending = install.version, install.norm, None
         server.open_from, server.closed = install.lowest, set(install.closed)
-        server.take_scores(install.scores)  # or of the one that it was brought to
+        server.take_scores(install.scores)  # or they may belong to the version that it has now reached
         if server.version > was and view.lead == self.rank:
             coordinator.applied.append((server.version, server.report))
         server.report = StepReport()
@@ -124,11 +127,11 @@ class Replication:
         self.tell_ready()
 
     def bring(self, shard: ServedShard, install: m.Install) -> None:
-        """To the version that all go to."""
+        """Bring a shard to the new view's version, applying its pending update if necessary."""
         if shard.joined is not None and shard.joined.version == install.version:
             shard.holding.step(self.server.scale(install.norm))
         shard.drop()
-        # New memory: one that is left out may still be sent what was joined.
+        # Use new memory, because the old gradient may still be in flight to an excluded server.
         shard.holding.take(shard.flat.memory(), frozenset(), [])
         if shard.holding.version != install.version:
             raise CommError(
@@ -151,8 +154,11 @@ class Replication:
             self.outbox.send(self.voter.view.lead, m.Ready(self.server.epoch))
 
     def announce(self) -> None:
-        """All servers are ready for the view that we lead. Who works is told; who asks for work has it, and nobody is given any before a majority has."""
-        self.adopted = set(self.succession.took_part)  # all that the view is made of
+        """Send the new view to the workers, once all servers are ready for it.
+
+        A worker confirms the view by asking for work. No work is assigned until a majority has confirmed it.
+        """
+        self.adopted = set(self.succession.took_part)  # the servers of the view
         for worker in self.endpoint.peers:
             if worker not in self.server.servers:
                 self.outbox.send(worker, m.Moved(self.voter.view))
@@ -164,13 +170,13 @@ class Replication:
             idle, self.is_active = self.coordinator.presence.idle, True
             self.coordinator.take_up()
             self.coordinator.presence.idle = idle
-            # others may be cut off with a server that is gone: who asks from now on is there
+            # Other workers may be partitioned off with the lost server, so only wait for those that ask for work.
             self.coordinator.presence.awaited = set(idle)
 
-    # -- who goes
+    # -- failures
 
     def has_missed_the_end(self, lost: Lost) -> bool:
-        """Whether the last worker leaves a run that has ended while this server was away."""
+        """Return True if ``lost`` is the last worker leaving a run that ended while this server was away."""
         return (
             lost.left
             and lost.error is None

@@ -1,4 +1,4 @@
-"""Which workers take part in a run with servers, whether there are enough, and which of them wait for work."""
+"""The coordinator's record of connected and idle workers."""
 
 from __future__ import annotations
 
@@ -8,19 +8,22 @@ from collections.abc import Set as AbstractSet
 from weft.errors import DeadlineExceeded
 from weft.patterns.parameter_server.work_queue import Patience
 
-DEADLINES = 10  # to wait for workers: one that computes a share gives no sign of life either
+DEADLINES = 10  # wait this many timeouts, because a worker sends no heartbeats while it computes
 
 
 class WorkerPresence:
-    """Counts workers that come and go. ``now`` is always the time of a clock that only runs forward, in seconds."""
+    """The set of workers in a run. ``now`` is always a monotonic time in seconds."""
 
     def __init__(self, workers: int, fewest: int, is_open: bool, patience: Patience, deadline_s: float) -> None:
-        """``fewest``: the run waits while there are less; ``is_open``: others may join; ``patience``: how long one that is
-        quick waits for the others."""
+        """Start with ``workers`` workers.
+
+        If ``is_open`` is true, others may join, and the run pauses while there are fewer than ``fewest``. ``patience``
+        decides how long a fast worker waits for the others.
+        """
         self.workers = set(range(workers))
         self.fewest, self.is_open, self.deadline_s = fewest, is_open, deadline_s
-        self.awaited = set(self.workers)  # whose own shares are left to them, as long as they answer
-        self.idle: list[int] = []  # who has asked for work, in this order
+        self.awaited = set(self.workers)  # their own local batches are reserved for them while they respond
+        self.idle: list[int] = []  # workers that have asked for work, in order of arrival
         self.patience = patience
         self._silent_since = self._too_few_since = math.inf
 
@@ -29,7 +32,7 @@ class WorkerPresence:
         return self._too_few_since < math.inf
 
     def ask(self, worker: int, now: float) -> bool:
-        """A worker wants something to do. True if it has not been there before."""
+        """Mark a worker as idle, and return True if it is new."""
         is_new = worker not in self.workers
         self.workers.add(worker)
         self.awaited.add(worker)
@@ -39,14 +42,13 @@ class WorkerPresence:
         return is_new
 
     def leave(self, worker: int) -> None:
-        """A worker is gone."""
         self.workers.discard(worker)
         self.awaited.discard(worker)
         if worker in self.idle:
             self.idle.remove(worker)
 
     def waits(self, now: float) -> list[float]:
-        """The seconds that idle workers still wait before they go ahead of the others."""
+        """Return the remaining waiting times of the idle workers that may not run ahead yet, in seconds."""
         return [left for worker in self.idle if (left := self.patience.left(worker, now))]
 
     def count(self, now: float) -> None:
@@ -57,7 +59,7 @@ class WorkerPresence:
             self._too_few_since = now
 
     def check(self, silent: AbstractSet[int], now: float) -> None:
-        """DeadlineExceeded if all workers have been silent, or too few have been there, for long."""
+        """Raise DeadlineExceeded if all workers have been silent, or there have been too few, for too long."""
         if not self.workers or not silent >= self.workers:
             self._silent_since = math.inf
         else:

@@ -1,1 +1,1 @@
-"""A server of parameters: it takes gradients, steps its shards, and answers reads."""
+"""The data path of a server: receiving gradients, updating shards and answering reads."""

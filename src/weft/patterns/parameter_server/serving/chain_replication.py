@@ -1,4 +1,4 @@
-"""Copies of a shard's updates, which go from each server in the shard's chain to the next."""
+"""Chain replication of a shard's updates."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from weft.patterns.parameter_server.tensor_layout import bytes_of, rows_in
 
 
 class ChainReplication:
-    """Takes updates from the server before this one in a chain, and passes them on. The last in the chain tells the coordinator."""
+    """A server's position in the chains. It forwards updates, and notifies the coordinator if it is the tail."""
 
     def __init__(self, rank: int, voter: Voter, outbox: Outbox, gradients: GradientBuffers) -> None:
         self.rank, self.voter, self.outbox, self.gradients = rank, voter, outbox, gradients
-        #: Copies that overtook the coordinator's word to apply the update before them.
+        #: Updates that arrived before the coordinator's order to apply the previous one.
         self.early: list[tuple[int, m.Copy, Bytes, Bytes]] = []
 
     def pass_on(self, shard: ServedShard) -> None:
-        """Send the joined update of this shard to the next server in its chain."""
+        """Forward the shard's pending update to the next replica, or notify the coordinator at the end of the chain."""
         holding, view = shard.holding, self.voter.view
         assert shard.joined is not None
         version, batch = shard.joined
@@ -37,7 +37,10 @@ class ChainReplication:
     def take(
         self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes, shard: ServedShard | None, version: int
     ) -> Step | None:
-        """The update that is joined with this copy of it, where ``version`` is the last that was applied. None if it is too early, and kept."""
+        """Store and forward an update from the previous replica, and return it. ``version`` is the last applied one.
+
+        If the previous update is still pending, defer this one and return None.
+        """
         if shard is not None and shard.joined is not None and copy.version == shard.joined.version + 1:
             self.early.append((peer, copy, memory, row_memory))
             return None

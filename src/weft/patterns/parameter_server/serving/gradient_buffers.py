@@ -1,4 +1,4 @@
-"""Memory that gradients arrive in, from workers and from other servers."""
+"""Receive buffers for gradients from workers and other servers."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from weft.patterns.parameter_server.tensor_layout import Flat
 
 
 class GradientBuffers:
-    """Gives memory to gradients before they arrive, and uses it again once they are applied."""
+    """A pool of receive buffers, which are reused once their gradients have been applied."""
 
     def __init__(self, flats: Sequence[Flat], compressors: Sequence[ShardCompressor]) -> None:
-        """``flats``: the layout of each shard; ``compressors``: of what workers push to each, if it is compressed."""
+        """Take each shard's layout and compressor. ``compressors`` is empty if pushes are uncompressed."""
         self.flats, self.compressors = flats, compressors
         self.spare: list[list[Bytes]] = [[] for _ in flats]  # by shard
-        self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in the order of its messages
+        self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in message order
 
     def place(self, message: m.Push | m.Copy, head: Head) -> Sequence[memoryview]:
-        """Where the payload shall be written: the dense gradients, then the rows of sparse tables."""
+        """Return the buffers for a payload: one for the dense gradients and one for the sparse rows."""
         flat = self.flats[message.shard]
         placed = self.placed.setdefault(head.sender, deque())
         if self.compressors and isinstance(message, m.Push):
@@ -32,7 +32,7 @@ class GradientBuffers:
         elif isinstance(message, m.Push) and head.lent is not None and flat.holds(head.lent):
             rows = np.empty(head.payload_bytes - flat.nbytes, np.uint8)
             placed.append((np.frombuffer(head.lent, np.uint8), rows))
-            return [head.lent, rows.data]  # read where the worker has it, who leaves it as it is
+            return [head.lent, rows.data]  # read in place from the worker's shared memory
         else:
             memory = self.take(message.shard)
         rows = np.empty(head.payload_bytes - len(memory), np.uint8)
@@ -40,11 +40,11 @@ class GradientBuffers:
         return [memory.data, rows.data]
 
     def arrived(self, sender: int) -> tuple[Bytes, Bytes]:
-        """The memory of the oldest message of this sender that was placed: dense gradients, and rows."""
+        """Remove and return the dense and sparse buffers of the sender's oldest message."""
         return self.placed[sender].popleft()
 
     def unpacked(self, push: m.Push, memory: Bytes) -> Bytes:
-        """The dense gradients of a push as they were before they were compressed."""
+        """Return the dense gradients of a push, decompressing them if necessary."""
         if not self.compressors:
             return memory
         whole = self.take(push.shard)
@@ -52,20 +52,20 @@ class GradientBuffers:
         return whole
 
     def take(self, shard: int) -> Bytes:
-        """Memory for the dense gradients of a shard."""
+        """Return a buffer for the dense gradients of a shard."""
         spare = self.spare[shard]
         return spare.pop() if spare else self.flats[shard].memory()
 
     def give_back(self, shard: int, memory: Bytes) -> None:
-        """Keep memory for other gradients, unless it is a worker's."""
+        """Return a buffer to the pool, unless it is a worker's shared memory."""
         if memory.flags.owndata:
             self.spare[shard].append(memory)
 
     def discard(self, message: m.Push | m.Copy, memory: Bytes) -> None:
-        """Give back what a message that is not taken came in."""
+        """Release the buffer of an ignored message."""
         if not (self.compressors and isinstance(message, m.Push)):
             self.give_back(message.shard, memory)
 
     def forget(self, sender: int) -> None:
-        """Drop what was placed for a sender that is gone."""
+        """Drop the buffers of a disconnected sender."""
         self.placed.pop(sender, None)

@@ -1,4 +1,4 @@
-"""Checks of messages to a server, made before any memory is given for their payload."""
+"""Validation of incoming messages, before a server allocates memory for their payloads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.patterns.parameter_server.serving.state_transfer import dtype_named
 from weft.patterns.parameter_server.tensor_layout import PLACE, Flat, rows_bytes
 from weft.patterns.training.evaluation import Totals
 
-# tuples: a union would be made anew at each question
+# These are tuples, because an inline union would be rebuilt on every isinstance() call.
 FROM_WORKERS = (m.Join, m.Ask, m.Pull, m.Look, m.Push)
 FROM_SERVERS = (
     *(m.Close, m.Copy, m.Joined, m.Apply, m.Scored, m.Collect, m.State, m.Leave),
@@ -31,10 +31,10 @@ Description = Sequence[tuple[str, list[int], str]]  # name, shape and dtype of e
 
 
 class MessageValidator:
-    """Says what is wrong with a message. Each method returns the problem as text, or an empty string if there is none."""
+    """A validator for incoming messages. Each ``problem*`` method returns a description, or "" if there is none."""
 
     def __init__(self, ctx: Context, flats: Sequence[Flat], pushes: Sequence[ShardCompressor]) -> None:
-        """``flats``: the layout of each shard; ``pushes``: how the gradients of each are compressed, if they are."""
+        """Take each shard's layout and gradient compressor. ``pushes`` is empty without compression."""
         self.flats, self.pushes = flats, pushes
         self.servers = range(ctx.world, ctx.world + len(flats))
         self.total_steps = ctx.total_steps
@@ -44,7 +44,7 @@ class MessageValidator:
         self.metrics_bytes = Totals(ctx.task, ctx.facts.sums).flat.nbytes
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
-        """What is wrong with the message, whatever the state of this server."""
+        """Run the checks that do not depend on the server's state."""
         if isinstance(message, VIEWS) and (why := self._problem_of_election(message, sender)):
             return why
         if isinstance(message, FROM_SERVERS) and sender not in self.servers:
@@ -70,7 +70,7 @@ class MessageValidator:
         return ""
 
     def payload_bytes(self, message: m.Any) -> int:
-        """The size of the payload that belongs to the message."""
+        """Return the expected size of the message's payload."""
         if isinstance(message, m.Look):
             return message.count * PLACE
         if isinstance(message, GRADIENTS):
@@ -86,7 +86,7 @@ class MessageValidator:
         return 0
 
     def problem_in_view(self, message: m.Any, sender: int, server: int, view: View) -> str:
-        """What is wrong with a message of the current epoch, whose view is given, to this ``server``."""
+        """Check a message to ``server`` against the roles in the current ``view``."""
         if isinstance(message, FROM_COORDINATOR) and sender != view.lead:
             return f"member {sender} said what only the coordinator does"
         if isinstance(message, OF_A_SHARD) and view.chains[message.shard][0] != server:
@@ -96,7 +96,7 @@ class MessageValidator:
         return ""
 
     def problem_of_push(self, push: m.Push, worker: int, reading: Mapping[int, int]) -> str:
-        """What is wrong with a push to a shard of which each worker is ``reading`` such a version."""
+        """Check a push. ``reading`` maps each worker to the version of the shard that it last read."""
         version = reading.get(worker)
         if version != push.version:
             return f"worker {worker} computed at version {push.version}, and read {version}"
@@ -107,7 +107,7 @@ class MessageValidator:
         return ""
 
     def problem_of_done(self, message: m.Any, worker: int, newest: int) -> str:
-        """What is wrong with what a worker says it has done, where ``newest`` is the last version that there is."""
+        """Check a worker's report of a finished local batch. ``newest`` is the latest version."""
         if not isinstance(message, TELL_OF_DONE) or (done := message.done) is None:
             return ""
         if isinstance(message, m.Push) and (
@@ -154,7 +154,7 @@ class MessageValidator:
 
 
 def problem_of_model(worker: int, model: Description, own: Description) -> str:
-    """How a worker's model differs from the servers' ``own``; empty if it does not."""
+    """Describe how a worker's ``model`` differs from the servers' ``own`` model, or return "" if they match."""
     theirs, ours = ({name: f"{dtype}{list(shape)}" for name, shape, dtype in each} for each in (model, own))
     for name in [*ours, *theirs]:
         if ours.get(name) != theirs.get(name):

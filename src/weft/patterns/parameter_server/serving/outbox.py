@@ -1,4 +1,4 @@
-"""Messages that a server sends, and what they add up to."""
+"""A server's outgoing messages and traffic counters."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from weft.patterns.parameter_server import messages as m
 
 
 class Outbox:
-    """Sends messages to other processes. Those to this server itself wait in ``to_self``."""
+    """A sender of messages to other processes. Messages to this server itself are queued in ``to_self``."""
 
     def __init__(self, ctx: Context) -> None:
         assert ctx.elastic.endpoint is not None
         self.ctx, self.rank, self.endpoint = ctx, ctx.rank, ctx.elastic.endpoint
         self.to_self: deque[m.Any] = deque()
-        self.before_sending: Callable[[], None] | None = None  # called ahead of each message
+        self.before_sending: Callable[[], None] | None = None  # called before each message
         self.seq = self.bytes_sent = self.messages = 0
 
     def send(self, peer: int, message: m.Any, payload: Sequence[Any] = ()) -> Sending | None:
-        """Send it, unless the peer is gone: an event tells of that."""
+        """Send a message. Skip a disconnected peer, whose loss is reported by a separate event."""
         if self.before_sending is not None:
             self.before_sending()
         if peer == self.rank:
@@ -38,11 +38,11 @@ class Outbox:
         return sending
 
     def refuse(self, peer: int, why: str) -> None:
-        """Tell a worker, and the user, that a message was refused for what its payload holds."""
+        """Reject a worker's message because of its payload, and warn the user."""
         self.ctx.tell("warning", text=f"{why}: refused")
         self.send(peer, m.Refused(why))
 
     def count_into(self, report: StepReport) -> None:
-        """Move the counts of what was sent into the report of a step."""
+        """Move the traffic counters into a step's report, and reset them."""
         report.bytes_sent, self.bytes_sent = self.bytes_sent, 0
         report.messages, self.messages = self.messages, 0

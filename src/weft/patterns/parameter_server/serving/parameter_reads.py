@@ -1,4 +1,4 @@
-"""Answers to workers that read parameters: a whole shard, or rows of a sparse table."""
+"""Replies to parameter reads, either for a full shard or for rows of a sparse table."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from weft.patterns.parameter_server.tensor_layout import are_places, bytes_of
 
 
 class ParameterReads:
-    """Sends parameters to who asks. Who asks for a version that is not there yet waits in the shard for it."""
+    """A handler for reads. A request for a future version waits in the shard's queue."""
 
     def __init__(self, outbox: Outbox, voter: Voter, compressors: Sequence[ShardCompressor], predicts: bool) -> None:
-        """``compressors``: of each shard's values, if they are compressed; ``predicts``: gradients are computed at where the values are expected to be."""
+        """Take each shard's value compressor, if any. With ``predicts``, workers train on extrapolated values."""
         self.outbox, self.voter, self.compressors, self.predicts = outbox, voter, compressors, predicts
 
     def answer(self, peer: int, request: m.Pull | m.Look, payload: Sequence[memoryview], shard: ServedShard) -> None:
-        """Send what is asked for, as soon as its version is there."""
+        """Send the requested values, or queue the request until its version is available."""
         if request.version > shard.holding.version:
             shard.waiting.append((peer, request, payload))
         elif isinstance(request, m.Pull):
@@ -35,7 +35,7 @@ class ParameterReads:
             self._send_rows(peer, request, payload, shard)
 
     def answer_waiting(self, shard: ServedShard) -> None:
-        """Those that waited for the version that is there now."""
+        """Answer the queued requests whose version is now available."""
         ready, shard.waiting = shard.waiting, []
         for peer, request, payload in ready:
             self.answer(peer, request, payload, shard)
@@ -43,11 +43,11 @@ class ParameterReads:
     def send_values(
         self, peer: int, shard: ServedShard, message: m.Values | m.Train, has: int, exact: bool = False
     ) -> None:
-        """Send the shard's values along with the message, unless the worker ``has`` this version."""
+        """Send ``message`` with the shard's values, omitting them if the worker already ``has`` this version."""
         version = shard.holding.version
-        shard.reading[peer] = -1 if exact else version  # no gradient is computed at exact ones
+        shard.reading[peer] = -1 if exact else version  # exact values are not used for gradients
         ahead = self.predicts and not exact
-        values = shard.holding.read_ahead() if ahead else shard.holding.read()  # dc will look at them again
+        values = shard.holding.read_ahead() if ahead else shard.holding.read()  # kept for delay compensation
         if self.compressors:
             self.outbox.send(peer, message, [] if has == version else [self._compressed(shard, values, ahead).data])
             return
@@ -56,7 +56,7 @@ class ParameterReads:
             shard.holding.buffers.sent(values, sending)
 
     def _compressed(self, shard: ServedShard, values: Bytes, ahead: bool) -> Bytes:
-        """The values of this version through the codec, which is done once for all workers."""
+        """Return the compressed values of the current version, which are cached for all workers."""
         version = shard.holding.version
         if shard.rounded.get(ahead, (-1,))[0] != version:
             shard.rounded[ahead] = (version, self.compressors[shard.number].pack(values, 0, 0, feedback=False))

@@ -1,4 +1,4 @@
-"""A shard on one server, with the pushes and reads that wait for its next version."""
+"""A shard on one server, with its pending pushes and reads."""
 
 from __future__ import annotations
 
@@ -12,38 +12,39 @@ from weft.patterns.parameter_server.work_queue import Share
 
 
 class Step(NamedTuple):
-    """An update between its Close and its Apply."""
+    """An update that has been closed but not yet applied."""
 
     version: int
     batch: int
 
 
 class ServedShard:
-    """This server's copy of a shard, and what is on its way to it."""
+    """A server's replica of a shard, together with the requests in progress."""
 
     def __init__(self, number: int, holding: ShardCopy) -> None:
         self.number, self.holding, self.flat = number, holding, holding.flat
         self.held: dict[Share, Pushed] = {}
-        self.reading: dict[int, int] = {}  # by worker: the version that it is at work on
-        self.waiting: list[tuple[int, m.Pull | m.Look, Any]] = []  # for a version that is not there yet
-        self.rounded: dict[bool, tuple[int, Bytes]] = {}  # values as they are read, exact or ahead, of which version
-        self.joined: Step | None = None  # what is joined, and not applied
+        self.reading: dict[int, int] = {}  # the version that each worker is using
+        self.waiting: list[tuple[int, m.Pull | m.Look, Any]] = []  # reads of a future version
+        # (version, compressed values), keyed by whether they are predicted
+        self.rounded: dict[bool, tuple[int, Bytes]] = {}
+        self.joined: Step | None = None  # the update that is aggregated but not yet applied
 
     def state(self) -> CopyState:
         joined = self.joined or Step(-1, -1)
         return CopyState(self.number, self.holding.version, joined.version, self.holding.square, joined.batch)
 
     def forget(self) -> None:
-        """Versions that nobody is at work on."""
+        """Release the versions that no worker or pending gradient refers to."""
         self.holding.forget([*self.reading.values(), *(p.version for p in self.held.values())])
 
     def forget_worker(self, worker: int) -> None:
-        """What a worker that is gone had read, or waited for."""
+        """Drop the reads of a disconnected worker."""
         self.reading.pop(worker, None)
         self.waiting = [wish for wish in self.waiting if wish[0] != worker]
 
     def drop(self) -> None:
-        """All that is not applied."""
+        """Discard all pending gradients, reads and updates."""
         self.held, self.waiting, self.joined = {}, [], None
         self.reading = {}
         self.forget()

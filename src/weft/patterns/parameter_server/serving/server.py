@@ -1,4 +1,4 @@
-"""The shards of one server: hold pushes, apply a batch when it is closed, give out values."""
+"""The shards of one server: storing pushes, applying closed batches and serving reads."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Handlers = dict[type, Callable[..., None]]
 
 
 class Server:
-    """What every server does. ``handlers`` has the method for each kind of message but pushes, which ``hold`` takes."""
+    """The message handlers that every server has. Pushes go to ``hold``, and other messages to ``handlers``."""
 
     def __init__(self, ctx: Context, all_flats: Sequence[Flat]) -> None:
         assert ctx.elastic.endpoint is not None
@@ -49,10 +49,10 @@ class Server:
         self.shards = {n: ServedShard(n, ShardCopy(self.built, self.flats[n], self.pattern)) for n in own}
         self.built.loaded = None
         self.version = self.built.version
-        self.open_from = self.version  # all batches before it are closed
-        self.closed: set[int] = set()  # and these
-        self.pending: Step | None = None  # which somebody still joins
-        self.norm = 0.0  # of the update that was applied last
+        self.open_from = self.version  # all earlier batches are closed
+        self.closed: set[int] = set()  # later batches that are also closed
+        self.pending: Step | None = None  # the update that is closed but not yet applied
+        self.norm = 0.0  # the norm of the last applied update
         self.left = False
         self.outbox = Outbox(ctx)
         self.validator = MessageValidator(ctx, self.flats, pushes)
@@ -72,7 +72,7 @@ class Server:
         }
 
     def point(self) -> SafePoint:
-        """The safe point of a server that does not lead."""
+        """Return a safe point for a server that is not the coordinator."""
         report, self.report = self.report, StepReport()
         self.outbox.count_into(report)
         return SafePoint(self.version, False, False, report, dict, False, dict, dict, follows=True)
@@ -81,7 +81,7 @@ class Server:
         return getattr(message, "epoch", None) in (None, self.epoch)
 
     def refusal(self, message: m.Any, sender: int) -> str:
-        """Why a message of this epoch cannot be taken; empty if it can."""
+        """Return the reason to reject a message of the current epoch, or "" if it is valid."""
         if why := self.validator.problem_in_view(message, sender, self.rank, self.voter.view):
             return why
         if isinstance(message, m.Push):
@@ -101,7 +101,7 @@ class Server:
         self.reads.answer(peer, look, payload, self.shards[look.shard])
 
     def hold(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
-        """Keep a gradient until its batch is closed. False if it is refused."""
+        """Store a gradient until its batch is closed. Return False if it is rejected."""
         shard, share = self.shards[push.shard], Share(push.batch, push.share)
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.flat.tables, push.rows)
@@ -110,7 +110,7 @@ class Server:
                 self.gradients.give_back(push.shard, memory)
                 self.outbox.refuse(peer, f"worker {peer} pushed beyond the {len(table)} rows of a table")
                 return False
-        if share in shard.held or self.is_closed(push.batch):  # another has done it meanwhile, or this is said again
+        if share in shard.held or self.is_closed(push.batch):  # a duplicate, or too late for its batch
             self.gradients.give_back(push.shard, memory)
         else:
             pushed = Pushed(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
@@ -141,7 +141,7 @@ class Server:
             )
         pushed = [shard.held.pop(Share(close.batch, share)) for share in close.shares]
         shard.holding.join(pushed, close.factor)
-        others = [share for share in shard.held if share.batch == close.batch]  # that nobody waits for
+        others = [share for share in shard.held if share.batch == close.batch]  # too late to be included
         for each in [*pushed, *(shard.held.pop(share) for share in others)]:
             self.gradients.give_back(shard.number, each.memory)
         shard.joined = Step(close.version, close.batch)
@@ -181,7 +181,7 @@ class Server:
         shard.forget()
 
     def count(self, step: Step) -> None:
-        """It is applied."""
+        """Record that ``step`` has been applied."""
         self.version, self.pending = step.version, None
         self.closed.add(step.batch)
         while self.open_from in self.closed:
@@ -189,14 +189,14 @@ class Server:
             self.open_from += 1
 
     def told(self) -> Told:
-        """What is here, for who forms a view."""
+        """Return this server's status, for a candidate that forms a view."""
         copies = [shard.state() for shard in self.shards.values()]
         return Told(
             self.epoch, self.version, copies, self.open_from, sorted(self.closed), self.norm, self.ctx.scoreboard.scores
         )
 
     def share_scores(self, scores: Scores) -> None:
-        """The others have them before they are asked for their state, or for the next update."""
+        """Send validation scores to all servers, ahead of the next state request or update."""
         self.take_scores(scores)
         for other in sorted(set(self.servers) - {self.rank}):
             self.outbox.send(other, m.Scored(self.epoch, scores))
@@ -221,7 +221,7 @@ class Server:
         self.left = True
 
     def forget(self, lost: Lost) -> None:
-        """Drop what was under way with a process that is gone."""
+        """Drop the pending transfers and reads of a disconnected process."""
         self.gradients.forget(lost.peer)
         if lost.peer not in self.servers:
             if not lost.left:

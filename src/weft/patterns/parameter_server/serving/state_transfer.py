@@ -1,4 +1,4 @@
-"""The state of a shard as a message: to a server that gets a copy of it, or to the coordinator, which puts a checkpoint together."""
+"""Serialization of a shard's state, for new replicas and for checkpoints."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from weft.resilience.checkpoint import state as tree
 
 
 def encode_state(epoch: int, shard: int, version: int, state: dict[str, Any]) -> tuple[m.State, list[memoryview]]:
-    """A message and its payload, which is a copy of the tensors."""
+    """Encode a shard's state as a message and a payload that holds copies of its tensors."""
     encoded, tensors = tree.encode("server", state)
     described = [(name, list(t.shape), dtype_name(t)) for name, t in tensors.items()]
     message = m.State(epoch, shard, version, msgspec.json.encode(encoded), described)
@@ -25,7 +25,7 @@ def encode_state(epoch: int, shard: int, version: int, state: dict[str, Any]) ->
 
 
 def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> dict[str, Any]:
-    """The state that server ``peer`` sent. CommError if it cannot be read."""
+    """Decode the state that server ``peer`` sent. Raise CommError if it is invalid."""
     data, at, tensors = np.frombuffer(payload[0], np.uint8) if payload else np.empty(0, np.uint8), 0, {}
     try:
         for name, shape, dtype in message.tensors:
@@ -38,7 +38,7 @@ def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> 
 
 
 def dtype_named(name: str) -> torch.dtype:
-    """The dtype of this name, as ``float32``. CommError if there is none."""
+    """Return the dtype with a name such as ``float32``. Raise CommError if there is none."""
     kind = getattr(torch, name, None)
     if not isinstance(kind, torch.dtype):
         raise CommError(f"a tensor of type {name!r}, which there is not")
