@@ -616,7 +616,7 @@ def test_control_variates_are_of_these_clients(tmp_path: Path) -> None:
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"clients": 5})
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert any("what SCAFFOLD keeps for each client is dropped" in note for note in plan["notes"])
+    assert any("the per-client state of SCAFFOLD is dropped" in note for note in plan["notes"])
 
 
 @pytest.mark.full
@@ -627,7 +627,7 @@ def test_what_was_one_clients_own_is_no_other_rules(tmp_path: Path) -> None:
         federated(tmp_path, pattern, save_every=3, faults=[raise_error(0, step=5)])
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"personal": "head"})
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
-    assert any("what Ditto (0.1) has for each client is dropped" in note for note in plan["notes"])
+    assert any("the personalized parameters of Ditto (0.1) are dropped" in note for note in plan["notes"])
 
 
 @pytest.mark.full
@@ -665,7 +665,7 @@ def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
-    with pytest.raises(Incompatible, match="leaves no whole model: with personal=head"):
+    with pytest.raises(Incompatible, match="model: personal=head keeps some layers on each client"):
         weft.export(tmp_path / "run")
 
 
@@ -699,7 +699,7 @@ class Forgotten(Owned):
 def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
     got = federated(tmp_path / "own", Federated(rounds=2), task=Owned("plain"), batch=211)
     assert distance(got, train_plainly(Regression("plain"), steps=2, batch=211, run_seed=3)) <= EQUAL
-    with pytest.raises(ConfigError, match="sample=6 cannot be drawn from the 5 clients"):
+    with pytest.raises(ConfigError, match="sample=6 exceeds the task's 5 clients"):
         federated(tmp_path / "many", Federated(sample=6, rounds=2), task=Owned("plain"))
 
 
@@ -709,7 +709,7 @@ def test_the_task_may_tell_whose_examples_are_whose(tmp_path: Path) -> None:
     [
         ({}, {}, 10, "at random"),
         ({"sample": 12}, {}, 12, "at random"),
-        ({}, {"partition": "power-law"}, 10, "as --partition power-law says"),
+        ({}, {"partition": "power-law"}, 10, "by --partition power-law"),
     ],
 )
 def test_without_a_word_there_are_some_clients(
@@ -720,7 +720,7 @@ def test_without_a_word_there_are_some_clients(
     open_ = weft.run(Regression("plain"), pattern_options={"rounds": 2, **options}, **given)
     assert folder.config().pattern_options["clients"] == clients  # a resume deals them alike
     plan = json.loads((folder.path / "plan.json").read_text())
-    assert any(f"dealt to {clients} clients {how}; -o clients=N" in note for note in plan["notes"])
+    assert any(f"split among {clients} clients {how}. Use -o clients=N" in note for note in plan["notes"])
     assert plan["epochs"] == pytest.approx(2), "in each round every client goes through its examples once"
     told = weft.run(
         Regression("plain"),
@@ -736,26 +736,26 @@ def test_without_a_word_there_are_some_clients(
         ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500 clients: give -o"),
         ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both say how long"),
         ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both say how long"),
-        ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "known of SGD"),
+        ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "requires SGD"),
         (
             {"clients": 5, "rounds": 2, "normalise": True},
             {"task": Grouped()},
             Incompatible,
-            "groups of different momentum",
+            "same momentum in all parameter groups",
         ),
-        ({"clients": 5, "rounds": 2, "stack": "on"}, {"task": Augmented("plain")}, Incompatible, "no TensorDataset"),
-        ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "use 2 workers at most"),
+        ({"clients": 5, "rounds": 2, "stack": "on"}, {"task": Augmented("plain")}, Incompatible, "not a TensorDataset"),
+        ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "Use at most 2 workers"),
         ({"rounds": 2, "personal": Personal("tune")}, {"task": Owned("plain")}, TaskError, "def held_out_client_of"),
         ({"rounds": 2}, {"task": Forgotten("plain")}, TaskError, "gives client 'site 4' no held-out example"),
         ({"clients": 9, "sample": 4, "rounds": 2, "combine": Combine("krum", f=1)}, {}, ConfigError, "needs 5 clients"),
         ({"clients": 2, "rounds": 2, "personal": Personal("norms")}, {}, Incompatible, "the model has none"),
-        ({"clients": 9, "rounds": 2, "combine": "krum", "stragglers": 0.6}, {}, ConfigError, "some 3 will be left"),
-        ({"clients": 4, "rounds": 2, "stragglers": 0.8}, {}, ConfigError, "may leave none"),
+        ({"clients": 9, "rounds": 2, "combine": "krum", "stragglers": 0.6}, {}, ConfigError, "will have only 3"),
+        ({"clients": 4, "rounds": 2, "stragglers": 0.8}, {}, ConfigError, "could drop all"),
         (
             {"rounds": 2, "buffer": 9, "devices": "silos"},
             {"task": Owned("plain")},
             ConfigError,
-            "cannot report of the 5",
+            "exceeds the task's 5",
         ),
     ],
 )
@@ -769,26 +769,26 @@ def test_refused(tmp_path: Path, options: dict[str, Any], settings: dict[str, An
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"clients": 5, "sample": 6}, "sample=6 cannot be drawn from clients=5"),
+        ({"clients": 5, "sample": 6}, "sample=6 exceeds clients=5"),
         ({"clients": -1}, "clients=-1"),
-        ({"local_epochs": 2, "local_steps": 2}, "both say how long a client trains"),
+        ({"local_epochs": 2, "local_steps": 2}, "both set the length of local training"),
         ({"prox": math.nan}, "prox=nan"),
-        ({"prox": 0.1, "normalise": True}, "use one of them"),
-        ({"combine": Combine("median"), "weights": "examples"}, "counts every client alike"),
-        ({"dynamic": 0.1, "prox": 0.1}, "leave prox out"),
+        ({"prox": 0.1, "normalise": True}, "Use only one of them"),
+        ({"combine": Combine("median"), "weights": "examples"}, "weights all clients equally"),
+        ({"dynamic": 0.1, "prox": 0.1}, "Remove the prox option"),
         ({"dynamic": -1.0}, "dynamic=-1.0"),
-        ({"combine": Combine("median"), "control": True}, "believes what each client says"),
-        ({"control": True, "personal": "head"}, "a part is each client's own"),
+        ({"combine": Combine("median"), "control": True}, "trusts every client"),
+        ({"control": True, "personal": "head"}, "keeps some on each client"),
         ({"combine": "krumm"}, "Did you mean 'krum'"),
-        ({"compress": "auto"}, "links that clients do not have"),
-        ({"compress": "powersgd:2"}, "needs all of them at once"),
-        ({"compress": "int8", "control": True}, "corrects by what clients sent"),
-        ({"buffer": 3}, "nothing says how long each takes"),
-        ({"buffer": 3, "devices": "phones", "combine": "median"}, "counts late clients for less"),
-        ({"clients": 5, "buffer": 6, "devices": "phones"}, "cannot report of 5"),
+        ({"compress": "auto"}, "needs measured links"),
+        ({"compress": "powersgd:2"}, "all clients at once"),
+        ({"compress": "int8", "control": True}, "needs the exact client updates"),
+        ({"buffer": 3}, "needs simulated devices"),
+        ({"buffer": 3, "devices": "phones", "combine": "median"}, "allows stale updates"),
+        ({"clients": 5, "buffer": 6, "devices": "phones"}, "buffer=6 exceeds clients=5"),
         ({"stragglers": 1.5}, "stragglers=1.5"),
-        ({"partial": True}, "there are none"),
-        ({"stragglers": 0.5, "devices": "phones"}, "tell who is slow"),
+        ({"partial": True}, "no effect without stragglers"),
+        ({"stragglers": 0.5, "devices": "phones"}, "determine which clients are slow"),
     ],
 )
 def test_options_that_cannot_be(options: dict[str, Any], says: str) -> None:
@@ -812,7 +812,7 @@ class Rare(Regression):
 
 @pytest.mark.full
 def test_a_loss_that_is_no_mean_after_all_is_found_out(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match="use -o stack=off"):
+    with pytest.raises(MemberFailed, match="Use -o stack=off"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=2, stack="on"), task=Rare("plain"))
 
 
@@ -832,4 +832,4 @@ def test_a_client_that_comes_to_no_numbers_is_left_out(tmp_path: Path) -> None:
     assert all(t.isfinite().all() for t in got.values())
     warned = [e.values["text"] for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "warning"]
     assert len(warned) == 2
-    assert "left out what is not finite, of client 2" in warned[0]
+    assert "dropped the non-finite update of client 2" in warned[0]

@@ -48,7 +48,7 @@ def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most
 def test_all_come_to_the_mean_of_all(name: str, peers: int) -> None:
     text = f"{name}:2" if name == "regular" else name
     if name == "torus" and peers in (2, 3):
-        with pytest.raises(ConfigError, match="use ring"):
+        with pytest.raises(ConfigError, match="Use ring"):
             make_graph(text, peers)
         return
     graph = make_graph(text, peers)
@@ -93,11 +93,11 @@ def test_edges_from_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("0 1\n", "not connected: nothing of the other peers ever comes to, or from, 2"),
-        ("0 1\n1 2\n2 3\n", "line 3 names peer 3, and there are 3, 0 to 2: use --workers 4"),
-        ("0 1\n1 two\n", "line 2 is no edge: '1 two'"),
-        ("0 1 0.5\n", "line 1 is no edge"),
-        ("# nothing\n", "names no edge"),
+        ("0 1\n", "not connected. These peers cannot exchange models with the rest: 2"),
+        ("0 1\n1 2\n2 3\n", r"line 3 refers to peer 3, but there are only 3 peers \(0 to 2\). Use --workers 4"),
+        ("0 1\n1 two\n", "line 2 is not a valid edge: '1 two'"),
+        ("0 1 0.5\n", "line 1 is not a valid edge"),
+        ("# nothing\n", "contains no edges"),
         (None, "cannot be read"),
     ],
 )
@@ -112,18 +112,18 @@ def test_files_that_are_no_graph(tmp_path: Path, text: str | None, cause: str) -
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
-        ({"graph": "circle"}, "graph='circle' is not known, possible: base:K, ring"),
-        ({"graph": "regular"}, "lacks a number for K: write regular:K"),
-        ({"graph": "base:0"}, "K=0 is not possible"),
-        ({"graph": "base:1:2"}, "too many: write base:K"),
-        ({"graph": "smallworld:4:2"}, "P=2 is not possible"),
-        ({"every": 0}, "every=0 is not possible"),
-        ({"rule": "tracking", "every": 2}, "use rule=atc"),
-        ({"clip_norm": -1.0}, "clip_norm=-1.0 is not possible"),
-        ({"compress": "powersgd:2"}, "needs all workers at once"),
-        ({"compress": "int8", "rule": "tracking"}, "goes with rule=atc alone"),
-        ({"compress": "qsgd:7"}, "give qsgd:64 or more"),
-        ({"pull": 0.5}, "pull=0.5 is not possible: with compress"),
+        ({"graph": "circle"}, "graph='circle' is unknown. Use one of base:K, ring"),
+        ({"graph": "regular"}, "needs a number for K. Use regular:K"),
+        ({"graph": "base:0"}, "K=0 is invalid"),
+        ({"graph": "base:1:2"}, "too many arguments .* Use base:K"),
+        ({"graph": "smallworld:4:2"}, "P=2 is invalid"),
+        ({"every": 0}, "every=0 is invalid"),
+        ({"rule": "tracking", "every": 2}, "Use rule=atc"),
+        ({"clip_norm": -1.0}, "clip_norm=-1.0 is invalid"),
+        ({"compress": "powersgd:2"}, "or all workers at once"),
+        ({"compress": "int8", "rule": "tracking"}, "only works with plain rule=atc"),
+        ({"compress": "qsgd:7"}, "Use qsgd:64 or more"),
+        ({"pull": 0.5}, "pull=0.5 is invalid.* together with compress"),
     ],
 )
 def test_options_that_no_run_can_have(options: dict[str, Any], cause: str) -> None:
@@ -135,7 +135,7 @@ def test_options_that_no_run_can_have(options: dict[str, Any], cause: str) -> No
     ("options", "cause"),
     [
         ({"graph": "file:none.txt"}, "cannot be read"),
-        ({"graph": "file:edges.txt"}, "use --workers 2"),
+        ({"graph": "file:edges.txt"}, "Use --workers 2"),
         ({"combine": "median"}, "needs the models of 3 peers"),
     ],
 )
@@ -151,12 +151,12 @@ def test_options_are_validated_with_one_worker(
 def test_one_way_edges_go_with_push_sum_alone(tmp_path: Path) -> None:
     path = tmp_path / "edges.txt"
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
-    with pytest.raises(Incompatible, match="use -o rule=push-sum"):
+    with pytest.raises(Incompatible, match="Use -o rule=push-sum"):
         train(tmp_path, Regression(), 3, Gossip(graph=f"file:{path}"))
 
 
 def test_neighbours_that_change_are_told_whole_models(tmp_path: Path) -> None:
-    with pytest.raises(Incompatible, match="use -o graph=exponential"):
+    with pytest.raises(Incompatible, match="Use -o graph=exponential"):
         train(tmp_path, Regression(), 3, Gossip(graph="base", compress="int8"))
 
 
@@ -327,12 +327,16 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
 @pytest.mark.parametrize(
     ("pattern", "more", "cause"),
     [
-        (Gossip(graph="ring", combine=weft.Combine("trimmed", f=2)), {}, "in the graph ring one has 3 with its own"),
+        (
+            Gossip(graph="ring", combine=weft.Combine("trimmed", f=2)),
+            {},
+            "in the graph ring has only 3, including its own",
+        ),
         (Gossip(), {"attack": "nan"}, "attack=nan and attackers=0 go together"),
-        (Gossip(), {"attack": "nan", "attackers": 5}, "attackers=5 leaves no honest peer of 5"),
+        (Gossip(), {"attack": "nan", "attackers": 5}, "attackers=5 leaves no honest peer among 5"),
         (Gossip(), {"attack": "lies", "attackers": 1}, "unknown attack 'lies'"),
-        (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "do not mix under rule=adpsgd"),
-        (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "do not mix under compress=int8"),
+        (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "is not supported with rule=adpsgd"),
+        (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "is not supported with compress=int8"),
         (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "nobody can lie under localsgd"),
         (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, and there are 5"),
     ],
@@ -354,5 +358,5 @@ def test_a_model_that_is_not_finite_never_leaves_its_peer(tmp_path: Path) -> Non
         def schedule(self, optimizer: Any, total_steps: int) -> Any:
             return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float("inf") if step == 2 else 1.0)
 
-    with pytest.raises(weft.MemberFailed, match="not finite after step 3, and this peer does not pass it on"):
+    with pytest.raises(weft.MemberFailed, match="not finite after step 3, so this peer did not send it"):
         train(tmp_path, Explodes("plain"), 2, Gossip())

@@ -111,9 +111,9 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
 def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: Path) -> None:
     refused: list[tuple[Callable[[], weft.Task], type[Exception], str]] = [
         (Damaging, DamagedCheckpoint, "is damaged: its checksum is"),
-        (OtherModel, Incompatible, "another model than the run's: 0.weight is float32"),
+        (OtherModel, Incompatible, "with a different model: 0.weight is float32"),
         (Frozen, Incompatible, "0.weight is absent or frozen here"),
-        (Rectified, Incompatible, "module '1' is ReLU here, and Tanh in the run"),
+        (Rectified, Incompatible, "module '1' is ReLU here, but Tanh in the run"),
         (OtherData, DataError, "gives other examples"),
     ]
     with run_that_lacks_one(tmp_path, "") as (_, address):

@@ -194,13 +194,13 @@ def test_a_hundred_peers_in_one_process(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
-        ({"drop": 1.0}, "drop=1.0 is not possible"),
-        ({"delay": -1.0}, "delay=-1.0 is not possible"),
-        ({"drop": 0.1, "compress": "int8"}, "no neighbour may miss one"),
-        ({"drop": 0.1, "graph": "one-peer"}, "rule=atc with drop=0.1 needs them both ways"),
-        ({"rule": "adpsgd", "graph": "one-peer"}, "rule=adpsgd needs them both ways"),
-        ({"rule": "adpsgd", "outer": weft.Outer.presets["diloco"]}, "rule=adpsgd has none"),
-        ({"rule": "adpsgd", "combine": weft.Combine("median")}, "believes what each neighbour says"),
+        ({"drop": 1.0}, "drop=1.0 is invalid"),
+        ({"delay": -1.0}, "delay=-1.0 is invalid"),
+        ({"drop": 0.1, "compress": "int8"}, "requires every message to arrive"),
+        ({"drop": 0.1, "graph": "one-peer"}, "rule=atc with drop=0.1 needs undirected ones"),
+        ({"rule": "adpsgd", "graph": "one-peer"}, "rule=adpsgd needs undirected ones"),
+        ({"rule": "adpsgd", "outer": weft.Outer.presets["diloco"]}, "rule=adpsgd has no rounds"),
+        ({"rule": "adpsgd", "combine": weft.Combine("median")}, "trusts every neighbor"),
     ],
 )
 def test_what_does_not_go_together(tmp_path: Path, options: dict[str, Any], cause: str) -> None:

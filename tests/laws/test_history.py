@@ -386,7 +386,7 @@ def test_where_no_copy_is_left_the_run_ends_and_says_of_what() -> None:
     with pytest.MonkeyPatch.context() as patch:
         course = chaos.run(patch, Regression(), ParameterServer(servers=3, replicas=2), 4, 1, plans, steps=STEPS)
     assert not course.finals
-    assert any("no copy of shard 0" in str(e) for e in course.errors.values() if isinstance(e, PeerLost))
+    assert any("No replica of parameter shard 0" in str(e) for e in course.errors.values() if isinstance(e, PeerLost))
 
 
 @pytest.mark.full

@@ -215,7 +215,7 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
 @pytest.mark.parametrize(
     ("other", "kind", "cause"),
     [
-        (OtherModel, CommError, "has another model than the servers"),
+        (OtherModel, CommError, "has a different model than the servers"),
         (OtherData, DataError, "gives other examples in the process of rank 2 than in that of rank 0"),
     ],
 )

@@ -75,7 +75,7 @@ class WithWhole(Regression):
 def test_an_optimizer_of_whole_tensors_gets_them_whole(tmp_path: Path) -> None:
     truth = train_plainly(WithWhole(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, WithWhole(), 2, ParameterServer(servers=3), batch=24), truth) <= EQUAL
-    with pytest.raises(ConfigError, match="servers=5.*whole.*servers=4"):
+    with pytest.raises(ConfigError, match="servers=5.*not allow to be split.*servers=4"):
         train(tmp_path / "5", WithWhole(), 2, ParameterServer(servers=5), batch=24)
 
 
@@ -656,7 +656,7 @@ def test_training_continues_without_a_worker_that_sends_invalid_pushes(
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     assert distance(train(tmp_path, Regression(), 3, ParameterServer(servers=2), batch=24), truth) <= EQUAL
     events = read_events(RunFolder(tmp_path / "run").events)
-    assert any(e.kind == "warning" and "refused" in e.values["text"] for e in events)
+    assert any(e.kind == "warning" and "rejected" in e.values["text"] for e in events)
 
 
 class NotFinite(Regression):
@@ -684,13 +684,15 @@ class NanLoss(Regression):
 
 @pytest.mark.full
 def test_what_is_no_number_is_refused_by_name(tmp_path: Path) -> None:
-    with pytest.raises(weft.WeftError, match=r"parameter '0.weight' that worker [01] pushed at step \d+ is not finite"):
+    with pytest.raises(
+        weft.WeftError, match=r"Worker [01] pushed a non-finite gradient for parameter '0.weight' at step \d+"
+    ):
         train(tmp_path / "a", NotFinite(), 2, ParameterServer(), batch=24)
 
 
 @pytest.mark.multiprocess
 def test_a_non_finite_loss_names_the_rank(tmp_path: Path) -> None:
-    with pytest.raises(weft.WeftError, match="the loss is nan on rank"):
+    with pytest.raises(weft.WeftError, match="The loss is nan on rank"):
         train(tmp_path / "b", NanLoss(), 2, ParameterServer(), batch=24, cluster="local")
 
 
@@ -712,15 +714,15 @@ def test_any_bytes_are_a_message_or_an_error(data: bytes) -> None:
         ({"servers": 0}, "servers=0"),
         ({"staleness": -1}, "staleness=-1.*none"),
         ({"backup_workers": -1}, "backup_workers=-1"),
-        ({"correction": "rate"}, "none is late"),
+        ({"correction": "rate"}, "no gradient is stale"),
         ({"start": 5}, "start=5"),
-        ({"patience": 1.0}, "patience=1.0.*none does"),
+        ({"patience": 1.0}, "patience=1.0.*no worker runs ahead"),
         ({"patience": -1.0, "staleness": 1}, "patience=-1"),
         ({"start": -1, "staleness": 1}, "start=-1"),
         ({"dc_lambda": 0.1}, "correction=dc"),
         ({"dc_lambda": -1.0, "correction": "dc", "staleness": 1}, "dc_lambda=-1"),
         ({"ahead": 2.0, "correction": "dc", "staleness": 1}, "correction=dc"),
-        ({"ahead": 1.0}, "ahead=1.0.*none is"),
+        ({"ahead": 1.0}, "ahead=1.0.*no gradient is stale"),
         ({"ahead": -1.0, "staleness": 1}, "ahead=-1"),
         ({"clip_norm": 0.0}, "clip_norm"),
         ({"accumulate": 0}, "accumulate=0"),
@@ -734,8 +736,8 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
 @pytest.mark.parametrize(
     ("pattern", "settings", "said"),
     [
-        (ParameterServer(servers=40), {}, "servers=40 cannot share.*servers="),
-        (ParameterServer(backup_workers=2), {}, "backup_workers=2.*1 at most"),
+        (ParameterServer(servers=40), {}, "servers=40 is too many.*servers="),
+        (ParameterServer(backup_workers=2), {}, "backup_workers=2.*at most 1"),
         (ParameterServer(accumulate=20), {}, "accumulate=20"),
         pytest.param(
             ParameterServer(),
@@ -745,12 +747,12 @@ def test_bad_options_are_refused(options: dict[str, Any], said: str) -> None:
         ),
         (ParameterServer(), {"trace": True}, "--trace"),
         (ParameterServer(), {"check_equivalence": 1}, "--check-equivalence"),
-        (ParameterServer(), {"faults": [weft_testing.skip(rank=0, step=1)]}, "fault 'skip'"),
-        (ParameterServer(), {"faults": [weft_testing.throttle(0, 10**6)]}, "fault 'throttle'.*'auto'.*--link tcp"),
+        (ParameterServer(), {"faults": [weft_testing.skip(rank=0, step=1)]}, "Fault 'skip'"),
+        (ParameterServer(), {"faults": [weft_testing.throttle(0, 10**6)]}, "Fault 'throttle'.*'auto'.*--link tcp"),
         pytest.param(
             ParameterServer(),
             {"faults": [weft_testing.throttle(2, 10**6)], "link": "shm", "cluster": "local"},
-            "fault 'throttle'.*'shm'.*--link tcp",
+            "Fault 'throttle'.*'shm'.*--link tcp",
             marks=pytest.mark.multiprocess,
         ),
     ],
@@ -940,4 +942,4 @@ def test_events_and_report_tell_each_step_and_how_late_it_was(tmp_path: Path) ->
     events = list(read_events(tmp_path / "run" / "events.jsonl"))
     assert [step for e in events for step, _ in losses_of(e)] == list(range(1, 21))
     assert [e.step for e in events if e.kind == "eval"] == [5, 10, 15, 20]
-    assert "Lateness of gradients" in write_report(tmp_path / "run").read_text()
+    assert "Gradient staleness" in write_report(tmp_path / "run").read_text()

@@ -318,7 +318,7 @@ def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_ch
     tmp_path: Path, truth: dict[str, Tensor]
 ) -> None:
     settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=3, step=6)]}
-    with pytest.raises(MemberFailed, match="server 3 failed.*(no sign of life|stopped)"):
+    with pytest.raises(MemberFailed, match="server 3 failed.*(no heartbeat|stopped)"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), **settings)
     weft.resume(tmp_path / "run", task=Regression())
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL

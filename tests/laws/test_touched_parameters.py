@@ -151,7 +151,7 @@ REFUSED = {
     "federated": (("teacher by a hook", "rate"), "also writes to|sets 'lr' of the optimizer"),
     "ps": (
         (*CHANGES, "flat memory", "teacher by a hook", "rate"),
-        "needs self.held, which its optimizer|also writes to|writes to parameter .*, and the servers, which hold the parameters, would not have that|optimizer assigns a new tensor to parameter",
+        "needs self.held, which its optimizer|also writes to|writes to parameter .*, but the servers hold the parameters and would not see the change|optimizer assigns a new tensor to parameter",
     ),
     "sharded": (
         ("clamp", "restore", "assigning step", "flat memory", "teacher by a hook"),

@@ -49,5 +49,5 @@ def test_parts_that_stay() -> None:
     model = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.LayerNorm(3), nn.Linear(3, 2))
     assert own_parts(model, "norms") == ["1.weight", "1.bias", "2.weight", "2.bias"]
     assert own_parts(model, "head") == ["3.weight", "3.bias"]
-    with pytest.raises(Incompatible, match="nothing to train together"):
+    with pytest.raises(Incompatible, match="nothing to train jointly"):
         own_parts(nn.Linear(2, 1), "head")

@@ -56,7 +56,7 @@ def test_a_deadline_ends_a_round_with_those_that_are_there() -> None:
     devices = Devices("phones", example_s=1.0, mbit=8.0, deadline_s=5.0)
     (one,) = islice(Fleet(devices, [1, 2, 3, 10], 0, 4, 0).rounds(), 1)
     assert (one.clients, one.seconds, one.dropped["late"]) == ([0, 1, 2], 5.0, 1)
-    with pytest.raises(ConfigError, match="the quickest takes 10 s and devices.deadline_s=5"):
+    with pytest.raises(ConfigError, match="The fastest device takes 10 s, and devices.deadline_s=5"):
         next(Fleet(devices, [10, 20], 0, 2, 0).rounds())
 
 
@@ -93,10 +93,10 @@ def test_who_is_slow_is_late_and_does_not_hold_others() -> None:
 
 def test_devices_that_never_come_in_time_are_not_waited_for_without_end(tmp_path: Path) -> None:
     slow = Devices("phones", example_s=1.0, deadline_s=5.0)
-    with pytest.raises(ConfigError, match="2 clients are needed, and after .* 1 have reported"):
+    with pytest.raises(ConfigError, match="Only 1 of the 2 required clients reported within"):
         next(Fleet(slow, [1, 50, 50, 50], 0, 2, 0, 3).rounds())
     (trace := tmp_path / "trace.csv").write_text("client,from,to\n1,0,9\n2,0,9\n3,0,9\n")
-    with pytest.raises(ConfigError, match="1 clients are needed"):
+    with pytest.raises(ConfigError, match="of the 1 required clients"):
         next(
             Fleet(
                 Devices("phones", example_s=1.0, deadline_s=5.0, trace=str(trace)), [1, 50, 50, 50], 0, 1, 0, 2
@@ -119,13 +119,13 @@ def test_traces(tmp_path: Path) -> None:
     assert found == [[0], [0, 1], [1], [0, 1], [0]]  # and again from the beginning
     assert next(fleet.rounds()).seconds >= 0.5 * HOUR_S
     for text, says in {
-        "client,from,to\n0,2,3\n0,1,4\n": "line 3: client 0 is available from 1 to 4, after 3: times go forward",
+        "client,from,to\n0,2,3\n0,1,4\n": "line 3: client 0 has an invalid window from 1 to 4.* previous one .3.",
         "client,from,to\n7,2,3\n": "client 7 does not exist",
         "client,from,to\n0,a,3\n": "line 2",
         "client,from,to\n0,0,1\n\n1,2,\n": "line 4: got client=1, from=2, to=nan",
-        "client,from,to\n0.5,2,3\n": "whole client number",
+        "client,from,to\n0.5,2,3\n": "integer client number",
         "client,start,to\n0,2,3\n": "one column named 'from', but it has: client, start, to",
-        "client,from,to\n": "tells of no client",
+        "client,from,to\n": "lists no clients",
     }.items():
         path.write_text(text)
         with pytest.raises(ConfigError, match=says):

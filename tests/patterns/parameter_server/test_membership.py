@@ -33,7 +33,7 @@ def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
         left = data.draw(st.sets(st.sampled_from(members), min_size=1))
         told = {m: told_by(view, m, 3, set()) for m in left}
         if any(not set(chain) & left for chain in view.chains):
-            with pytest.raises(PeerLost, match="no copy of shard"):
+            with pytest.raises(PeerLost, match="No replica of parameter shard"):
                 decide(epoch, min(left), view, told, replicas)
             return
         made = decide(epoch, min(left), view, told, replicas)

@@ -103,7 +103,7 @@ def test_is_equal_to_one_process_where_each_worker_steps_all(task: type[Regressi
 @pytest.mark.parametrize(
     ("pattern", "cluster", "says"),
     [
-        ("ps", "inprocess", "ByCallback.loss needs self.kept, which nothing has set on a worker"),
+        ("ps", "inprocess", "ByCallback.loss needs self.kept, which is not set on workers"),
         pytest.param(
             "sharded",
             "local",

@@ -139,6 +139,7 @@ def combine_robustly(
     known = len(sent) - len(updates)
     if len(updates) < rule.least_without(known):
         raise TaskError(
-            f"{len(updates)} clients of round {number + 1} are left, without those that were dropped or came to no numbers, and combine={rule} needs {rule.least_without(known)}: draw more."
+            f"Only {len(updates)} clients remain in round {number + 1} after excluding dropped clients and non-finite "
+            f"updates, but combine={rule} needs {rule.least_without(known)}. Sample more clients."
         )
     return rule(torch.stack(list(updates.values())), known)

@@ -78,7 +78,8 @@ class ClientState:
             if error.errno != errno.ENOSPC:
                 raise
             raise WeftError(
-                f"no room for the state of {clients} more clients ({size:,} bytes) in {tempfile.gettempdir()}: make some, or set TMPDIR to a folder that has it."
+                f"There is no space for the state of {clients} more clients ({size:,} bytes) in "
+                f"{tempfile.gettempdir()}. Free some space, or set TMPDIR to another folder."
             ) from error
         chunk = memoryview(mmap.mmap(self._file.fileno(), size, offset=begin))
         self._free = [chunk[k * self.nbytes : (k + 1) * self.nbytes] for k in range(clients)]

@@ -55,40 +55,45 @@ class Devices:
     presets: ClassVar[Mapping[str, Devices]]
 
     kind: Literal["none", "phones", "silos"] = field(
-        default="none", metadata={"doc": "phones: slow, uneven, idle some hours a day; silos: a server in each house"}
+        default="none",
+        metadata={"doc": "Device type: phones (slow, uneven, available for part of the day) or silos (one per site)."},
     )
-    example_s: float = field(default=0.0, metadata={"doc": "seconds of training for one example, on the median device"})
-    mbit: float = field(default=1.0, metadata={"doc": "Mbit/s of the median device, each way"})
-    spread: float = field(default=0.0, metadata={"doc": "standard deviation of the logarithm of both, over devices"})
-    available: float = field(default=1.0, metadata={"doc": "part of the day in which a device can be asked"})
-    leaves: float = field(default=0.0, metadata={"doc": "part of those asked that are gone before they report"})
-    over: float = field(default=1.0, metadata={"doc": "clients asked for each that is needed, where rounds wait"})
+    example_s: float = field(default=0.0, metadata={"doc": "Seconds of training per example on the median device."})
+    mbit: float = field(default=1.0, metadata={"doc": "Bandwidth of the median device in each direction, in Mbit/s."})
+    spread: float = field(
+        default=0.0, metadata={"doc": ("Standard deviation of log speed and log bandwidth across devices.")}
+    )
+    available: float = field(default=1.0, metadata={"doc": "Fraction of the day during which a device is available."})
+    leaves: float = field(
+        default=0.0, metadata={"doc": ("Fraction of selected clients that disconnect before reporting.")}
+    )
+    over: float = field(default=1.0, metadata={"doc": "Clients selected per required client in synchronous rounds."})
     deadline_s: float = field(
-        default=0.0, metadata={"doc": "a round waits no longer for a client; 0: until enough have reported"}
+        default=0.0, metadata={"doc": "Seconds before a client is dropped. 0 waits until enough have reported."}
     )
     trace: str = field(
         default="",
         metadata={
-            "doc": "CSV file with columns client, from, to (hours): when who is available, in place of that part of the day"
+            "doc": "CSV file of availability windows with the columns client, from, to (hours). Replaces `available`."
         },
     )
 
     def __post_init__(self) -> None:
         if self.kind == "none":
             if any(getattr(self, each.name) != each.default for each in fields(self)):
-                raise Incompatible("devices.* describe phones or silos: say which, devices=phones.")
+                raise Incompatible("The devices.* options require a device type. Set devices=phones or devices=silos.")
             return
         for name, holds, need in (
             ("example_s", self.example_s > 0, "a positive number"),
             ("mbit", self.mbit > 0, "a positive number"),
-            ("spread", 0 <= self.spread <= 5, "from 0 to 5"),
-            ("available", 0 < self.available <= 1, "above 0, up to 1"),
-            ("leaves", 0 <= self.leaves < 1, "from 0 to below 1"),
-            ("over", 1 <= self.over < math.inf, "1 or more"),
-            ("deadline_s", 0 <= self.deadline_s < math.inf, "0 (none) or a positive number"),
+            ("spread", 0 <= self.spread <= 5, "a number from 0 to 5"),
+            ("available", 0 < self.available <= 1, "a number above 0 and at most 1"),
+            ("leaves", 0 <= self.leaves < 1, "a number of at least 0 and below 1"),
+            ("over", 1 <= self.over < math.inf, "a number of 1 or more"),
+            ("deadline_s", 0 <= self.deadline_s < math.inf, "a positive number, or 0 for no limit"),
         ):
             if not holds:
-                raise ConfigError(f"devices.{name}={getattr(self, name)} is not possible: {need}.")
+                raise ConfigError(f"devices.{name}={getattr(self, name)} is invalid. Use {need}.")
 
     def __bool__(self) -> bool:
         return self.kind != "none"
@@ -114,9 +119,7 @@ class Round(NamedTuple):
     begun: float = 0.0
     seconds: float = 0.0
     dropped: Mapping[str, int] = {}
-    begins: Sequence[
-        int
-    ] = ()  # of each client, after how many rounds the server had the parameters that it was given; empty: all before this one
+    begins: Sequence[int] = ()  # the model version that each client started from; empty if all used the current one
     parts: Mapping[int, float] = {}  # the fraction of its steps that each straggler completes
     needed: Collection[int] = ()  # the model versions of clients that are still training
 
@@ -232,8 +235,9 @@ class Fleet:
                 return Round(sorted(asked[reported].tolist()), begun, at - begun, dict(dropped))
             at += LOOK_S * (not devices.deadline_s)
         raise ConfigError(
-            f"in round {number + 1} no device reported, {ATTEMPTS} times over: the quickest takes {self.takes.min():.3g} s and "
-            f"devices.deadline_s={devices.deadline_s:g}. Allow more, or train for fewer steps."
+            f"No device reported in round {number + 1} after {ATTEMPTS} attempts. The fastest device takes "
+            f"{self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase devices.deadline_s, "
+            "or use fewer local steps."
         )
 
     def _without_waiting(self) -> Iterator[Round]:
@@ -244,8 +248,9 @@ class Fleet:
                 if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.under_way):
                     why = ", ".join(f"{many} were {how}" for how, many in dropped.items())
                     raise ConfigError(
-                        f"{self.needed} clients are needed, and after {lasting(at - begun)} {len(reported)} have reported ({why or 'no other was there'}): raise devices.deadline_s or "
-                        "devices.available, or let a smaller buffer do."
+                        f"Only {len(reported)} of the {self.needed} required clients reported within "
+                        f"{lasting(at - begun)} ({why or 'no other client was available'}). Increase "
+                        "devices.deadline_s or devices.available, or use a smaller buffer."
                     )
                 if room := self.under_way - len(busy):
                     there = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
@@ -281,7 +286,8 @@ class Fleet:
             at += LOOK_S
             if at > until:
                 raise ConfigError(
-                    f"{self.needed} clients are needed in a round, and so many are never available at once: draw fewer (sample), or raise devices.available."
+                    f"A round needs {self.needed} clients, but that many are never available at once. Reduce sample, "
+                    "or increase devices.available."
                 )
         return at
 
@@ -307,19 +313,22 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
     for line, (number, begin, end) in rows:
         if not number.is_integer() or math.isnan(begin) or math.isnan(end):
             raise ConfigError(
-                f"{path}, line {line}: got client={number:g}, from={begin:g}, to={end:g}. "
-                "Give a whole client number and two times in hours, such as 3,0.5,2."
+                f"{path}, line {line}: got client={number:g}, from={begin:g}, to={end:g}. Use an integer client "
+                "number and two times in hours, such as 3,0.5,2."
             )
         client = int(number)
         own = found.setdefault(client, [])
         last = own[-1][1] / HOUR_S if own else 0.0
         if not 0 <= client < clients:
-            raise ConfigError(f"{path}, line {line}: client {client} does not exist: they are 0 to {clients - 1}.")
+            raise ConfigError(
+                f"{path}, line {line}: client {client} does not exist. Use a client from 0 to {clients - 1}."
+            )
         if not last <= begin < end < math.inf:
             raise ConfigError(
-                f"{path}, line {line}: client {client} is available from {begin:g} to {end:g}, after {last:g}: times go forward, for each client."
+                f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. Each window "
+                f"must start at or after the end of the previous one ({last:g}) and have a finite, positive length."
             )
         own.append((begin * HOUR_S, end * HOUR_S))
     if not found:
-        raise ConfigError(f"{path} tells of no client: give lines client,from,to below such a header.")
+        raise ConfigError(f"{path} lists no clients. Add lines of the form client,from,to below the header.")
     return found

@@ -64,8 +64,8 @@ class ClientMean(GradientAllReduce):
     def _check(self, losses: list[float], weights: list[float]) -> None:
         if not sum(weights):
             raise TaskError(
-                f"no client of round {self.replica.step + 1} has examples that count (num_examples) and came to finite parameters: lower the learning rate, or train them "
-                "for fewer steps."
+                f"No client in round {self.replica.step + 1} returned a finite update with a positive weight "
+                "(num_examples). Lower the learning rate, or use fewer local steps."
             )
         super()._check(losses, weights)
 

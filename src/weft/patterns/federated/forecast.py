@@ -25,18 +25,23 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     part, dropped = number / tally.rounds, tally.dropped
     asked, most = tally.reported + dropped.total(), tally.times.max() * part * moved(options, facts)[1] / 1e6
     text = (
-        f"{options.devices.kind}: {number:,} rounds take {lasting(tally.seconds * part)}, the median {lasting(seconds)}; of those asked {dropped['gone'] / asked:.0%} are gone and "
-        f"{dropped['late'] / asked:.0%} too late; {(tally.times > 0).sum()} of {len(facts.federated.client_examples)} clients take part, and send {most:.3g} MB in all at most"
+        f"{options.devices.kind}: {number:,} rounds take {lasting(tally.seconds * part)}, with a median round of "
+        f"{lasting(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
+        f"{dropped['late'] / asked:.0%} are too late; {(tally.times > 0).sum()} of "
+        f"{len(facts.federated.client_examples)} clients participate, and each uploads at most {most:.3g} MB in total"
     )
     if options.buffer:
-        return text + f"; what they send is {tally.staleness:.2g} steps of the server late"
+        return text + f"; the mean staleness is {tally.staleness:.2g} server steps"
     drawn = options.drawn(len(facts.federated.client_examples))
     try:
         other, _ = foretold(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
         return text
     whole = other.seconds * number / other.rounds
-    return f"{text}; without waiting (buffer={drawn}) as many reports take {lasting(whole)}, and are {other.staleness:.2g} steps late"
+    return (
+        f"{text}; asynchronous rounds (buffer={drawn}) would take {lasting(whole)}, with a mean staleness of "
+        f"{other.staleness:.2g} server steps"
+    )
 
 
 def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> list[Round]:

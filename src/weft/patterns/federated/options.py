@@ -33,24 +33,27 @@ class Server:
 
     presets: ClassVar[Mapping[str, Server]]
 
-    rule: Literal["sgd", "adam", "yogi", "adagrad"] = field(default="sgd", metadata={"doc": "sgd, or an adaptive one"})
-    lr: float = field(default=1.0, metadata={"doc": "of sgd 1 is the plain mean"})
-    momentum: float = field(default=0.0, metadata={"doc": "of the clients' mean (beta 1)"})
-    beta2: float = field(default=0.99, metadata={"doc": "how long adam and yogi remember squares"})
-    tau: float = field(default=1e-3, metadata={"doc": "added to the root of the squares: larger is less adaptive"})
+    rule: Literal["sgd", "adam", "yogi", "adagrad"] = field(default="sgd", metadata={"doc": "Server optimizer."})
+    lr: float = field(default=1.0, metadata={"doc": "Server learning rate. sgd with 1 is plain averaging."})
+    momentum: float = field(default=0.0, metadata={"doc": "Server momentum (beta1 for the adaptive optimizers)."})
+    beta2: float = field(default=0.99, metadata={"doc": "Decay rate of the second moment, for adam and yogi."})
+    tau: float = field(
+        default=1e-3,
+        metadata={"doc": ("Added to the square root of the second moment. Larger values are less adaptive.")},
+    )
 
     def __post_init__(self) -> None:
         for name, value in (("lr", self.lr), ("tau", self.tau)):
             if not (value > 0 and math.isfinite(value)):
-                raise ConfigError(f"server.{name}={value} is not possible: give a positive number.")
+                raise ConfigError(f"server.{name}={value} is invalid. Use a positive number.")
         for name, value in (("momentum", self.momentum), ("beta2", self.beta2)):
             if not 0 <= value < 1:
-                raise ConfigError(f"server.{name}={value} is not possible: from 0 to below 1.")
+                raise ConfigError(f"server.{name}={value} is invalid. Use a number of at least 0 and below 1.")
         unused = {"sgd": ("beta2", "tau"), "adagrad": ("beta2",)}.get(self.rule, ())
         for name in unused:
             if getattr(self, name) != type(self).__dataclass_fields__[name].default:
                 raise Incompatible(
-                    f"server.{name}={getattr(self, name)} is of adaptive servers, and {self.rule} has none: leave it out, or use adam."
+                    f"server.{name}={getattr(self, name)} does not apply to {self.rule}. Remove it, or use adam."
                 )
 
     @property
@@ -98,24 +101,29 @@ class Personal:
     rule: Literal["none", "tune", "norms", "head", "ditto"] = field(
         default="none",
         metadata={
-            "doc": "tune: the server's model, trained on where it is judged; norms, head: these parts; ditto: a whole model beside"
+            "doc": (
+                "tune fine-tunes the global model before evaluation, norms and head keep those layers on the client, "
+                "and ditto trains a separate model per client."
+            )
         },
     )
-    epochs: int = field(default=1, metadata={"doc": "of tune: passes over the client's own examples"})
+    epochs: int = field(default=1, metadata={"doc": "Fine-tuning epochs on the client's examples, for tune."})
     pull: float = field(
-        default=0.1, metadata={"doc": "of ditto: how much its own model is drawn to the server's (lambda)"}
+        default=0.1, metadata={"doc": "Strength of the proximal term toward the global model (lambda), for ditto."}
     )
 
     def __post_init__(self) -> None:
         if self.epochs < 1:
-            raise ConfigError(f"personal.epochs={self.epochs} is not possible: give a whole number of 1 or more.")
+            raise ConfigError(f"personal.epochs={self.epochs} is invalid. Use an integer of 1 or more.")
         if not (self.pull >= 0 and math.isfinite(self.pull)):
             raise ConfigError(
-                f"personal.pull={self.pull} is not possible: 0 (a model of its own) or a positive number."
+                f"personal.pull={self.pull} is invalid. Use a positive number, or 0 for independent models."
             )
         for name, rule in (("epochs", "tune"), ("pull", "ditto")):
             if self.rule != rule and getattr(self, name) != type(self).__dataclass_fields__[name].default:
-                raise Incompatible(f"personal.{name} is of personal={rule}, and it is {self.rule}: leave it out.")
+                raise Incompatible(
+                    f"personal.{name} only applies to personal={rule}, not to personal={self.rule}. Remove it."
+                )
 
     @property
     def parts(self) -> bool:

@@ -108,18 +108,18 @@ class Federated(FederatedOptions):
         step_may_read=("calls", "loss"), supports_robust_aggregation=True
     )
     summary: ClassVar[str] = (
-        "federated learning, simulated: clients train on their own examples, a server joins them; data that may not move"
+        "simulated federated learning: clients train locally, a server aggregates; for data that cannot be shared"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on the server; a round's clients borrow them",
-        "who talks to whom": "the clients of a round with the server",
-        "when": "after some steps of their own (`local_epochs`, `local_steps`)",
-        "what travels": "parameters to the clients, their updates back",
-        "how combined": "mean weighted by examples, then a step of the server's optimizer",
+        "where do parameters live": "on the server; each round's clients get a copy",
+        "who talks to whom": "each round's clients with the server",
+        "when": "after local training (`local_epochs`, `local_steps`)",
+        "what travels": "parameters to the clients, updates to the server",
+        "how combined": "mean weighted by examples, then a server optimizer step",
     }
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "simulates its share of the clients, and holds a copy of the server"
+        does = "simulates a subset of the clients and holds a copy of the server"
         return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
@@ -132,54 +132,61 @@ class Federated(FederatedOptions):
         num = len(facts.federated.client_examples)
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, and each client of a round begins with an optimizer of its own: {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
+                f"optimizer: {SET_BY_STEPS}"
             )
         if self.sample > num:
-            raise ConfigError(
-                f"sample={self.sample} cannot be drawn from the {num} clients of the task: give at most {num}."
-            )
+            raise ConfigError(f"sample={self.sample} exceeds the task's {num} clients. Use at most {num}.")
         if self.buffer > num:
-            raise ConfigError(
-                f"buffer={self.buffer} clients cannot report of the {num} of the task: give at most {num}."
-            )
+            raise ConfigError(f"buffer={self.buffer} exceeds the task's {num} clients. Use at most {num}.")
         least = self.drawn(num) - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
         if least < 1:
             raise ConfigError(
-                f"stragglers={self.stragglers} of {self.drawn(num)} clients may leave none: lower it, or take what they have done (partial=true)."
+                f"stragglers={self.stragglers} could drop all {self.drawn(num)} clients of a round. Lower it, or "
+                "accept partial updates (partial=true)."
             )
         if self.devices and self.combine.robust:
             least = min(len(each.clients) for each in first_rounds(self, facts, config))
         if least < self.combine.least:
             raise ConfigError(
-                f"combine={self.combine} needs {self.combine.least} clients in a round, and of some {least} will be left: draw more, or lower combine.f."
+                f"combine={self.combine} needs {self.combine.least} clients per round, but some rounds will have only "
+                f"{least}. Sample more clients, or lower combine.f."
             )
         if config.attackers >= num:
-            raise ConfigError(f"attackers={config.attackers} leaves no honest client of {num}: use fewer.")
+            raise ConfigError(f"attackers={config.attackers} leaves no honest client among {num}. Use fewer attackers.")
         if config.attackers and (other := next((n for n in ("buffer", "control", "dynamic") if getattr(self, n)), "")):
             raise Incompatible(
-                f"attack={config.attack} replaces what clients send, and {other}={getattr(self, other)} goes by what they have computed: leave one of them out."
+                f"attack={config.attack} is not supported with {other}={getattr(self, other)}, which uses the "
+                "clients' original updates. Remove one of them."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             raise Incompatible(
-                f"clients send dense updates, and {sparse[0]!r} has sparse gradients: make it dense (sparse=False)."
+                f"Parameter {sparse[0]!r} has sparse gradients, but clients send dense updates. Make it dense "
+                "(sparse=False)."
             )
         if self.personal.rule != "none" and not facts.federated.evaluated_clients:
             raise TaskError(
-                f"personal={self.personal.rule} is judged by held-out examples of each client, and the task does not tell whose these are. Write:\n"
-                "    def held_out_client_of(self, index):\n        return self.held_out_owners[index]  # as client_of does of training examples"
+                f"personal={self.personal.rule} is evaluated on each client's validation examples, but the task does "
+                "not assign them to clients. Add this method:\n"
+                "    def held_out_client_of(self, index):\n"
+                "        return self.held_out_owners[index]  # like client_of, for validation examples"
             )
         if self.normalise and facts.optimizer.name != "SGD":
             raise Incompatible(
-                f"normalise=True divides by what a client's steps add up to, which is known of SGD, and the task's optimizer is {facts.optimizer.name}: "
-                "leave it out, or use SGD."
+                f"normalise=True requires SGD, but the task's optimizer is {facts.optimizer.name}. Remove the option, "
+                "or use SGD."
             )
         if config.workers > self.drawn(num):
             raise ConfigError(
-                f"{config.workers} workers cannot share the {self.drawn(num)} clients of a round: use {self.drawn(num)} workers at most."
+                f"There are {config.workers} workers but only {self.drawn(num)} clients per round. Use at most "
+                f"{self.drawn(num)} workers."
             )
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        return "clients step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
+        return (
+            "clients take local steps, so the algorithm differs from single-process training (check --pattern "
+            "allreduce instead)"
+        )
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         (group,) = super().groups(facts, workers)
@@ -189,17 +196,17 @@ class Federated(FederatedOptions):
     def unstacked(self, facts: Facts, rounds: int) -> str:
         """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
-            return "asked for"
+            return "as requested"
         if not facts.optimizer.is_elementwise:
-            return f"{facts.optimizer.name} is not known to treat each number by itself"
+            return f"{facts.optimizer.name} is not known to be an elementwise optimizer"
         if facts.running:
-            return "the model has running buffers, which each client changes"
+            return "the model has running buffers that each client updates"
         if not facts.federated.is_tensor_dataset:
-            return "the training set is no TensorDataset, whose examples are the same each time"
+            return "the training set is not a TensorDataset, so its examples may change between reads"
         if facts.federated.why_not_vectorized:
             return facts.federated.why_not_vectorized
         few = rounds * self.drawn(len(facts.federated.client_examples)) < FEW
-        return "too few clients to gain from it" if self.stack == "auto" and few else ""
+        return "too few clients to benefit" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
         """Return the maximum number of clients that are trained in one vectorized group."""
@@ -208,18 +215,19 @@ class Federated(FederatedOptions):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = moved(self, facts)
-        result = [f"deployed, a client of a round would receive {received:,} bytes and send {sent:,}"]
+        result = [f"In a deployment, each client would receive {received:,} bytes and send {sent:,} bytes per round."]
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
-                result.append(f"{name}={by}: {TOO_SMALL}")
+                result.append(f"{name}={by}: {TOO_SMALL}.")
         if not facts.federated.evaluated_clients:
-            result.append("results of single clients: not told, as the task has no held_out_client_of")
+            result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
         if facts.running and self.personal.rule != "norms":
             result.append(
-                "running buffers (BatchNorm): each client normalises by its own batches; the server averages their statistics"
+                "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
+                "the statistics."
             )
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s): neither sent nor trained")
+            result.append(f"{frozen} frozen parameter(s) are neither sent nor trained.")
         return result
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
@@ -253,7 +261,7 @@ class FederatedCosts(CostModel[Federated]):
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
         each = trained * pattern.drawn(len(facts.federated.client_examples)) * pattern.combine.robust
         nbytes = bytes_for(trained * (1 + pattern.corrects) + facts.running_bytes + tail + each, config.workers)
-        what = "the sum of each worker's client updates" + ", and of their corrections" * pattern.corrects
+        what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
@@ -318,7 +326,10 @@ class FederatedRecovery(Recovery[Federated]):
     @property
     def why_model_incomplete(self) -> str:
         if self.pattern.personal.parts:
-            return f"with personal={self.pattern.personal.rule} a part of it stays with each client, and the server never trained its own: use personal=tune or ditto"
+            return (
+                f"personal={self.pattern.personal.rule} keeps some layers on each client, so the server never trained "
+                "them (use personal=tune or ditto instead)"
+            )
         return ""
 
     def writer_for(self, rank: int) -> int:
@@ -328,16 +339,16 @@ class FederatedRecovery(Recovery[Federated]):
         pattern = self.pattern
         result = []
         if pattern.server.remembers:
-            result.append(ExtraState(SERVED, pattern.server.rule, "the state of the server's optimizer is dropped"))
+            result.append(ExtraState(SERVED, pattern.server.rule, "the server optimizer's state is dropped"))
         if pattern.buffer:
             what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
-            result.append(ExtraState(PAST, what, "what clients under way had begun with is dropped: they begin anew"))
+            result.append(ExtraState(PAST, what, "earlier model versions are dropped, so clients in progress restart"))
         if pattern.corrects:
             what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
-            result.append(ExtraState(CLIENTS, what, f"what {pattern.corrected} keeps for each client is dropped"))
+            result.append(ExtraState(CLIENTS, what, f"the per-client state of {pattern.corrected} is dropped"))
         if pattern.personal.stays:
             what = f"{pattern.personal.rule} of {pattern.clients}"
-            result.append(ExtraState(OWN, what, f"what {pattern.personal} has for each client is dropped"))
+            result.append(ExtraState(OWN, what, f"the personalized parameters of {pattern.personal} are dropped"))
         if pattern.leaves_unsent:
             what = f"{pattern.compress} of {pattern.clients}"
             result.append(ExtraState(UNSENT, what, parse(pattern.compress).dropped("client updates")))
@@ -352,9 +363,10 @@ class FederatedResolver(OptionResolver[Federated]):
         if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
             return {}, ""
         clients = max(DEALT, pattern.sample, pattern.buffer)
-        how = f"as --partition {partition} says" if dealt else "at random"
+        how = f"by --partition {partition}" if dealt else "at random"
         return {"clients": clients}, (
-            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N sets another number"
+            f"clients: no client assignment was given, so the examples are split among {clients} clients {how}. Use "
+            "-o clients=N to change the number."
         )
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
@@ -364,7 +376,7 @@ class FederatedResolver(OptionResolver[Federated]):
         alone = pattern.unstacked(facts, pattern.workload.total_updates(facts, config))
         if alone and pattern.stack == "on":
             raise Incompatible(
-                f"stack=on cannot be: {alone}. Leave it out: clients are then trained one after the other."
+                f"stack=on is not supported because {alone}. Remove it to train the clients sequentially."
             )
         own = (
             {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
@@ -373,13 +385,15 @@ class FederatedResolver(OptionResolver[Federated]):
         )
         if pattern.devices:
             own["devices"] = forecast(pattern, facts, config)
-        name = "round" if not pattern.buffer else f"step of the server, {pattern.under_way(len(sizes))} under way"
+        name = (
+            "round"
+            if not pattern.buffer
+            else f"server step, with {pattern.under_way(len(sizes))} training concurrently"
+        )
         return own | {
             "algorithm": pattern.algorithm,
-            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} in a {name} ({of})",
-            "stack": f"off ({alone})"
-            if alone
-            else f"on (up to {pattern.rows(facts)} clients are trained side by side)",
+            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} per {name} ({of})",
+            "stack": f"off ({alone})" if alone else f"on (up to {pattern.rows(facts)} clients are vectorized)",
         }
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:

@@ -20,8 +20,8 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
             group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
         ):
             raise Incompatible(
-                "normalise=True divides by what a client's steps add up to, and the task's optimizer has groups of different momentum: leave it out, or "
-                "give them the same."
+                "normalise=True needs the same momentum in all parameter groups, but those of the task's optimizer "
+                "differ. Remove the option, or use the same momentum settings."
             )
     found = facts.federated
     if pattern.personal.parts:

@@ -45,7 +45,7 @@ from weft.patterns.update import Dense, Update
 class FederatedReplica(Replica):
     """A worker's copy of the server model, together with the clients that the worker simulates."""
 
-    why_buffers_fixed = "what clients give back was settled before training"
+    why_buffers_fixed = "the buffers that clients send were determined before training"
 
     def __init__(self, ctx: Context) -> None:
         self.pattern = pattern = cast(Federated, ctx.pattern)
@@ -109,7 +109,7 @@ class FederatedReplica(Replica):
 
         if not_finite:
             who = ", ".join(map(str, sorted(not_finite)))
-            self.ctx.tell("warning", text=f"round {self.step + 1}: left out what is not finite, of client {who}")
+            self.ctx.tell("warning", text=f"Round {self.step + 1}: dropped the non-finite update of client {who}.")
         return self._reported(begun)
 
     def _reported(self, begun: float) -> Update:

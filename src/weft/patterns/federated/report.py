@@ -25,32 +25,33 @@ def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) ->
     if values is None:
         return ()
     number, times = values["rounds"], values["times"]
-    rows = [("reported", values["reported"]), *((f"dropped: {why}", n) for why, n in values["dropped"].items())]
-    rows += [(f"MB {name}", f"{values[name] / 1e6:,.4g}") for name in ("received", "sent")]
-    text = f"{number:,} rounds of {values['reported'] / number:.3g} clients. "
+    rows = [("clients that reported", values["reported"])]
+    rows += [(f"clients dropped: {why}", n) for why, n in values["dropped"].items()]
+    rows += [(f"MB {name} by clients", f"{values[name] / 1e6:,.4g}") for name in ("received", "sent")]
+    text = f"The run had {number:,} rounds with {values['reported'] / number:.3g} clients on average. "
     if options.devices:
         text += f"They would have taken {lasting(values['hours'] * HOUR_S)} on {options.devices.kind}. "
     if options.buffer:
-        text += f"What clients sent was {values['staleness']:.2g} steps of the server late. "
+        text += f"The mean staleness of client updates was {values['staleness']:.2g} server steps. "
     percent = [100 * k / (len(times) - 1) for k in range(len(times))]
-    lines = [Line("rounds it took part in", percent, times), Line("examples it has", percent, values["examples"])]
-    title = "How uneven clients are, each over the mean"
-    charts = [Chart(title, "clients, % of all, from the lowest", lines, y_label="over the mean")]
-    return [Section("Rounds", text + "Of all clients together:", charts, [Table(("", ""), rows)])]
+    lines = [Line("rounds per client", percent, times), Line("examples per client", percent, values["examples"])]
+    title = "Participation and data size per client"
+    charts = [Chart(title, "client percentile", lines, y_label="ratio to the mean")]
+    return [Section("Rounds", text + "The table shows totals over all clients.", charts, [Table(("", ""), rows)])]
 
 
 def about_clients(options: FederatedOptions, values: Mapping[str, Any] | None) -> Sequence[Section]:
     if values is None:
         return ()
     charts, rows = [], []
-    arms = {"the server's model": values["metrics"], f"{options.personal}": values["personal"]}
+    arms = {"global model": values["metrics"], f"{options.personal}": values["personal"]}
     for name in next(metrics for metrics in arms.values() if metrics):
         lines = []
         for arm, metrics in arms.items():
             if each := sorted(x for x in metrics.get(name, ()) if x is not None):
                 lines.append(Line(arm, [100 * (k + 0.5) / len(each) for k in range(len(each))], each))
                 rows.append((name, arm, *(f"{x:.4g}" for x in np.quantile(each, [0, 0.1, 0.5, 0.9, 1]))))
-        charts.append(Chart(f"{name} of each client", "clients, % of all, from the lowest", lines, y_label=name))
-    columns = ("metric", "model", "least", "10 %", "median", "90 %", "greatest")
-    text = f"Of {len(values['clients'])} clients, each by its own held-out examples."
+        charts.append(Chart(f"{name} per client", "client percentile", lines, y_label=name))
+    columns = ("metric", "model", "min", "10th percentile", "median", "90th percentile", "max")
+    text = f"Each of {len(values['clients'])} clients is evaluated on its own validation examples."
     return [Section("Clients", text, charts, [Table(columns, rows)])]

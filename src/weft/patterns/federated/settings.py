@@ -22,74 +22,84 @@ class FederatedOptions(Pattern):
     clients: int = field(
         default=0,
         metadata={
-            "doc": f"number of clients, to which the examples are dealt as --partition says (random by default); 0: as the task's client_of tells, or {DEALT}"
+            "doc": (
+                "Number of clients. Examples are split among them by --partition (random by default). 0 uses the "
+                f"task's client_of, or {DEALT} clients."
+            )
         },
     )
-    sample: int = field(default=0, metadata={"doc": "clients drawn for each round; 0: all"})
+    sample: int = field(default=0, metadata={"doc": "Clients sampled per round. 0 selects all."})
     buffer: int = field(
         default=0,
         metadata={
-            "doc": "no round waits for its clients: `sample` train at any time, and the server steps when so many have reported (FedBuff)"
+            "doc": (
+                "Asynchronous rounds (FedBuff): `sample` clients train concurrently, and the server steps after this "
+                "many reports."
+            )
         },
     )
-    rounds: int = field(default=0, metadata={"doc": "in place of --epochs or --steps; 0: as these say"})
-    local_epochs: int = field(default=1, metadata={"doc": "a client's passes over its examples in a round"})
-    local_steps: int = field(default=0, metadata={"doc": "in place of local_epochs: steps of each client in a round"})
+    rounds: int = field(default=0, metadata={"doc": "Number of rounds. 0 derives it from --epochs or --steps."})
+    local_epochs: int = field(default=1, metadata={"doc": "Epochs that each client trains per round."})
+    local_steps: int = field(
+        default=0, metadata={"doc": ("Steps that each client takes per round, in place of local_epochs.")}
+    )
     stragglers: float = field(
-        default=0.0, metadata={"doc": "part of a round's clients that come to a random part of their steps only"}
+        default=0.0, metadata={"doc": "Fraction of a round's clients that complete only a random part of their steps."}
     )
     partial: bool = field(
-        default=False, metadata={"doc": "stragglers send what they have done, as FedProx has it; else they are dropped"}
+        default=False,
+        metadata={"doc": ("Accept partial updates from stragglers, as in FedProx, instead of dropping them.")},
     )
     weights: Literal["auto", "examples", "uniform"] = field(
         default="auto",
         metadata={
-            "doc": "a client counts by its examples (as the task's num_examples counts them), or as any other; auto: by examples in a mean, else uniform"
+            "doc": (
+                "Weight clients by their examples (the task's num_examples) or uniformly. auto is uniform with a "
+                "robust rule or FedDyn, and by examples otherwise."
+            )
         },
     )
     prox: float = field(
         default=0.0,
-        metadata={"doc": "pulls clients back to where they began by prox/2 times the squared distance (FedProx)"},
+        metadata={"doc": "Add prox/2 times the squared distance from the global model to the loss (FedProx)."},
     )
     control: bool = field(
-        default=False, metadata={"doc": "correct each client's drift by control variates (SCAFFOLD), which it keeps"}
+        default=False, metadata={"doc": "Correct client drift with per-client control variates (SCAFFOLD)."}
     )
     dynamic: float = field(
         default=0.0,
-        metadata={
-            "doc": "strength of FedDyn's regulariser (its alpha), for which each client keeps a correction between rounds"
-        },
+        metadata={"doc": "Strength (alpha) of the FedDyn regularizer. Each client keeps a correction between rounds."},
     )
     normalise: bool = field(
-        default=False, metadata={"doc": "clients that make more steps do not count for more (FedNova)"}
+        default=False, metadata={"doc": "Normalize client updates by their number of local steps (FedNova)."}
     )
     stack: Literal["auto", "on", "off"] = field(
         default="auto",
-        metadata={
-            "doc": "train clients side by side, as one model with a dimension more: auto where it can be and pays"
-        },
+        metadata={"doc": "Vectorize training across clients. auto does so when it is possible and faster."},
     )
     compress: str = field(
         default=NONE,
-        metadata={"doc": f"codec for client updates: {NONE}, {', '.join(ALONE)}; [:ARGUMENTS] as elsewhere"},
+        metadata={"doc": f"Codec for client updates, as NAME[:ARGUMENTS]: {NONE}, {', '.join(ALONE)}."},
     )
     compress_values: Literal["none", "bf16", "int8"] = field(
-        default="none", metadata={"doc": "the parameters that clients receive; the server's stay whole"}
+        default="none",
+        metadata={"doc": ("Codec for the parameters that clients receive. The server keeps full precision.")},
     )
     server: Server = field(
         default=Server(),
-        metadata={"doc": "the server's optimizer, which steps along the mean update; or server.lr= and so on"},
+        metadata={"doc": "Server optimizer, applied to the mean update. Set its fields with server.lr= etc."},
     )
     combine: Combine = field(
-        default=Combine(), metadata={"doc": "in place of the mean, where clients may lie; or combine.f= and so on"}
+        default=Combine(),
+        metadata={"doc": ("Aggregation rule for Byzantine clients. Set its fields with combine.f= etc.")},
     )
     devices: Devices = field(
         default=Devices(),
-        metadata={"doc": "a virtual clock: who is available, slow or gone, and hours; or devices.mbit= and so on"},
+        metadata={"doc": "Simulated device speed and availability. Set its fields with devices.mbit= etc."},
     )
     personal: Personal = field(
         default=Personal(),
-        metadata={"doc": "what each client has for itself, by which it is judged, too; or personal.epochs= and so on"},
+        metadata={"doc": "Personalization method. Set its fields with personal.epochs= etc."},
     )
 
     def __post_init__(self) -> None:
@@ -107,69 +117,76 @@ class FederatedOptions(Pattern):
             ("local_steps", self.local_steps, 0),
         ):
             if value < least:
-                raise ConfigError(f"{name}={value} is not possible: give a whole number of {least} or more.")
+                raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
         if self.local_steps and self.local_epochs != 1:
             raise ConfigError(
-                f"local_epochs={self.local_epochs} and local_steps={self.local_steps} both say how long a client trains: give one of them."
+                f"local_epochs={self.local_epochs} and local_steps={self.local_steps} both set the length of local "
+                "training. Use only one of them."
             )
         if self.clients and self.sample > self.clients:
-            raise ConfigError(
-                f"sample={self.sample} cannot be drawn from clients={self.clients}: give at most {self.clients}."
-            )
+            raise ConfigError(f"sample={self.sample} exceeds clients={self.clients}. Use at most {self.clients}.")
         if self.prox and self.normalise:
             raise Incompatible(
-                f"normalise=True divides by what a client's steps add up to, and with prox={self.prox} that is not known: use one of them."
+                f"normalise=True is not supported with prox={self.prox}, because the proximal term changes the "
+                "effective number of steps. Use only one of them."
             )
         if not 0 <= self.stragglers <= 1:
-            raise ConfigError(f"stragglers={self.stragglers} is not possible: a part of the clients, 0 to 1.")
+            raise ConfigError(f"stragglers={self.stragglers} is invalid. Use a fraction from 0 to 1.")
         if self.partial and not self.stragglers:
-            raise ConfigError("partial=True says what stragglers do, and there are none: give stragglers=0.5.")
+            raise ConfigError("partial=True has no effect without stragglers. Set stragglers=0.5, for example.")
         if self.stragglers and self.devices:
             raise Incompatible(
-                f"stragglers={self.stragglers} are drawn, and devices={self.devices.kind} tell who is slow: use one of them."
+                f"stragglers={self.stragglers} and devices={self.devices.kind} both determine which clients are slow. "
+                "Use only one of them."
             )
         if self.clients and self.buffer > self.clients:
-            raise ConfigError(
-                f"buffer={self.buffer} clients cannot report of {self.clients}: give at most {self.clients}."
-            )
+            raise ConfigError(f"buffer={self.buffer} exceeds clients={self.clients}. Use at most {self.clients}.")
         if self.buffer and not self.devices:
             raise ConfigError(
-                f"buffer={self.buffer} takes clients as they come, and nothing says how long each takes: give devices=phones, or silos."
+                f"buffer={self.buffer} needs simulated devices to determine when each client reports. Set "
+                "devices=phones or devices=silos."
             )
         if self.buffer and (self.corrects or self.combine.robust):
             other = f"combine={self.combine.rule}" if self.combine.robust else "control" if self.control else "dynamic"
             raise Incompatible(
-                f"buffer={self.buffer} counts late clients for less, and {other} takes all as of one round: use one of them."
+                f"buffer={self.buffer} allows stale updates, but {other} assumes that all updates come from the same "
+                "round. Use only one of them."
             )
         if self.combine.robust:
             if self.weights == "examples":
                 raise Incompatible(
-                    f"combine={self.combine.rule} counts every client alike, for one that lies may say that it has many examples: leave weights out."
+                    f"combine={self.combine.rule} weights all clients equally, because a Byzantine client could "
+                    "overstate its number of examples. Remove the weights option."
                 )
             if other := next((name for name in ("control", "dynamic", "normalise") if getattr(self, name)), ""):
                 raise Incompatible(
-                    f"{other}={getattr(self, other)} believes what each client says, and combine={self.combine.rule} does not: use one of them."
+                    f"{other}={getattr(self, other)} trusts every client, which would defeat "
+                    f"combine={self.combine.rule}. Use only one of them."
                 )
         if self.dynamic and (other := next((n for n in ("prox", "control", "normalise") if getattr(self, n)), "")):
-            raise Incompatible(f"dynamic={self.dynamic} corrects clients by itself: leave {other} out.")
+            raise Incompatible(f"dynamic={self.dynamic} already corrects client drift. Remove the {other} option.")
         if self.corrects and self.personal.parts:
             raise Incompatible(
-                f"{'control' if self.control else 'dynamic'} corrects what all clients train together, and with personal={self.personal.rule} a part is each client's own: use one of them, "
-                "or personal=ditto."
+                f"{'control' if self.control else 'dynamic'} requires all parameters to be shared, but "
+                f"personal={self.personal.rule} keeps some on each client. Use only one of them, or use "
+                "personal=ditto."
             )
         if self.compress != NONE:
             if self.compress == AUTO or parse(self.compress).name not in ALONE:
                 raise Incompatible(
-                    f"compress={self.compress} goes by links that clients do not have, or needs all of them at once: use one of {', '.join(ALONE)}."
+                    f"compress={self.compress} is not supported, because it needs measured links or all clients at "
+                    f"once. Use one of {', '.join(ALONE)}."
                 )
             if self.corrects:
                 raise Incompatible(
-                    f"{'control' if self.control else 'dynamic'} corrects by what clients sent, which compress={self.compress} changes: use one of them, or "
-                    "compress_values."
+                    f"{'control' if self.control else 'dynamic'} needs the exact client updates, but "
+                    f"compress={self.compress} alters them. Use only one of them, or use compress_values."
                 )
         for name, strength in (("prox", self.prox), ("dynamic", self.dynamic)):
             if not (strength >= 0 and math.isfinite(strength)):
-                raise ConfigError(f"{name}={strength} is not possible: 0 (none) or a positive number, such as 0.01.")
+                raise ConfigError(
+                    f"{name}={strength} is invalid. Use a positive number such as 0.01, or 0 to disable it."
+                )
 
     @property
     def corrects(self) -> bool:

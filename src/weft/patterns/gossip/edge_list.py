@@ -36,16 +36,18 @@ def read_edges(path: Path, n: int) -> list[list[Edge]]:
         ends = [word for word in words if word != ">"]
         if len(ends) != 2 or len(words) != 2 + (words[1] == ">") or not all(end.isdecimal() for end in ends):
             raise ConfigError(
-                f"{path}, line {number} is no edge: {line.strip()[:60]!r}. Write two peers, as `0 1` or `0 > 1`."
+                f"{path}, line {number} is not a valid edge: {line.strip()[:60]!r}. Write two peers, such as `0 1` or "
+                "`0 > 1`."
             )
         source, target = map(int, ends)
         if absent := [end for end in (source, target) if end >= n]:
             raise ConfigError(
-                f"{path}, line {number} names peer {absent[0]}, and there are {n}, 0 to {n - 1}: use --workers {max(source, target) + 1}."
+                f"{path}, line {number} refers to peer {absent[0]}, but there are only {n} peers (0 to {n - 1}). Use "
+                f"--workers {max(source, target) + 1}."
             )
         if source != target:
             rounds[-1].append(Edge(source, target, len(words) == 2))
     rounds = [edges for edges in rounds if edges]
     if not rounds:
-        raise ConfigError(f"{path} names no edge: write a line for each, as `0 1`.")
+        raise ConfigError(f"{path} contains no edges. Write one edge per line, such as `0 1`.")
     return rounds

@@ -48,16 +48,16 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "base": Kind("at most K partners a round, equal after few rounds", {"K": 1}),
-    "ring": Kind("two neighbours"),
-    "torus": Kind("four neighbours on a grid whose edges meet"),
-    "complete": Kind("all with all"),
-    "star": Kind("all with the first"),
-    "regular": Kind("K neighbours drawn once", {"K": None}),
-    "smallworld": Kind("a ring of K neighbours, of whose edges a part P leads elsewhere", {"K": 4, "P": 0.1}),
-    "exponential": Kind("to those 1, 2, 4, ... further on"),
-    "one-peer": Kind("to one of these, another in each round"),
-    "random": Kind("K partners, others in each round", {"K": 1}),
+    "base": Kind("at most K partners per round, with exact consensus after a few rounds", {"K": 1}),
+    "ring": Kind("two neighbors"),
+    "torus": Kind("four neighbors on a grid that wraps around"),
+    "complete": Kind("every peer connected to every other"),
+    "star": Kind("every peer connected to the first"),
+    "regular": Kind("K fixed random neighbors", {"K": None}),
+    "smallworld": Kind("a ring with K neighbors and a fraction P of its edges rewired", {"K": 4, "P": 0.1}),
+    "exponential": Kind("the peers at distances 1, 2, 4, ..."),
+    "one-peer": Kind("one of the peers at distances 1, 2, 4, ... per round"),
+    "random": Kind("K new random partners in each round", {"K": 1}),
 }
 
 
@@ -78,11 +78,11 @@ def parse(text: str) -> Spec:
     if kind == FILE and rest:
         return Spec(FILE, path=rest)
     if kind not in KINDS:
-        raise ConfigError(f"graph={text!r} is not known, possible: {', '.join(usages())}.")
+        raise ConfigError(f"graph={text!r} is unknown. Use one of {', '.join(usages())}.")
     names, given = KINDS[kind].numbers, rest.split(":") if rest else []
     usage = next(usage for usage in usages() if usage.split(":")[0] == kind)
     if len(given) > len(names):
-        raise ConfigError(f"graph={text!r} has {len(given)} number(s) too many: write {usage}.")
+        raise ConfigError(f"graph={text!r} has too many arguments ({len(given)}). Use {usage}.")
     numbers = []
     for (name, default), word in zip(names.items(), [*given, *[""] * (len(names) - len(given))], strict=True):
         try:
@@ -90,11 +90,11 @@ def parse(text: str) -> Spec:
         except ValueError:
             number = None
         if number is None:
-            raise ConfigError(f"graph={text!r} lacks a number for {name}: write {usage}, {KINDS[kind].words}.")
+            raise ConfigError(f"graph={text!r} needs a number for {name}. Use {usage} ({KINDS[kind].words}).")
         if name == "K" and (number < 1 or number != int(number)):
-            raise ConfigError(f"graph={text!r}: K={word} is not possible, give a whole number of 1 or more.")
+            raise ConfigError(f"graph={text!r}: K={word} is invalid. Use an integer of 1 or more.")
         if name == "P" and not 0 <= number <= 1:
-            raise ConfigError(f"graph={text!r}: P={word} is not possible, give a part from 0 to 1.")
+            raise ConfigError(f"graph={text!r}: P={word} is invalid. Use a fraction from 0 to 1.")
         numbers.append(number)
     return Spec(kind, tuple(numbers))
 
@@ -198,7 +198,8 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
     if not graph.is_connected:
         alone = ", ".join(map(str, _apart(graph)))
         raise ConfigError(
-            f"graph={text!r} is not connected: nothing of the other peers ever comes to, or from, {alone}. Add edges to them, or take a denser graph."
+            f"graph={text!r} is not connected. These peers cannot exchange models with the rest: {alone}. Add edges "
+            "for them, or use a denser graph."
         )
     return graph
 
@@ -258,7 +259,8 @@ def _undirected(spec: Spec, n: int, seed: int) -> Matrix:
         height = _height(n)
         if height == 1:
             raise ConfigError(
-                f"graph='torus' needs a grid, and {n} peers are none but a single row: use ring, or another number of peers."
+                f"graph='torus' needs a grid, but {n} peers only form a single row. Use ring, or a different number "
+                "of peers."
             )
         return metropolis(
             networkx.convert_node_labels_to_integers(
@@ -286,7 +288,8 @@ def _regular(n: int, degree: int, seed: int) -> Matrix:
         return metropolis(pairs)
     if n * degree % 2:
         raise ConfigError(
-            f"{n} peers cannot have {degree} neighbours each: one of the two numbers must be even. Use {degree + 1}."
+            f"{n} peers cannot have {degree} neighbors each, because one of the two numbers must be even. Use "
+            f"{degree + 1} neighbors."
         )
     for attempt in range(100):
         graph = networkx.random_regular_graph(degree, n, seed=seed + 7919 * attempt)

@@ -119,7 +119,9 @@ class Membership:
                 return False
             if is_orphaned:
                 if time.monotonic() > until:
-                    raise PeerFailed("no peer of the first host came back, and only those can save checkpoints", ())
+                    raise PeerFailed(
+                        "No peer on the first host came back, and only those peers can save checkpoints.", ()
+                    )
                 self.endpoint.reach(range(ctx.world))  # a restarted peer does not know this one's address
             self.endpoint.serve(WAIT_S)
         return True
@@ -154,7 +156,7 @@ class Membership:
         if step < 0:
             if ctx.config.max_workers:  # a peer that joined may still have the model, and dial this one
                 self.endpoint.serve(WAIT_S)
-            raise CommError("nobody of those that are there has trained: the run has to begin again", ())
+            raise CommError("No peer in the group has a trained model. The run must be restarted.", ())
         state = own_state(before) if before is not None else None
         if any(told.step < 0 for told in all_told):
             state = broadcast_state(link, first, state)
@@ -227,7 +229,7 @@ def make_alone(ctx: Context) -> Peer:
 def layout_of(peer: Peer) -> dict[str, str]:
     """Describe, by name, the dtype, shape and position of each mixed tensor, and the class of each module."""
     tensors = {
-        name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at place {place}"
+        name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at position {place}"
         for place, (name, tensor) in enumerate(peer.mixed().items())
     }
     return tensors | {f"module {name!r}": kind for name, kind in peer.module_classes.items()}
@@ -242,6 +244,6 @@ def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:
         here, there = (layout.get(name, "absent or frozen") for layout in (own, theirs))
         if here != there:
             raise Incompatible(
-                f"cannot join with another model than the run's: {name} is {here} here, and {there} in the run. "
-                "Use the same code of the task on each machine."
+                f"Cannot join the run with a different model: {name} is {here} here, but {there} in the run. Use the "
+                "same task code on every machine."
             )

@@ -85,7 +85,7 @@ class PeerModel(WorkerModel):
 class Peer(PeerModel, Replica):
     """A peer that trains a task."""
 
-    why_buffers_fixed = "by then peers have settled what they mix"
+    why_buffers_fixed = "the buffers that peers mix were determined before training"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -318,7 +318,7 @@ class Mixing(PeriodicExchange):
         mine = Confirmation(away, digest, replica.skipped_steps, replica.clock_s if self.network.delay_s else 0.0)
         told = [Confirmation(*each) for each in all_gather_object(self.link, mine)]
         if len(digests := {each.digest for each in told}) > 1:
-            raise CommError(f"peers hold {len(digests)} different models after they took the mean of all: {told}", ())
+            raise CommError(f"Peers hold {len(digests)} different models after the global average: {told}.", ())
         norm = math.fsum(map(_square, self.flat.buffers))
         honest = [
             math.nan if each.away is None else each.away
@@ -341,7 +341,8 @@ class Mixing(PeriodicExchange):
         torch._foreach_copy_(list(self.flat.views.values()), list(self.replica.mixed().values()))
         if self.robust is None and not all_finite(self.flat.buffers) and (broken := self.replica.broken()):
             raise TaskError(
-                f"parameter {broken[0]!r} is not finite after step {self.replica.step}, and this peer does not pass it on. Look for sqrt, log, norm or a division at 0 in the loss, or lower the learning rate."
+                f"Parameter {broken[0]!r} is not finite after step {self.replica.step}, so this peer did not send it. "
+                "Check the loss for sqrt, log, norm or division at 0, or lower the learning rate."
             )
         if self.last is not None and self.weight != 1.0:
             torch._foreach_add_(self.flat.buffers, self.last.buffers, alpha=self.weight - 1.0)

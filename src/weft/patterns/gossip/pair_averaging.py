@@ -124,7 +124,7 @@ class PairAveraging(Mixing):
                 missing = {self.open_offer[0]}
             if not missing:
                 break
-            self._check_deadline(missing, begun, "the mean of all")
+            self._check_deadline(missing, begun, "the global average")
             self._receive(WAIT_S)
         if any(told.kind == "stop" for told in self.at_barrier.values()):
             replica.skips_to = max(told.step for told in self.at_barrier.values())

@@ -109,94 +109,110 @@ class Gossip(Pattern):
         is_elastic=True,
     )
     summary: ClassVar[str] = (
-        "decentralised training: peers mix their models with neighbours in a graph; no server, few bytes"
+        "decentralized training: peers average their models with neighbors in a graph; no server, little traffic"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on every peer, its own",
-        "who talks to whom": "neighbours in a graph (`graph`)",
-        "when": "each step, or every few (`every`)",
+        "where do parameters live": "each peer has its own model",
+        "who talks to whom": "neighbors in a graph (`graph`)",
+        "when": "every step, or every few steps (`every`)",
         "what travels": "parameters",
-        "how combined": "each takes a weighted mean of its neighbours' and its own",
+        "how combined": "weighted mean of a peer's own model and its neighbors' models",
     }
 
     graph: str = field(
         default=AUTO,
-        metadata={"doc": f"who talks to whom: {', '.join(usages())}; auto: {DEFAULT}, or where some may lie {DENSE}"},
+        metadata={
+            "doc": (
+                f"Communication graph: {', '.join(usages())}. auto is {DEFAULT}, or {DENSE} with a robust rule, or "
+                f"{FIXED} with compress."
+            )
+        },
     )
     combine: Combine = field(
         default=Combine(),
-        metadata={"doc": "in place of the weighted mean, where peers may lie; or combine.f= and so on"},
+        metadata={"doc": "Aggregation rule for Byzantine peers. Set its fields with combine.f= etc."},
     )
     rule: Rule = field(
         default="atc",
         metadata={
-            "doc": "step, then mix (atc); mix, then step (dpsgd); with the gradients of all (tracking); along edges that lead one way (push-sum); or in pairs, without waiting (adpsgd)"
+            "doc": (
+                "Update rule: step, then mix (atc); mix, then step (dpsgd); gradient tracking (tracking); directed "
+                "edges (push-sum); or asynchronous pairs (adpsgd)."
+            )
         },
     )
-    every: int = field(default=1, metadata={"doc": "steps between two rounds of mixing"})
+    every: int = field(default=1, metadata={"doc": "Steps between mixing rounds."})
     outer: Outer = field(
-        default=Outer(), metadata={"doc": "what a peer does with how far a round has moved it; or outer.lr= and so on"}
+        default=Outer(),
+        metadata={"doc": ("Outer optimizer that steps after each mixing round. Set its fields with outer.lr= etc.")},
     )
     compress: str = field(
         default=NONE,
-        metadata={"doc": f"fewer bytes for a round: none, {', '.join(usages_of_codecs(of_gradients=False))}"},
+        metadata={"doc": f"Codec for mixing: none, {', '.join(usages_of_codecs(of_gradients=False))}."},
     )
     pull: float = field(
         default=0.0,
-        metadata={"doc": "with compress: how far a peer goes at once towards its neighbours (0: as suits the codec)"},
+        metadata={"doc": "Consensus step size with compress. 0 derives it from the codec."},
     )
-    accumulate: int = field(default=1, metadata={"doc": "micro-batches per step: less memory, same result"})
-    clip_norm: float | None = field(default=None, metadata={"doc": "largest global L2 norm of a peer's gradient"})
-    autocast: Literal["none", "bf16"] = field(
-        default="none", metadata={"doc": "compute in bfloat16 where torch holds it safe"}
+    accumulate: int = field(
+        default=1, metadata={"doc": ("Micro-batches per step. Saves memory and gives the same result.")}
     )
-    drop: float = field(default=0.0, metadata={"doc": "simulated: the probability that a link fails in a round"})
-    delay: float = field(default=0.0, metadata={"doc": "simulated: seconds that a message takes on average"})
+    clip_norm: float | None = field(default=None, metadata={"doc": "Maximum global L2 norm of a peer's gradient."})
+    autocast: Literal["none", "bf16"] = field(default="none", metadata={"doc": "Mixed precision with torch.autocast."})
+    drop: float = field(default=0.0, metadata={"doc": "Simulated probability that a link fails in a round."})
+    delay: float = field(default=0.0, metadata={"doc": "Simulated mean message latency in seconds."})
 
     def __post_init__(self) -> None:
         if self.graph != AUTO:
             parse(self.graph)
         for name, value in (("every", self.every), ("accumulate", self.accumulate)):
             if value < 1:
-                raise ConfigError(f"{name}={value} is not possible: give a whole number of 1 or more.")
+                raise ConfigError(f"{name}={value} is invalid. Use an integer of 1 or more.")
         if self.rule == "tracking" and self.every > 1:
             raise Incompatible(
-                f"rule=tracking follows the gradients of all peers at each step, and every={self.every} would leave them apart: use rule=atc."
+                f"rule=tracking must mix at every step, so every={self.every} is not supported. Use rule=atc."
             )
         if self.combine.robust and self.rule not in ("atc", "dpsgd"):
             raise Incompatible(
-                f"rule={self.rule} believes what each neighbour says, and combine={self.combine.rule} does not: use rule=atc."
+                f"rule={self.rule} trusts every neighbor, which would defeat combine={self.combine.rule}. Use rule=atc."
             )
         check_clip_norm(self.clip_norm)
         if self.rule == "adpsgd" and self.outer != Outer():
-            raise Incompatible(f"outer={self.outer} steps after each round, and rule=adpsgd has none: use rule=atc.")
+            raise Incompatible(
+                f"outer={self.outer} steps after each mixing round, but rule=adpsgd has no rounds. Use rule=atc."
+            )
         if not 0 <= self.drop < 1:
-            raise ConfigError(f"drop={self.drop} is not possible: give a probability of 0 or more, below 1.")
+            raise ConfigError(f"drop={self.drop} is invalid. Use a probability of at least 0 and below 1.")
         if not 0 <= self.delay < math.inf:
-            raise ConfigError(f"delay={self.delay} is not possible: give seconds, 0 or more.")
+            raise ConfigError(f"delay={self.delay} is invalid. Use 0 or more seconds.")
         self._check_compress()
 
     def _check_compress(self) -> None:
         if not 0 <= self.pull <= 1 or (self.pull and self.compress == NONE):
-            raise ConfigError(f"pull={self.pull} is not possible: with compress, a part of the way, up to 1.")
+            raise ConfigError(
+                f"pull={self.pull} is invalid. Use a fraction from 0 to 1, and only together with compress."
+            )
         if self.compress == NONE:
             return
         if self.compress == CODEC_AUTO or parse_codec(self.compress).name not in ALONE:
             raise Incompatible(
-                f"compress={self.compress} needs all workers at once, or measures their links: use one of {', '.join(ALONE)}."
+                f"compress={self.compress} is not supported, because it needs measured links or all workers at once. "
+                f"Use one of {', '.join(ALONE)}."
             )
         if parse_codec(self.compress).arguments.get("levels", FINE) < FINE:
             raise Incompatible(
-                f"compress={self.compress} may round further away from a model than its neighbours were before: give qsgd:{FINE} or more, int8, or sign."
+                f"compress={self.compress} is too coarse, because its error can exceed the difference that it "
+                f"encodes. Use qsgd:{FINE} or more, int8, or sign."
             )
         if self.drop:
             raise Incompatible(
-                f"compress={self.compress} sends changes, of which no neighbour may miss one, and drop={self.drop} loses some: leave one out."
+                f"compress={self.compress} requires every message to arrive, but drop={self.drop} loses some. Remove "
+                "one of them."
             )
         if self.rule != "atc" or self.combine.robust:
             other = f"combine={self.combine.rule}" if self.combine.robust else f"rule={self.rule}"
             raise Incompatible(
-                f"compress={self.compress} goes with rule=atc alone, and not with {other}: leave one out."
+                f"compress={self.compress} only works with plain rule=atc, not with {other}. Remove one of them."
             )
 
     def pull_of(self, spec: CodecSpec) -> float:
@@ -204,7 +220,7 @@ class Gossip(Pattern):
         return self.pull or min(1.0, math.sqrt(spec.arguments.get("ratio", 1.0)))
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "holds a model of its own, trains on its share of each batch, mixes with its neighbours"
+        does = "trains its own model on a local batch and mixes it with its neighbors"
         if workers == 1 or self.graph.startswith("file:"):  # a graph from a file cannot adapt to membership changes
             return (self.worker_role(workers, does),)
         entry = "weft.patterns.gossip.membership:take_part"
@@ -228,51 +244,60 @@ class Gossip(Pattern):
         check_accumulate(self.accumulate, config.batch, config.workers)
         self.check_group(config)
         if config.max_workers and self.roles(config.workers)[0].spared is False:
-            why = "one peer has no graph" if config.workers == 1 else f"graph={self.graph!r} says who there is"
+            why = "a single peer has no graph" if config.workers == 1 else f"graph={self.graph!r} fixes the peers"
             raise ConfigError(
-                f"max-workers={config.max_workers}: nobody can join, for {why}: begin with 2 --workers or more, in another graph."
+                f"max-workers={config.max_workers} is not supported, because {why}. Start with 2 or more --workers "
+                "and a built-in graph."
             )
 
     def check_group(self, config: Config) -> None:
         """Check that ``config.workers`` peers can mix by this rule. Runs again whenever the membership changes."""
         if not self.graph_of(config.workers, config).keeps_mean and self.rule != "push-sum":
             raise Incompatible(
-                f"graph={self.graph!r} has edges that lead one way, and peers have different numbers of them, so that by rule={self.rule} some would count for more than "
-                "others: use -o rule=push-sum, or edges that lead both ways."
+                f"graph={self.graph!r} has directed edges and unequal degrees, so rule={self.rule} would weight some "
+                "peers more than others. Use -o rule=push-sum, or undirected edges."
             )
         in_pairs = self.rule == "adpsgd" or (self.drop and self.rule != "push-sum")
         if in_pairs and not self.graph_of(config.workers, config).is_symmetric:
             lossy = f" with drop={self.drop}" if self.drop else ""
             raise Incompatible(
-                f"graph={self.graph!r} has edges that lead one way, and rule={self.rule}{lossy} needs them both ways: use -o rule=push-sum, or graph={DEFAULT}."
+                f"graph={self.graph!r} has directed edges, but rule={self.rule}{lossy} needs undirected ones. Use -o "
+                f"rule=push-sum, or graph={DEFAULT}."
             )
         if self.compress != NONE and len(self.graph_of(config.workers, config).rounds) > 1:
             raise Incompatible(
-                f"compress={self.compress} tells neighbours what has changed since they were told last, and in graph={self.graph!r} a peer has others in each round: use -o "
-                f"graph={FIXED}, ring, torus, regular:K or complete."
+                f"compress={self.compress} needs fixed neighbors, but graph={self.graph!r} changes them in each "
+                f"round. Use -o graph={FIXED}, ring, torus, regular:K or complete."
             )
         self._check_liars(config)
 
     def _check_liars(self, config: Config) -> None:
         """Check the attack options, and that every peer has enough neighbors for the robust rule."""
         if config.attackers >= config.workers:
-            raise ConfigError(f"attackers={config.attackers} leaves no honest peer of {config.workers}: use fewer.")
+            raise ConfigError(
+                f"attackers={config.attackers} leaves no honest peer among {config.workers}. Use fewer attackers."
+            )
         if config.attackers and (self.rule not in ("atc", "dpsgd") or self.compress != NONE):
             other = f"rule={self.rule}" if self.compress == NONE else f"compress={self.compress}"
             raise Incompatible(
-                f"attack={config.attack} is played on whole models, which peers do not mix under {other}: leave one out."
+                f"attack={config.attack} is not supported with {other}, because attacks are simulated on plain model "
+                "averaging. Remove one of them."
             )
         if not self.combine.robust:
             return
         fewest = self.graph_of(config.workers, config).fewest
         if fewest < max(3, self.combine.least):
             raise ConfigError(
-                f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers, and in the graph {self.chosen_graph} one has {fewest} with its own: use "
-                "-o graph=complete, more --workers, or a smaller combine.f."
+                f"combine={self.combine} needs the models of {max(3, self.combine.least)} peers, but a peer in the "
+                f"graph {self.chosen_graph} has only {fewest}, including its own. Use -o graph=complete, more "
+                "--workers, or a smaller combine.f."
             )
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        return "gossip's peers step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
+        return (
+            "gossip peers take local steps, so the algorithm differs from single-process training (check --pattern "
+            "allreduce instead)"
+        )
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return [Group(WORLD, tuple(range(workers)), self.mixed_bytes(facts), frames=workers > 1)]
@@ -289,41 +314,46 @@ class Gossip(Pattern):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         if config.workers == 1:
-            return ["one peer has nobody to mix with"]
+            return ["A single peer has no neighbors to mix with."]
         graph = self.graph_of(config.workers, config)
         sent = graph.sent[0] * self.mixed_bytes(facts)
         if rounds := graph.rounds_to_equal:
-            agree = f"peers that stood still would be equal after {rounds} round{'s' if rounds > 1 else ''} of mixing"
+            agree = (
+                f"Without training, the peers would reach exact consensus after {rounds} mixing "
+                f"round{'s' if rounds > 1 else ''}"
+            )
         else:
             rounds = graph.rounds_to_agree
-            agree = f"of the distance between peers that stood still, {AGREED:.0%} would be left after {rounds} rounds of mixing"
-        result = [f"{agree}, which takes {round(rounds * sent):,} bytes from each"]
+            agree = (
+                f"Without training, the distance between peers would shrink to {AGREED:.0%} after {rounds} mixing "
+                "rounds"
+            )
+        result = [f"{agree}, with {round(rounds * sent):,} bytes sent per peer."]
         if self.rule == "adpsgd":
-            result = ["nobody waits: a peer that falls behind skips batches, and `skipped` tells which part of all was"]
+            result = ["A peer that falls behind skips batches. The `skipped` metric reports their fraction."]
         if self.combine.robust:
             result.append(
-                f"combined by {self.combine}, which bears {self.recovery.byzantine_tolerance(config)} among the neighbours of each peer"
+                f"Models are combined by {self.combine}, which tolerates {self.recovery.byzantine_tolerance(config)} "
+                "Byzantine neighbor(s) per peer."
             )
         if self.drop:
-            result.append(
-                f"simulated: in each round {100 * self.drop:g} % of the links fail, so that peers agree later"
-            )
+            result.append(f"Simulation: {100 * self.drop:g}% of the links fail in each round, which slows consensus.")
         if self.delay:
             result.append(
-                f"simulated: a message takes {self.delay:g} s on average; simulated_s tells how long the run would take"
+                f"Simulation: a message takes {self.delay:g} s on average. The simulated_s metric reports how long "
+                "the run would take."
             )
         if facts.running:
             result.append(
-                "running buffers (BatchNorm): mixed as the parameters are (integer ones: the largest is saved)"
+                "Running buffers (BatchNorm) are mixed like parameters. For integer buffers, the maximum is saved."
             )
         result.append(
-            "evaluated and saved is the mean of all peers' models, which they have at the end; until then each goes on from its own"
+            "Evaluation, checkpoints and the final model use the mean of all peers. During training, each peer "
+            "continues from its own model."
         )
         hear = 1 if self.rule == "adpsgd" else graph.rounds_to_hear
-        when = (
-            "in the next round of mixing" if hear == 1 else f"after {hear} rounds of mixing, when all have heard of it"
-        )
-        result.append(f"Ctrl-C takes effect {when} (twice: at once)")
+        when = "in the next mixing round" if hear == 1 else f"after {hear} mixing rounds, once it has reached all peers"
+        result.append(f"Ctrl-C takes effect {when}. Press it twice to stop immediately.")
         return result
 
     @property
@@ -353,17 +383,20 @@ class GossipCosts(CostModel[Gossip]):
         graph, once = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
         tail = 8 * (1 + graph.rounds_to_hear)
         mean, most = graph.sent
-        partners = f"{most} neighbour{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbours on average"
+        partners = f"{most} neighbor{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbors on average"
         often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"
-        what = f"parameters, {once:,} bytes to {partners} {often}; at evaluations and saves the mean of all"
+        what = f"parameters, {once:,} bytes to {partners} {often}; a global average at evaluations and checkpoints"
         if pattern.rule == "adpsgd":  # an offer and its answer take at least two steps
             mean, tail = min(2, pattern.every) * (workers - 1) / workers, 0
-            what = f"parameters, {once:,} bytes to a neighbour whenever both are ready; at evaluations and saves the mean of all"
+            what = (
+                f"parameters, {once:,} bytes to a neighbor whenever both are ready; a global average at evaluations "
+                "and checkpoints"
+            )
         total = config.total_steps(facts.train_examples)
         means = 1 + sum((total - 1) // every for every in (config.eval_every, config.save_every or 0) if every)
         return [
             LinkPlan(
-                members=f"neighbours in the graph {pattern.chosen_graph}, of {workers} peers",
+                members=f"neighbors among {workers} peers in the graph {pattern.chosen_graph}",
                 transport=transport,
                 bytes_per_step=round(
                     (1 - pattern.drop) * mean * (once + tail) / pattern.every + means * bytes_for(once, workers) / total
@@ -403,8 +436,8 @@ class GossipRecovery(Recovery[Gossip]):
         pattern = self.pattern
         if workers == 1:
             return []
-        joined = f"the optimizers of the {workers} peers are joined: all begin with the mean of their states"
-        apart = f"all go on from the mean of the {workers} peers' models"
+        joined = f"the optimizer states of the {workers} peers are averaged"
+        apart = f"training continues from the mean of the {workers} peers' models"
         return [
             ExtraState(INNER, f"{workers} of 1", joined),
             ExtraState(OWN, f"peers {workers} {pattern.rule} {pattern.compress} {pattern.outer}", apart),

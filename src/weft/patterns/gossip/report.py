@@ -33,9 +33,9 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
                 taken[event.member, giver] = before[0] + exchanges, before[1] + weight
     if not taken:
         return [Section("Peers", pictures=gallery(drawn))] if drawn else ()
-    text = f"The graph is {name}. A line joins peers that have exchanged models."
+    text = f"The graph is {name}. Lines connect peers that have exchanged models."
     if len(taken) > MOST_ROWS:
-        text += f" The table has the first {MOST_ROWS} of {len(taken)} pairs; all are in events.jsonl."
+        text += f" The table shows the first {MOST_ROWS} of {len(taken)} pairs. All pairs are in events.jsonl."
     rows = [(str(a), str(b), str(n), weight / n) for (a, b), (n, weight) in sorted(taken.items())[:MOST_ROWS]]
     steps = sorted(distances)
     line = Line("distance", steps, [distances[step] for step in steps], dots=True)
@@ -43,9 +43,9 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
         Section(
             "Peers",
             text,
-            charts=[Chart("Distance from the mean model, as a part of its norm", "step", [line], from_zero=True)],
-            tables=[Table(["peer", "took from", "exchanges", "mean weight"], rows)],
-            drawings=[Drawing(f"who talks to whom: {name}", draw(taken))],
+            charts=[Chart("Distance from the mean model, relative to its norm", "step", [line], from_zero=True)],
+            tables=[Table(["peer", "received from", "exchanges", "mean weight"], rows)],
+            drawings=[Drawing(f"Communication graph: {name}", draw(taken))],
             pictures=gallery(drawn),
         )
     ]
@@ -59,7 +59,7 @@ def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
     shown = sorted({steps[round(k * (len(steps) - 1) / (MOST_STEPS - 1))] for k in range(MOST_STEPS)})
     peers = sorted({peer for step in shown for peer in drawn[step]})[:MOST_PEERS]
     rows = [(f"step {step}", [drawn[step].get(peer, "") for peer in peers]) for step in shown]
-    return [Pictures("What each peer's own model shows", [f"peer {peer}" for peer in peers], rows)]
+    return [Pictures("Output of each peer's local model", [f"peer {peer}" for peer in peers], rows)]
 
 
 def draw(pairs: Collection[tuple[int, int]]) -> str:

@@ -39,7 +39,8 @@ class EmbeddingLookup:
             if isinstance(module, nn.Embedding | nn.EmbeddingBag) and id(module.weight) in names:
                 if module.max_norm is not None:
                     raise TaskError(
-                        f"{names[id(module.weight)]!r} has max_norm={module.max_norm}, which writes to rows that live on servers: leave it out."
+                        f"{names[id(module.weight)]!r} has max_norm={module.max_norm}, which modifies rows that are "
+                        "stored on the servers. Remove max_norm."
                     )
                 module.register_forward_pre_hook(partial(self._before, names[id(module.weight)]), with_kwargs=True)
 
@@ -67,8 +68,9 @@ class EmbeddingLookup:
                 entry = cast(Rows, update.entries[name])
                 if not torch.isin(entry.indices, torch.cat([*self.seen[name], entry.indices[:0]])).all():
                     raise TaskError(
-                        f"{type(self.replica.task).__name__} uses rows of {name!r} that no nn.Embedding looked up, and under a parameter server only "
-                        "such are there: read it through its module, or make it dense (sparse=False)."
+                        f"{type(self.replica.task).__name__} uses rows of {name!r} that no nn.Embedding looked up, so "
+                        "they were not fetched from the parameter server. Read the table through its module, or make "
+                        "it dense (sparse=False)."
                     )
                 own = (entry.indices >= start) & (entry.indices < stop)
                 result[server].append(SomeRows(entry.indices[own] - start, entry.values[own].reshape(-1, table.width)))

@@ -142,9 +142,7 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
     if empty := [shard for shard, chain in enumerate(chains) if not chain]:
         gone = tuple(sorted(set(base.chains[empty[0]]) - told.keys())) or tuple(base.chains[empty[0]])
         names = ", ".join(map(str, gone))
-        raise PeerLost(
-            f"no copy of shard {empty[0]} of the parameters is left: server {names} held it and is gone", gone
-        )
+        raise PeerLost(f"No replica of parameter shard {empty[0]} is left. Server {names} held it and is gone.", gone)
     copies = list(valid.values())
     top = max(max(c.version, c.joined) for c in copies)
     if any(top not in (c.version, c.joined) for c in copies):

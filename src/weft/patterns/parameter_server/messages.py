@@ -352,4 +352,4 @@ def decode(data: bytes) -> Any:
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CommError(f"a message that does not fit the schema: {error}") from error
+        raise CommError(f"a message does not match the schema: {error}") from error

@@ -54,8 +54,8 @@ ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients
 
 #: The end of the error message for a task that modifies parameters (see ``changed_parameters``).
 LOST_CHANGE = (
-    "and the servers, which hold the parameters, would not have that: let the optimizer do it (a class of your own whose step does), or keep an average "
-    f"in buffers (register_buffer). {OTHER_WRITES}"
+    "but the servers hold the parameters and would not see the change. Make the change in the step() of a custom "
+    f"optimizer, or keep running averages in buffers (register_buffer). {OTHER_WRITES}"
 )
 
 
@@ -94,14 +94,14 @@ class ParameterServer(ParameterServerOptions):
         is_elastic=True, supports_gpus=False, workers_run_optimizer=False
     )
     summary: ClassVar[str] = (
-        "parameter server: servers hold and step the parameters, workers come and go; uneven workers, many workers"
+        "parameter server: servers hold and update the parameters; for many, uneven or changing workers"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on servers, each a range of them",
+        "where do parameters live": "sharded across the servers",
         "who talks to whom": "workers with servers",
-        "when": "each share of a batch; how far ahead of the others, `staleness` says",
-        "what travels": "gradients up, parameters down",
-        "how combined": "mean weighted by examples, stepped by the task's optimizer on the servers",
+        "when": "after each local batch; `staleness` limits how far a worker runs ahead",
+        "what travels": "gradients to the servers, parameters to the workers",
+        "how combined": "mean weighted by examples, then a step of the task's optimizer on the servers",
     }
 
     def roles(self, workers: int) -> tuple[Role, ...]:
@@ -110,14 +110,14 @@ class ParameterServer(ParameterServerOptions):
                 "worker",
                 workers,
                 "weft.patterns.parameter_server.worker:work",
-                "borrows the parameters, computes gradients of a share of each batch",
+                "pulls the parameters and computes gradients on local batches",
                 spared=True,
             ),
             Role(
                 SERVER,
                 self.servers,
                 "weft.patterns.parameter_server.server_role:serve",
-                "holds a range of the parameters and steps it; one of them hands out shares and closes batches",
+                "holds and updates a shard of the parameters; one server also coordinates the workers",
                 spared=self.replicas > 1,
                 returns=True,
             ),
@@ -132,43 +132,46 @@ class ParameterServer(ParameterServerOptions):
         shares = self.workload.num_local_batches(config.workers)
         if self.backup_workers >= shares:
             raise ConfigError(
-                f"backup_workers={self.backup_workers} leaves no gradient of {shares} shares: give {shares - 1} at most."
+                f"backup_workers={self.backup_workers} would drop all {shares} local batches. Use at most {shares - 1}."
             )
         check_accumulate(self.accumulate, config.batch, shares)
         sparse = [p.name for p in facts.params if p.sparse]
         for asked, option in ((self.correction == "dc", "correction=dc"), (self.predicts, f"ahead={self.ahead}")):
             if asked and sparse:
                 raise Incompatible(
-                    f"{option} needs earlier values of every parameter, and of sparse ones ({', '.join(sparse)}) none are kept: use correction=rate."
+                    f"{option} needs earlier values of every parameter, but they are not kept for sparse parameters "
+                    f"({', '.join(sparse)}). Use correction=rate."
                 )
         for asked, what, cure in (
-            (facts.device != "cpu", f"device {facts.device!r}", "--device cpu"),
-            (config.cluster == "torchrun", "cluster 'torchrun'", "--cluster local"),
-            (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "--link tcp"),
-            (config.collective != AUTO, f"collective {config.collective!r}", "no --collective: nothing is all-reduced"),
-            (config.trace, "--trace", "no --trace"),
-            (bool(config.check_equivalence), "--check-equivalence", "weft diff of two runs"),
+            (facts.device != "cpu", f"device {facts.device!r}", "Use --device cpu"),
+            (config.cluster == "torchrun", "cluster 'torchrun'", "Use --cluster local"),
+            (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "Use --link tcp"),
+            (config.collective != AUTO, f"collective {config.collective!r}", "Remove --collective"),
+            (config.trace, "--trace", "Remove the option"),
+            (bool(config.check_equivalence), "--check-equivalence", "Compare two runs with weft diff instead"),
         ):
             if asked:
-                raise Incompatible(f"pattern 'ps' does not go with {what}: use {cure}.")
+                raise Incompatible(f"Pattern 'ps' does not support {what}. {cure}.")
         if facts.side_effects.moves_parameter:
             raise Incompatible(
-                f"{facts.side_effects.moves_parameter}, and the server that steps it has it elsewhere: {WRITE_IN_PLACE}"
+                f"{facts.side_effects.moves_parameter}, but the server keeps it in a fixed buffer: {WRITE_IN_PLACE}"
             )
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, and the one that steps is the servers': {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {SET_BY_STEPS}"
             )
         if facts.side_effects.changes_parameter:
             raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
         wrong = [f["kind"] for f in config.faults if f["kind"] in ("corrupt", "skip")]
         if wrong:
             raise Incompatible(
-                f"fault {wrong[0]!r} is of collectives, and pattern 'ps' has none: use kill, freeze, delay or drop."
+                f"Fault {wrong[0]!r} applies to collectives, which pattern 'ps' does not use. Use kill, freeze, delay "
+                "or drop."
             )
         if config.link != "tcp" and any(f["kind"] == "throttle" for f in config.faults):
             raise Incompatible(
-                f"fault 'throttle' paces sockets, and by link {config.link!r} large payloads may not go through any: use --link tcp."
+                f"Fault 'throttle' slows down sockets, which link {config.link!r} may bypass for large payloads. Use "
+                "--link tcp."
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:
@@ -219,22 +222,24 @@ class ParameterServer(ParameterServerOptions):
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.runs_ahead:
-            return f"staleness={self.staleness} steps by late gradients"
+            return f"staleness={self.staleness} applies stale gradients"
         if self.compress_values != NONE:
-            return f"compress_values={self.compress_values} computes gradients at rounded parameters"
+            return f"compress_values={self.compress_values} computes gradients with rounded parameters"
         return differs_by(self.compress)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
         if facts.running:
             result.append(
-                "running buffers (BatchNorm): each worker normalises by its own share; the first server averages statistics, weighted by examples"
+                "Running buffers (BatchNorm): each worker normalizes with its local batch, and the first server "
+                "averages the statistics, weighted by examples."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
-            result.append(f"sparse gradients ({', '.join(sparse)}): workers read and push touched rows only")
+            result.append(f"Sparse gradients ({', '.join(sparse)}): workers pull and push only the rows that they use.")
         if not self.cuts(facts) and self.servers > 1:
             result.append(
-                f"{facts.optimizer.name} is not known to treat each number by itself: no parameter is cut between servers (if it looks at several together, use servers=1)"
+                f"{facts.optimizer.name} is not known to be elementwise, so no parameter is split across servers. If "
+                "it combines several parameters, use servers=1."
             )
         return result
 
@@ -266,19 +271,21 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         up = sum(facts.gradient_bytes.values())
         running = facts.running_bytes
         kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
-        kinds += ["running buffers"] * bool(running) + [
-            "touched rows of sparse parameters, which are not counted here"
-        ] * any(p.sparse for p in facts.params)
+        kinds += ["running buffers"] * bool(running) + ["used rows of sparse parameters (not counted)"] * any(
+            p.sparse for p in facts.params
+        )
         what = ", ".join(kinds)
         if pattern.compress != NONE:
-            what += f", compressed by {pattern.compress} but for small tensors, which is not counted here"
+            what += f", with large tensors compressed by {pattern.compress} (savings not counted)"
         who = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
         return [
             LinkPlan(
                 members=who,
                 transport=transport,
                 bytes_per_step=up + running,
-                what=f"{what}; {'half' if pattern.compress_values != NONE else 'all'} of the parameters come back",
+                what=(
+                    f"{what}; the parameters are sent back{' at half size' if pattern.compress_values != NONE else ''}"
+                ),
             )
         ]
 
@@ -303,16 +310,13 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             return self.worker_memory(facts, workers, transport)
         whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
         part, optimizer = trained // pattern.servers, facts.optimizer.state_bytes
-        late = (
-            0 if pattern.staleness == 0 else workers
-        )  # versions that somebody is at work on, shares that wait for others
-        came = (
-            0 if transport == "shm" and pattern.compress == NONE else workers + late
-        )  # else they lie with the workers
+        # The number of versions still in use by workers, and of gradients that wait for their batch.
+        late = 0 if pattern.staleness == 0 else workers
+        # Uncompressed pushes over shared memory stay in the workers' buffers.
+        came = 0 if transport == "shm" and pattern.compress == NONE else workers + late
         other = (trained + optimizer) * (pattern.servers - pattern.replicas) // pattern.servers
-        kept = (
-            pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
-        )  # held; as read; to look ahead from
+        # The replicas, the versions being read, and the history for extrapolation.
+        kept = pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
         result = {
             "parameters": whole + kept * part,  # the full model is needed for sharding and saving
             "gradients": (2 * pattern.replicas - 1) * part,  # aggregated and forwarded gradients
@@ -357,7 +361,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(pattern, name))]
         why = f"{facts.optimizer.name} {'has' if facts.optimizer.has_momentum else 'has no'} momentum"
         if any(p.sparse for p in facts.params):
-            why += ", and of sparse parameters no earlier values are kept"
+            why += ", and earlier values of sparse parameters are not kept"
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
 
     @property

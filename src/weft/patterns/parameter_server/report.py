@@ -20,11 +20,15 @@ def about_lateness(staleness: int | str, events: Iterable[Event]) -> Sequence[Se
     if not late:
         return ()
     total = sum(late.values())
-    rows = [(tau, count, f"{100 * count / total:.1f} %") for tau, count in sorted(late.items())]
+    rows = [(tau, count, f"{100 * count / total:.1f}%") for tau, count in sorted(late.items())]
     chart = Chart(
-        "Shares by lateness",
+        "Local batches by staleness",
         "updates since the parameters were read",
-        [Line("shares", list(late), list(late.values()), dots=True)],
+        [Line("local batches", list(late), list(late.values()), dots=True)],
     )
-    text = f"How many updates were made between a share's reading the parameters and its own update (staleness={staleness})."
-    return [Section("Lateness of gradients", text, [chart], [Table(("updates", "shares", "of all"), rows)])]
+    text = (
+        "A gradient's staleness is the number of updates between reading the parameters and applying the gradient "
+        f"(staleness={staleness})."
+    )
+    table = Table(("staleness (updates)", "local batches", "% of total"), rows)
+    return [Section("Gradient staleness", text, [chart], [table])]

@@ -111,7 +111,7 @@ class ServerConnection:
                 return event.peer, m.Finish()
             if isinstance(event, Silent) and not self.replicated:
                 raise DeadlineExceeded(
-                    f"server {event.peer} gave no sign of life for {event.seconds:.0f} s", (event.peer,)
+                    f"Server {event.peer} sent no heartbeat for {event.seconds:.0f} s.", (event.peer,)
                 )
             if isinstance(event, Arrival):
                 message = m.decode(event.head.meta)
@@ -130,7 +130,7 @@ class ServerConnection:
         if lost.error is None and lost.left and lost.peer == self.view.lead:
             self.over = True
         elif not (lost.left or self.replicated):
-            raise PeerLost(f"server {lost.peer} is gone ({lost.reason})", (lost.peer,))
+            raise PeerLost(f"Server {lost.peer} is gone ({lost.reason}).", (lost.peer,))
         return self.over
 
     def is_there(self, server: int) -> bool:
@@ -147,8 +147,8 @@ class ServerConnection:
             self.endpoint.reach(gone)
         self.gone_since = self.gone_since or time.monotonic()
         if time.monotonic() - self.gone_since > self.endpoint.deadline_s:
-            reason = self.reasons.get(gone[0], "no sign of life")
-            raise PeerLost(f"server {gone[0]} is gone ({reason}), and no other follows it", tuple(gone))
+            reason = self.reasons.get(gone[0], "no heartbeat")
+            raise PeerLost(f"Server {gone[0]} is gone ({reason}), and no other server took over.", tuple(gone))
 
     def vote(self, peer: int, message: m.Propose | m.Moved | m.Busy) -> None:
         if isinstance(message, m.Propose):
@@ -174,7 +174,7 @@ class ServerConnection:
         is_old = isinstance(message, m.Rows) and message.epoch != self.epoch and self._may_be_rows(message, head)
         if head.payload_bytes != expected and not is_old:
             raise CommError(
-                f"{head.payload_bytes} bytes come with {type(message).__name__}, where {expected} belong",
+                f"a {type(message).__name__} message has {head.payload_bytes} payload bytes instead of {expected}",
                 (head.sender,),
             )
         if isinstance(message, m.Values | m.Train) and message.epoch == self.epoch:
@@ -232,9 +232,9 @@ class ServerConnection:
         if isinstance(message, m.Finish) and not isinstance(message, kinds):
             raise Over
         if isinstance(message, m.Refused):
-            raise CommError(f"server {server} refused: {message.why}", (server,))
+            raise CommError(f"Server {server} rejected the request: {message.why}", (server,))
         if not isinstance(message, kinds):
-            raise CommError(f"server {server} said {type(message).__name__} out of turn", (server,))
+            raise CommError(f"Server {server} sent an unexpected {type(message).__name__} message.", (server,))
         return message
 
     # -- requests

@@ -139,7 +139,7 @@ class ServerProcess:
         """Validate a frame and return memory for its payload. Raise CommError, closing the connection, if invalid."""
         message = m.decode(head.meta)
         if why := self.refusal(message, head):
-            raise CommError(f"{why}; it was a {type(message).__name__}", (head.sender,))
+            raise CommError(f"{why} (message type {type(message).__name__})", (head.sender,))
         if isinstance(message, GRADIENTS):
             return self.server.gradients.place(message, head)
         return [np.empty(head.payload_bytes, np.uint8).data] if head.payload_bytes else []
@@ -147,7 +147,7 @@ class ServerProcess:
     def refusal(self, message: m.Any, head: Head) -> str:
         """Return the reason to reject a message, or "" if it is valid."""
         if type(message) not in self.handlers:
-            return f"member {head.sender} said what is not for this server"
+            return f"process {head.sender} sent a message that this server does not handle"
         if why := self.server.validator.problem(message, head.sender, head.payload_bytes):
             return why
         if not self.is_current(message):
@@ -194,7 +194,7 @@ class ServerProcess:
         elif self.replication is not None:
             self.replication.on_lost_server(lost)
         elif self.is_ours_to_miss(lost.peer):
-            raise lost.error or PeerLost(f"server {lost.peer} is gone ({lost.reason})", (lost.peer,))
+            raise lost.error or PeerLost(f"Server {lost.peer} is gone ({lost.reason}).", (lost.peer,))
 
     def on_silent(self, silent: Silent) -> None:
         if silent.peer not in self.server.servers:
@@ -203,7 +203,7 @@ class ServerProcess:
         elif self.replication is not None:
             self.replication.on_silent_server(silent)
         elif self.is_ours_to_miss(silent.peer):
-            text = f"server {silent.peer} gave no sign of life for {silent.seconds:.0f} s"
+            text = f"Server {silent.peer} sent no heartbeat for {silent.seconds:.0f} s."
             raise DeadlineExceeded(text, (silent.peer,))
 
     def is_ours_to_miss(self, server: int) -> bool:

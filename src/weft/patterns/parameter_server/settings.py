@@ -15,62 +15,70 @@ from weft.patterns.option_checks import check_clip_norm
 
 @dataclass(frozen=True)
 class ParameterServerOptions(Pattern):
-    servers: int = field(default=1, metadata={"doc": "processes that hold the parameters, a range of equal bytes each"})
+    servers: int = field(default=1, metadata={"doc": "Number of servers, which hold equal shards of the parameters."})
     staleness: int | Literal["none"] = field(
-        default=0, metadata={"doc": "batches that a worker may be ahead: 0 synchronous, none without bound"}
+        default=0, metadata={"doc": "Batches that a worker may run ahead. 0 is synchronous, and none is unbounded."}
     )
-    start: int = field(default=0, metadata={"doc": "batches that are synchronous before `staleness` is allowed"})
+    start: int = field(default=0, metadata={"doc": "Initial batches that are synchronous regardless of `staleness`."})
     patience: float = field(
         default=0.0,
-        metadata={
-            "doc": "times a share's usual duration that a worker waits for open batches before it goes ahead of them"
-        },
+        metadata={"doc": "How long a worker waits before it runs ahead, as a multiple of the median local batch time."},
     )
     replicas: int = field(
         default=1,
-        metadata={
-            "doc": "copies of each parameter, on different servers: from 2 on a server may be lost and nothing of the run is"
-        },
+        metadata={"doc": "Servers that hold each shard. With 2 or more, a server can fail without losing progress."},
     )
     detect_s: float = field(
         default=2.0,
-        metadata={"doc": "with replicas: seconds without a sign of life after which another server follows"},
+        metadata={"doc": "Seconds without a heartbeat before another server takes over. Requires replicas."},
     )
     num_shares: int = field(
         default=0,
         metadata={
-            "doc": "pieces of a global batch, each computed by whoever is free; 0: one for each worker, or for each of --max-workers"
+            "doc": (
+                "Local batches per global batch, each computed by any free worker. 0 uses the number of workers, or "
+                "--max-workers if it is set."
+            )
         },
     )
-    backup_workers: int = field(default=0, metadata={"doc": "shares, the slowest, without which a batch is closed"})
+    backup_workers: int = field(
+        default=0, metadata={"doc": ("Number of slowest local batches to drop from each global batch.")}
+    )
     correction: Literal["auto", "none", "rate", "dc"] = field(
         default="auto",
         metadata={
-            "doc": "of late gradients: rate divides by lateness + 1, dc compensates for the delay (DC-ASGD); auto: what the optimizer "
-            "needs, with start, patience and ahead, unless you set one of these"
+            "doc": (
+                "Correction for stale gradients: rate divides by staleness + 1, and dc compensates for the delay "
+                "(DC-ASGD). auto suits the optimizer and also sets start, patience and ahead, unless you set one of "
+                "them."
+            )
         },
     )
-    dc_lambda: float = field(default=32.0, metadata={"doc": "how strongly correction=dc moves a late gradient"})
+    dc_lambda: float = field(default=32.0, metadata={"doc": "Strength of the delay compensation, for correction=dc."})
     ahead: float = field(
         default=0.0,
         metadata={
-            "doc": "updates ahead that parameters are predicted for workers: about how late gradients are on average, 1 or a little more; "
-            "0 as they are"
+            "doc": (
+                "Updates by which the parameters are extrapolated for workers. Use about the mean staleness, "
+                "typically 1 or slightly more. 0 disables it."
+            )
         },
     )
-    clip_norm: float | None = field(default=None, metadata={"doc": "largest global L2 norm of a batch's gradient"})
+    clip_norm: float | None = field(
+        default=None, metadata={"doc": "Maximum global L2 norm of the aggregated gradient."}
+    )
     compress: str = field(
         default=NONE,
-        metadata={"doc": f"gradients as they are pushed: {NONE}, {', '.join(ALONE)}; [:ARGUMENTS] as elsewhere"},
+        metadata={"doc": f"Codec for pushed gradients, as NAME[:ARGUMENTS]: {NONE}, {', '.join(ALONE)}."},
     )
     compress_values: Literal["none", "bf16"] = field(
         default="none",
-        metadata={"doc": "parameters as they are read: bf16 is half the bytes; servers keep all of them"},
+        metadata={"doc": "Codec for pulled parameters. bf16 halves the bytes. Servers keep full precision."},
     )
-    accumulate: int = field(default=1, metadata={"doc": "micro-batches per share: less memory, same result"})
-    autocast: Literal["none", "bf16"] = field(
-        default="none", metadata={"doc": "compute in bfloat16 where torch holds it safe"}
+    accumulate: int = field(
+        default=1, metadata={"doc": ("Micro-batches per local batch. Saves memory and gives the same result.")}
     )
+    autocast: Literal["none", "bf16"] = field(default="none", metadata={"doc": "Mixed precision with torch.autocast."})
 
     def __post_init__(self) -> None:
         counts = (
@@ -82,55 +90,63 @@ class ParameterServerOptions(Pattern):
         )
         for name, value, least in counts:
             if value < least:
-                raise ConfigError(f"{name}={value} is not possible: give a whole number of {least} or more.")
+                raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")
         if self.replicas > self.servers:
             raise ConfigError(
-                f"replicas={self.replicas}: {self.servers} servers cannot hold so many copies, each on another: use servers={self.replicas} or more."
+                f"replicas={self.replicas} needs a separate server for each replica, but servers={self.servers}. Use "
+                f"servers={self.replicas} or more."
             )
         if not (self.detect_s >= 0.1 and math.isfinite(self.detect_s)):
-            raise ConfigError(f"detect_s={self.detect_s} is not possible: give 0.1 seconds or more.")
+            raise ConfigError(f"detect_s={self.detect_s} is invalid. Use 0.1 seconds or more.")
         if self.detect_s != type(self).detect_s and self.replicas == 1:
-            raise Incompatible(f"detect_s={self.detect_s} is of replicas=2 or more: add them, or leave detect_s out.")
+            raise Incompatible(
+                f"detect_s={self.detect_s} requires replicas=2 or more. Add replicas, or remove detect_s."
+            )
         if self.staleness != "none" and self.staleness < 0:
             raise ConfigError(
-                f"staleness={self.staleness} is not possible: 0 (synchronous), a number of batches, or none (no bound)."
+                f"staleness={self.staleness} is invalid. Use 0 (synchronous), a number of batches, or none (unbounded)."
             )
         if self.accumulate < 1:
-            raise ConfigError(f"accumulate={self.accumulate} is not possible: 1 (no accumulation) or more.")
+            raise ConfigError(f"accumulate={self.accumulate} is invalid. Use 1 (no accumulation) or more.")
         if not (self.dc_lambda > 0 and math.isfinite(self.dc_lambda)):
-            raise ConfigError(f"dc_lambda={self.dc_lambda} is not possible: give a positive number, such as 32.")
+            raise ConfigError(f"dc_lambda={self.dc_lambda} is invalid. Use a positive number, such as 32.")
         if self.dc_lambda != type(self).dc_lambda and self.correction != "dc":
-            raise Incompatible(f"dc_lambda={self.dc_lambda} is of correction=dc: add it, or leave dc_lambda out.")
+            raise Incompatible(f"dc_lambda={self.dc_lambda} requires correction=dc. Add it, or remove dc_lambda.")
         if not (self.ahead >= 0 and math.isfinite(self.ahead)):
-            raise ConfigError(
-                f"ahead={self.ahead} is not possible: give a number of updates, such as 1, or 0 for none."
-            )
+            raise ConfigError(f"ahead={self.ahead} is invalid. Use a number of updates such as 1, or 0 to disable it.")
         if self.ahead and self.staleness == 0:
             raise Incompatible(
-                f"ahead={self.ahead} is for gradients that will be late, and with staleness=0 none is: leave it out, or allow a staleness."
+                f"ahead={self.ahead} has no effect with staleness=0, because no gradient is stale. Remove it, or "
+                "increase staleness."
             )
         if self.ahead and self.correction == "dc":
             raise Incompatible(
-                f"ahead={self.ahead} and correction=dc both make up for what late gradients did not see: use one of them."
+                f"ahead={self.ahead} and correction=dc both compensate for stale gradients. Use only one of them."
             )
         if self.correction not in (AUTO, "none") and self.staleness == 0:
             raise Incompatible(
-                f"correction={self.correction} corrects late gradients, and with staleness=0 none is late: leave it out, or allow a staleness."
+                f"correction={self.correction} has no effect with staleness=0, because no gradient is stale. Remove "
+                "it, or increase staleness."
             )
         if not (self.patience >= 0 and math.isfinite(self.patience)):
-            raise ConfigError(f"patience={self.patience} is not possible: give 0 (none) or more, such as 1.")
+            raise ConfigError(
+                f"patience={self.patience} is invalid. Use a positive number such as 1, or 0 to disable it."
+            )
         if self.patience and self.staleness == 0:
             raise Incompatible(
-                f"patience={self.patience} says when a worker goes ahead, and with staleness=0 none does: leave it out, or allow a staleness."
+                f"patience={self.patience} has no effect with staleness=0, because no worker runs ahead. Remove it, "
+                "or increase staleness."
             )
         if self.start and self.staleness == 0:
             raise Incompatible(
-                f"start={self.start} says when gradients may be late, and with staleness=0 none is: leave it out, or allow a staleness."
+                f"start={self.start} has no effect with staleness=0, because all batches are synchronous. Remove it, "
+                "or increase staleness."
             )
         check_clip_norm(self.clip_norm)
         if self.compress != NONE and self.pushed.name not in ALONE:
             raise Incompatible(
-                f"compress={self.compress} needs all workers at once, or a momentum that is the servers': use one of {', '.join(ALONE)}."
+                f"compress={self.compress} is not supported, because it needs all workers at once or momentum on the "
+                f"workers. Use one of {', '.join(ALONE)}."
             )
 
     @property

@@ -44,9 +44,8 @@ def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:
     """Return the tensors that training does not change: frozen parameters and constant buffers."""
     running, trained = {b.name for b in facts.running}, {p.name for p in facts.params if p.trainable}
-    frozen = [
-        p for n, p in model.named_parameters() if n not in trained
-    ]  # optimizer() may freeze others, on the servers only
+    # Use the facts and not requires_grad, because optimizer() may freeze more parameters on the servers only.
+    frozen = [p for n, p in model.named_parameters() if n not in trained]
     return [t.detach() for t in frozen] + [b for n, b in model.named_buffers() if n not in running]
 
 
@@ -129,7 +128,8 @@ class ShardCopy:
             self.optimizer, self.schedule = built.optimizer(self.given)
         if pattern.servers > 1 and has_hooks(self.optimizer):
             raise Incompatible(
-                f"{type(self.optimizer).__name__} has hooks, which would see one server's part of the parameters: use servers=1."
+                f"{type(self.optimizer).__name__} has hooks, which would only see one server's shard of the "
+                "parameters. Use servers=1."
             )
         self.seed, self.step_draws = built.seed, built.step_draws
         first = next(iter(flat.pieces), None)
@@ -431,9 +431,9 @@ def check_finite(flat: Flat, pushed: Pushed, batch: int) -> None:
     names = [piece.name for piece, _ in held_of(flat)]
     name = next(name for name, view in zip(names, views, strict=True) if not view.isfinite().all())
     raise TaskError(
-        f"a gradient of parameter {name!r} that worker {pushed.worker} pushed at step {batch + 1} is not finite though the loss was: nothing of "
-        "that batch was applied. Look for sqrt, log, norm or a division at 0 in the loss, lower the learning rate, or run with "
-        "torch.autograd.set_detect_anomaly(True) in the task: it names the operation."
+        f"Worker {pushed.worker} pushed a non-finite gradient for parameter {name!r} at step {batch + 1}, although "
+        "the loss was finite. The batch was not applied. Check the loss for sqrt, log, norm or division at 0, lower "
+        "the learning rate, or call torch.autograd.set_detect_anomaly(True) in the task to find the operation."
     )
 
 

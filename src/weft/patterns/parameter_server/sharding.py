@@ -42,14 +42,13 @@ def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
     begin = 0
     for name, size in sizes.items():
         for server, (low, high) in enumerate(itertools.pairwise(bounds)):
-            start = min(
-                size.numel, max(0, -((begin - low) // size.itemsize))
-            )  # the first number that begins at low or after it
+            # The first element that starts at or after byte `low`.
+            start = min(size.numel, max(0, -((begin - low) // size.itemsize)))
             stop = min(size.numel, max(0, -((begin - high) // size.itemsize)))
             if start < stop:
                 result[server].append(Piece(name, start, stop))
         begin += size.nbytes
-    return _checked(result, f"{total} bytes of parameters in parts of {LINE} bytes or more")
+    return _checked(result, f"{total} bytes of parameters in shards of at least {LINE} bytes")
 
 
 def whole(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
@@ -63,13 +62,13 @@ def whole(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
         owner[name] = held.index(min(held))
         held[owner[name]] += sizes[name].nbytes or 1
     result = [[Piece(n, 0, sizes[n].numel) for n in sizes if owner[n] == server] for server in range(servers)]
-    return _checked(result, f"{len(sizes)} parameters, which this optimizer needs whole,")
+    return _checked(result, f"{len(sizes)} parameters that this optimizer does not allow to be split")
 
 
 def _checked(pieces: list[list[Piece]], what: str) -> list[list[Piece]]:
     filled = sum(bool(each) for each in pieces)
     if filled < len(pieces):
-        raise ConfigError(f"servers={len(pieces)} cannot share {what}: use servers={max(1, filled)} or fewer.")
+        raise ConfigError(f"servers={len(pieces)} is too many for {what}. Use servers={max(1, filled)} or fewer.")
     return pieces
 
 

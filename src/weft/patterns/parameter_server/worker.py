@@ -79,8 +79,8 @@ class ParameterTransfer:
             p = self.movable[name]
             if p._version != self._versions[name]:
                 raise TaskError(
-                    f"{type(self.replica.task).__name__} wrote to parameter {name!r}, which lies where a server and other workers of this host have it: "
-                    "write to a copy, or use --link tcp."
+                    f"{type(self.replica.task).__name__} wrote to parameter {name!r}, whose memory is shared with a "
+                    "server and the other workers on this host. Write to a copy, or use --link tcp."
                 )
             p.data = self._nothing[name]
 
@@ -124,9 +124,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
     step = ctx.resume.step if ctx.resume else 0
     try:
         nbytes = sum(t.nbytes for t in untrained(replica.model, ctx.facts))
-        take_over(
-            replica, connection.join(describe(replica.model), nbytes), ctx
-        )  # from here on it is the servers' model
+        take_over(replica, connection.join(describe(replica.model), nbytes), ctx)
         transfer, lookup = (
             ParameterTransfer(replica, connection, pattern.borrows(ctx.facts)),
             EmbeddingLookup(replica, connection),
@@ -163,8 +161,8 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 (loss,), weight = report.losses, update.weight
                 if not math.isfinite(loss):
                     raise TaskError(
-                        f"the loss is {loss} on rank {ctx.rank} at step {order.batch + 1}: no update was made. Lower the learning rate, "
-                        "set -o clip_norm=1.0, or look at the examples of that step."
+                        f"The loss is {loss} on rank {ctx.rank} at step {order.batch + 1}, so no update was made. "
+                        "Lower the learning rate, set -o clip_norm=1.0, or inspect the examples of that step."
                     )
                 computed = time.perf_counter()
                 absent, rows = transfer.give(update), lookup.rows(update)

@@ -33,8 +33,8 @@ class ShareFeeds:
         self._first: dict[str, Any] = {}  # the initial state of all feeds
         if ctx.elastic.is_joiner and ctx.resume is not None and isinstance(train, IterableDataset):
             raise Incompatible(
-                "nobody can join a run that was resumed and whose data is streamed: where the stream stands is in its checkpoint. Resume it "
-                "with more --workers instead."
+                "Workers cannot join a resumed run with streamed data, because the stream position is stored in its "
+                "checkpoint. Resume the run with more --workers instead."
             )
 
     def at(self, batch: int, share: int) -> tuple[Feed, Draw]:
@@ -72,13 +72,12 @@ class ShareFeeds:
 class WorkerModel(Replica):
     """A replica whose parameters are held and updated by the servers."""
 
-    why_buffers_fixed = "what servers hold was settled before training"
+    why_buffers_fixed = "the buffers that servers hold were determined before training"
 
     def __init__(self, ctx: Context) -> None:
         pattern = cast(ParameterServer, ctx.pattern)
-        own = dataclasses.replace(
-            ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world)
-        )  # a share, to begin with
+        # Start with any valid local batch index. Each order sets the actual one.
+        own = dataclasses.replace(ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world))
         super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
         if ctx.resume is not None:  # servers only send tensors
             load_extra_state(self.model, ctx.resume.parts[FIRST_PART].get("model", {}))
@@ -86,9 +85,8 @@ class WorkerModel(Replica):
         self.drawn_in_all = 0
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
-        return torch.optim.SGD(
-            list(self.params.values()), lr=0.0
-        )  # never stepped: the task's may hold a table's worth of state
+        # This optimizer never steps. The task's own could allocate state as large as an embedding table.
+        return torch.optim.SGD(list(self.params.values()), lr=0.0)
 
     def _make_schedule(self) -> None:
         return None
@@ -101,8 +99,8 @@ class WorkerModel(Replica):
                 raise
             who = type(self.task).__name__
             raise TaskError(
-                f"{who}.loss needs self.{error.name}, which nothing has set on a worker: here servers call optimizer() and schedule(), not workers. Set it in __init__() or "
-                "model(), or use --pattern allreduce."
+                f"{who}.loss needs self.{error.name}, which is not set on workers, because only servers call "
+                "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
             ) from error
 
     def of_share(self, batch: int, share: int) -> Update:

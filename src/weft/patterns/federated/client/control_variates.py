@@ -21,9 +21,8 @@ class Corrections(ABC):
         self.names = list(params)
         self.server, self.none = ([torch.zeros_like(p) for p in params.values()] for _ in range(2))
         self.kept = ClientState(params)
-        self.sums = FlatBuffers(
-            params, link
-        )  # over the clients of this worker; after the exchange, over all of the round
+        # Sums over this worker's clients. After the exchange, they cover all clients of the round.
+        self.sums = FlatBuffers(params, link)
         self.rows: dict[int, int] = {}  # the row in ``before`` of each client that is being trained
         self.before: list[Tensor] = []  # the stored state of those clients, (clients, *shape)
 

@@ -36,11 +36,13 @@ def own_parts(model: nn.Module, rule: str) -> list[str]:
     own = [name for name in trained if name.rpartition(".")[0] in homes]
     if not own:
         raise Incompatible(
-            "personal=norms leaves each client its norm layers, and the model has none: use head, tune or ditto."
+            "personal=norms keeps the normalization layers on each client, but the model has none. Use head, tune or "
+            "ditto."
         )
     if len(own) == len(trained):
         raise Incompatible(
-            f"personal={rule} leaves each client the whole model, and nothing to train together: use tune or ditto."
+            f"personal={rule} would keep the whole model on each client, which leaves nothing to train jointly. Use "
+            "tune or ditto."
         )
     return own
 

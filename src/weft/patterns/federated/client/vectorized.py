@@ -95,14 +95,14 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     leaves, spec = tree_flatten(batch(2 * TRIED))
     if not all(isinstance(leaf, Tensor) and leaf.dim() and len(leaf) == 2 * TRIED for leaf in leaves):
-        return "a batch is more than tensors with a row for each example"
+        return "a batch does not consist only of tensors with one row per example"
     step = Step(Loss(task, model), list(params))
     with torch.no_grad():
         twice = [torch.stack([p.detach()] * 2) for p in params.values()]
     try:
         one_by_one = (tree_unflatten([leaf[k : k + 1] for leaf in leaves], spec) for k in range(2 * TRIED))
         if len({count_examples(task, example) for example in one_by_one}) > 1:
-            return "its num_examples counts some examples for more than others"
+            return "the task's num_examples weights examples unequally"
         for first in (0, TRIED):
             own = [leaf[first : first + TRIED] for leaf in leaves]
             before = AttributeState(task, model)
@@ -110,19 +110,18 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
                 task.loss(model, tree_unflatten(own, spec)), list(params.values()), allow_unused=True
             )
             if changed := before.changed():
-                return f"its loss keeps count itself ({changed[0]})"
+                return f"the task's loss modifies state ({changed[0]})"
             with torch.no_grad():
                 both = [torch.stack([leaf] * 2) for leaf in own]
                 found, _ = step(twice, both, spec, twice[0].new_full((2, TRIED), 1 / TRIED))
             for gradient, alone in zip(found, given, strict=True):
                 if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
-                    return "a parameter takes no part in its loss"
+                    return "a parameter is not used by the task's loss"
                 if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
-                    return "its loss is not the mean of its examples' losses"
+                    return "the task's loss is not the mean of per-example losses"
     except Exception as error:  # the task's code can raise anything under vmap
-        return (
-            f"its loss cannot be taken example by example ({type(error).__name__}: {str(error).splitlines()[0][:200]})"
-        )
+        cause = f"{type(error).__name__}: {str(error).splitlines()[0][:200]}"
+        return f"the task's loss cannot be computed per example ({cause})"
     return ""
 
 
@@ -238,8 +237,8 @@ class VectorizedClients:
             alone = float(task.loss(self.replica.model, self.training.fetch(indices)))
             if abs(alone - loss) > TOLERANCE.get(self.global_model.start[0].dtype, 1e-2) * (abs(alone) + 1):
                 raise TaskError(
-                    f"{type(task).__name__}.loss is {alone:.6g} of a client's batch, and {loss:.6g} as the mean of its examples' losses, by which clients are trained "
-                    "side by side: use -o stack=off."
+                    f"{type(task).__name__}.loss is {alone:.6g} on a client's batch, but the mean of its per-example "
+                    f"losses is {loss:.6g}. Vectorized training requires them to be equal. Use -o stack=off."
                 )
 
     def _room(self, active: int) -> int:

@@ -59,7 +59,7 @@ class BatchClosing:
         weight = sum(each.weight for each in done)
         if not weight > 0:
             raise TaskError(
-                f"num_examples added up to {weight} over all workers at step {batch + 1}: it must be positive."
+                f"num_examples summed to {weight} over all workers at step {batch + 1}. It must be positive."
             )
         self.version += 1
         self.is_joining = self.wait
@@ -68,7 +68,7 @@ class BatchClosing:
     def joined(self, server: int, joined: m.Joined) -> float | None:
         """Record that all replicas of a shard have the update. After the last shard, return the update's total norm."""
         if not self.is_joining or joined.version != self.version:
-            raise CommError(f"server {server} joined update {joined.version}, out of turn", (server,))
+            raise CommError(f"server {server} reported update {joined.version} out of order", (server,))
         self._squares[joined.shard] = joined.square
         if len(self._squares) < self.shards:
             return None

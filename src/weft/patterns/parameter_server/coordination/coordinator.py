@@ -75,9 +75,8 @@ class Coordinator:
         total, epoch = self.ctx.total_steps, self.server.epoch
         self.checkpoint.follow(self.server.version)
         self.count_workers()
-        if self.is_due(
-            self.server.version
-        ):  # who led before was lost after its last update, before all that is done here was
+        # The previous coordinator may have failed after an update, before it had evaluated and saved.
+        if self.is_due(self.server.version):
             self.queue.limit = self.server.version
             yield from self.at_pause(self.server.version, self.applied.pop()[1] if self.applied else StepReport())
         self.go_on()
@@ -177,7 +176,7 @@ class Coordinator:
     def refusal(self, message: m.Any, sender: int) -> str:
         """Return the reason to reject a message of the current epoch, or "" if it is valid."""
         if isinstance(message, m.Ask | m.Joined) and self.voter.view.lead != self.rank:
-            return f"member {sender} asked of this server what only the coordinator does"
+            return f"process {sender} sent a request for the coordinator to another server"
         return self.server.validator.problem_of_done(message, sender, self.closing.version)
 
     def hand_out(self) -> None:
@@ -261,12 +260,12 @@ class Coordinator:
         self.count_workers()
         if not self.presence.workers and not self.presence.is_open:
             why, blamed = (lost.reason, ()) if lost.error is None else (str(lost.error), lost.error.ranks)
-            text = f"all workers are gone, the last of them member {lost.peer} ({why})"
+            text = f"All workers are gone. The last one was worker {lost.peer} ({why})."
             raise PeerLost(text, blamed or (lost.peer,))
         self.free(lost.peer)
 
     def on_silent_worker(self, silent: Silent) -> None:
-        text = f"worker {silent.peer} gave no sign of life for {silent.seconds:.0f} s: others do what it was at"
+        text = f"Worker {silent.peer} sent no heartbeat for {silent.seconds:.0f} s. Its work is reassigned."
         self.ctx.tell("warning", text=text)
         self.free(silent.peer)
 
@@ -290,7 +289,7 @@ class Coordinator:
         epoch = self.server.epoch
         self.turn()
         if not self.leads or self.server.epoch != epoch:
-            raise Deposed(f"server {self.rank} does not lead any more, or not as it did")
+            raise Deposed(f"Server {self.rank} is no longer the coordinator, or the epoch has changed.")
 
     def collect(self) -> list[dict[str, Any]]:
         """Gather the states of all shards, in order."""

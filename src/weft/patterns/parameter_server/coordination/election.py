@@ -129,7 +129,9 @@ class Succession:
                 self.gone_since.setdefault(server, now)
         others = set(self.server.servers) - {self.server.rank}
         if self.candidate.is_blank and now >= self.not_before and not others & self.within_reach:
-            raise PeerLost("no copy of the parameters is left: all that held one are gone", tuple(sorted(others)))
+            raise PeerLost(
+                "No replica of the parameters is left. All servers that held one are gone.", tuple(sorted(others))
+            )
         self.give_up_in_time(now)
         if self.election is not None:
             self.go_on(self.election, now)
@@ -147,13 +149,19 @@ class Succession:
             gone = tuple(sorted(self.gone_since)) or (self.voter.view.lead,)
             names = ", ".join(map(str, gone))
             agree = (
-                f"; of {self.members} members {len(self.election.grants)} agree who follows, {self.needed} must"
+                (
+                    f" Only {len(self.election.grants)} of {self.members} processes agree on a successor, but "
+                    f"{self.needed} are required."
+                )
                 if self.election
-                else f"; of {self.members} members {len(self.candidate.adopted)} have heard who follows, {self.needed} must"
+                else (
+                    f" Only {len(self.candidate.adopted)} of {self.members} processes know the successor, but "
+                    f"{self.needed} are required."
+                )
                 if is_inactive
                 else ""
             )
-            raise PeerLost(f"server {names} is gone ({self.reasons.get(gone[0], 'no sign of life')}){agree}", gone)
+            raise PeerLost(f"Server {names} is gone ({self.reasons.get(gone[0], 'no heartbeat')}).{agree}", gone)
 
     def must_propose(self, now: float) -> bool:
         view, rank = self.voter.view, self.server.rank
@@ -261,9 +269,8 @@ class Succession:
         self.awaited = set(told)
         self.took_part = set(told)
         self.missed.clear()
-        self.not_back_before = (
-            time.monotonic() + self.server.pattern.detect_s
-        )  # one that does not answer is not asked all the time
+        # Avoid proposing over and over for a server that does not respond.
+        self.not_back_before = time.monotonic() + self.server.pattern.detect_s
         lost = sorted(base.servers - told.keys())
         chains = [list(chain) for chain in made.view.chains]
         self.server.ctx.tell("view", epoch=election.epoch, lead=self.server.rank, chains=chains, gone=lost)

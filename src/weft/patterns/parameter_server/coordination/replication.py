@@ -29,9 +29,7 @@ class Replication:
         self.kept = (-1, -1)  # the promised epoch and the view's epoch that were last persisted
         self.outbox.before_sending = self.keep_promise
         self.expected: set[int] = set()  # shards whose state we are waiting to receive
-        self.is_blank = (
-            ctx.elastic.remembered is not None
-        )  # it took the place of one that was killed, and has none of its copies
+        self.is_blank = ctx.elastic.remembered is not None  # it replaces a killed server and has no shards yet
         self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # shard states that arrived before their view
         self.is_active = not self.is_blank  # all servers are ready for the view, and a majority has adopted it
         self.adopted: set[int] = set()  # processes known to have the view; empty until all servers are ready
@@ -135,7 +133,8 @@ class Replication:
         shard.holding.take(shard.flat.memory(), frozenset(), [])
         if shard.holding.version != install.version:
             raise CommError(
-                f"server {self.rank} has shard {shard.number} after {shard.holding.version} updates, and all are to go on from {install.version}"
+                f"Server {self.rank} has shard {shard.number} at version {shard.holding.version}, but the new view "
+                f"requires version {install.version}."
             )
 
     def on_state(self, peer: int, state: m.State, payload: Sequence[memoryview]) -> None:
@@ -187,7 +186,7 @@ class Replication:
     def on_lost_server(self, lost: Lost) -> None:
         self.succession.reasons[lost.peer] = reason = lost.reason if lost.error is None else str(lost.error)
         if lost.error is not None or not lost.left:
-            self.ctx.tell("warning", text=f"server {lost.peer} is gone: {reason}")
+            self.ctx.tell("warning", text=f"Server {lost.peer} is gone: {reason}")
 
     def on_silent_server(self, silent: Silent) -> None:
-        self.ctx.tell("warning", text=f"server {silent.peer} gave no sign of life for {silent.seconds:.1f} s")
+        self.ctx.tell("warning", text=f"Server {silent.peer} sent no heartbeat for {silent.seconds:.1f} s.")

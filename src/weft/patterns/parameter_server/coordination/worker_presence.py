@@ -66,11 +66,11 @@ class WorkerPresence:
             self._silent_since = min(self._silent_since, now)
             if now - self._silent_since > DEADLINES * self.deadline_s:
                 raise DeadlineExceeded(
-                    f"no worker has given a sign of life for {DEADLINES} deadlines of {self.deadline_s:g} s",
+                    f"No worker has sent a heartbeat for {DEADLINES} times the timeout of {self.deadline_s:g} s.",
                     tuple(sorted(self.workers)),
                 )
         if now - self._too_few_since > DEADLINES * self.deadline_s:
             raise DeadlineExceeded(
-                f"{len(self.workers)} of at least {self.fewest} workers are there, and nobody has joined for {DEADLINES} deadlines of "
-                f"{self.deadline_s:g} s"
+                f"Only {len(self.workers)} of the {self.fewest} required workers are present after waiting for "
+                f"{DEADLINES} times the timeout of {self.deadline_s:g} s."
             )

@@ -46,7 +46,7 @@ class ChainReplication:
             return None
         if shard is None or shard.joined is not None or copy.version != version + 1:
             raise CommError(
-                f"server {peer} passed update {copy.version} of shard {copy.shard} on, out of turn", (peer,)
+                f"server {peer} forwarded update {copy.version} of shard {copy.shard} out of order", (peer,)
             )
         holding = shard.holding
         self.gradients.give_back(copy.shard, holding.joined)

@@ -48,21 +48,21 @@ class MessageValidator:
         if isinstance(message, VIEWS) and (why := self._problem_of_election(message, sender)):
             return why
         if isinstance(message, FROM_SERVERS) and sender not in self.servers:
-            return f"member {sender} said what only servers do"
+            return f"process {sender} sent a message that only servers may send"
         if isinstance(message, FROM_WORKERS) and sender in self.servers:
-            return f"server {sender} said what only workers do"
+            return f"server {sender} sent a message that only workers may send"
         if not 0 <= (shard := getattr(message, "shard", 0)) < len(self.flats):
-            return f"member {sender} spoke of shard {shard} of {len(self.flats)}"
+            return f"process {sender} referred to shard {shard}, but there are {len(self.flats)} shards"
         if isinstance(message, VIEWS) and not message.view.is_of(self.servers, len(self.flats)):
-            return f"member {sender} told of a view that cannot be"
+            return f"process {sender} sent an invalid view"
         if isinstance(message, m.Push) and not 0 <= message.batch < self.total_steps:
-            return f"worker {sender} pushed share {message.share} of batch {message.batch}, which there is not"
+            return f"worker {sender} pushed local batch {message.share} of batch {message.batch}, which does not exist"
         if payload_bytes != (expected := self.payload_bytes(message)):
-            return f"member {sender} sent {payload_bytes} bytes where {expected} belong"
+            return f"process {sender} sent {payload_bytes} payload bytes instead of {expected}"
         if isinstance(message, m.State) and (
             expected > self.most_state_bytes or any(n < 0 for _, shape, _ in message.tensors for n in shape)
         ):
-            return f"server {sender} told of a state of {expected} bytes"
+            return f"server {sender} announced a state with an invalid size of {expected} bytes"
         if isinstance(message, GRADIENTS):
             return self._problem_of_gradient(message, sender)
         if isinstance(message, m.Look):
@@ -88,22 +88,22 @@ class MessageValidator:
     def problem_in_view(self, message: m.Any, sender: int, server: int, view: View) -> str:
         """Check a message to ``server`` against the roles in the current ``view``."""
         if isinstance(message, FROM_COORDINATOR) and sender != view.lead:
-            return f"member {sender} said what only the coordinator does"
+            return f"process {sender} sent a message that only the coordinator may send"
         if isinstance(message, OF_A_SHARD) and view.chains[message.shard][0] != server:
-            return f"worker {sender} asked of shard {message.shard}, which others serve"
+            return f"worker {sender} requested shard {message.shard}, which another server serves"
         if isinstance(message, m.Copy) and server not in view.behind(message.shard, sender):
-            return f"server {sender} passed shard {message.shard} on, and is not before this one in its chain"
+            return f"server {sender} forwarded shard {message.shard}, but does not precede this server in its chain"
         return ""
 
     def problem_of_push(self, push: m.Push, worker: int, reading: Mapping[int, int]) -> str:
         """Check a push. ``reading`` maps each worker to the version of the shard that it last read."""
         version = reading.get(worker)
         if version != push.version:
-            return f"worker {worker} computed at version {push.version}, and read {version}"
+            return f"worker {worker} pushed a gradient for version {push.version}, but read version {version}"
         if not 0 <= push.share < self.shares:
-            return f"worker {worker} pushed share {push.share} of batch {push.batch}, which there is not"
+            return f"worker {worker} pushed local batch {push.share} of batch {push.batch}, which does not exist"
         if not (math.isfinite(push.weight) and push.weight >= 0):
-            return f"worker {worker} pushed a weight of {push.weight}"
+            return f"worker {worker} pushed an invalid weight of {push.weight}"
         return ""
 
     def problem_of_done(self, message: m.Any, worker: int, newest: int) -> str:
@@ -113,43 +113,45 @@ class MessageValidator:
         if isinstance(message, m.Push) and (
             len(self.flats) > 1 or (done.batch, done.share) != (message.batch, message.share)
         ):
-            return f"worker {worker} pushed share {message.share} of batch {message.batch}, and says that all is done of another"
+            return (
+                f"worker {worker} pushed local batch {message.share} of batch {message.batch} with a mismatched "
+                "completion report"
+            )
         if not (math.isfinite(done.loss) and 0 <= done.weight < math.inf and done.drawn > 0):
-            return f"worker {worker} has a loss of {done.loss} over {done.weight} of {done.drawn} examples"
+            return f"worker {worker} reported a loss of {done.loss} for {done.weight} of {done.drawn} examples"
         if not 0 <= done.version <= newest:
-            return f"worker {worker} computed at version {done.version} of {newest}"
+            return f"worker {worker} used version {done.version}, but the newest is {newest}"
         return ""
 
     def _problem_of_election(self, message: m.Any, sender: int) -> str:
         if isinstance(message, m.Grant):
             if sender >= self.servers.stop or (message.told is None) != (sender not in self.servers):
-                return f"member {sender} granted as what it is not"
+                return f"process {sender} sent a vote that does not match its role"
             if message.told and any(c.shard not in range(len(self.flats)) for c in message.told.copies):
-                return f"server {sender} has a shard that there is not"
+                return f"server {sender} reported a shard that does not exist"
         if isinstance(message, m.Install):
             chains = dict(enumerate(message.view.chains))
             if message.view.lead != sender or any(server not in chains.get(n, ()) for n, server in message.fresh):
-                return f"server {sender} told of a view that cannot be"
+                return f"server {sender} sent an invalid view"
         return ""
 
     def _problem_of_gradient(self, message: m.Push | m.Copy, sender: int) -> str:
         flat = self.flats[message.shard]
         sizes = [table.piece.stop - table.piece.start for table in flat.tables]
         if len(message.rows) != len(sizes) or any(not 0 <= k <= n for k, n in zip(message.rows, sizes, strict=True)):
-            return f"member {sender} pushed {message.rows} rows of tables of {sizes}"
+            return f"process {sender} pushed the row counts {message.rows} for tables of sizes {sizes}"
         if not set(message.absent) <= set(range(len(flat.pieces))):
-            return f"member {sender} pushed for {len(flat.pieces)} pieces, and left out {message.absent}"
+            return f"process {sender} marked pieces {message.absent} as absent, but there are {len(flat.pieces)}"
         return ""
 
     def _problem_of_look(self, look: m.Look, worker: int) -> str:
         tables = self.flats[look.shard].tables
         if not 0 <= look.table < len(tables):
-            return f"worker {worker} looked at table {look.table} of {len(tables)}"
+            return f"worker {worker} requested table {look.table}, but there are {len(tables)} tables"
         piece = tables[look.table].piece
         if not 0 <= look.count <= piece.stop - piece.start:
-            return (
-                f"worker {worker} looked at {look.count} rows of the {piece.stop - piece.start} of {piece.name!r} here"
-            )
+            rows = piece.stop - piece.start
+            return f"worker {worker} requested {look.count} rows of {piece.name!r}, but this server has {rows}"
         return ""
 
 
@@ -159,7 +161,8 @@ def problem_of_model(worker: int, model: Description, own: Description) -> str:
     for name in [*ours, *theirs]:
         if ours.get(name) != theirs.get(name):
             return (
-                f"worker {worker} has another model than the servers: {name!r} is {theirs.get(name, 'missing')} there and "
-                f"{ours.get(name, 'missing')} here. Start all members with the same task, options and version."
+                f"Worker {worker} has a different model than the servers: {name!r} is {theirs.get(name, 'missing')} "
+                f"on the worker and {ours.get(name, 'missing')} on the servers. Start all processes with the same "
+                "task, options and version."
             )
     return ""

@@ -66,6 +66,8 @@ class ParameterReads:
         places = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
         table = shard.holding.tables[look.table]
         if not are_places(places, len(table)):
-            self.outbox.refuse(peer, f"worker {peer} looked beyond the {len(table)} rows of table {look.table}")
+            self.outbox.refuse(
+                peer, f"worker {peer} requested a row outside the {len(table)} rows of table {look.table}"
+            )
             return
         self.outbox.send(peer, m.Rows(self.voter.view.epoch, look.shard, look.table), [bytes_of(table[places])])

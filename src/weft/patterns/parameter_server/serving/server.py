@@ -108,7 +108,7 @@ class Server:
         for some, table in zip(rows, shard.holding.tables, strict=True):
             if not are_places(some.places, len(table)):
                 self.gradients.give_back(push.shard, memory)
-                self.outbox.refuse(peer, f"worker {peer} pushed beyond the {len(table)} rows of a table")
+                self.outbox.refuse(peer, f"worker {peer} pushed a row outside the {len(table)} rows of a table")
                 return False
         if share in shard.held or self.is_closed(push.batch):  # a duplicate, or too late for its batch
             self.gradients.give_back(push.shard, memory)
@@ -137,7 +137,8 @@ class Server:
     def join(self, shard: ServedShard, close: m.Close) -> None:
         if missing := [share for share in close.shares if Share(close.batch, share) not in shard.held]:
             raise CommError(
-                f"batch {close.batch} was closed with share {missing[0]}, which server {self.rank} never got for shard {shard.number}"
+                f"Batch {close.batch} was closed with local batch {missing[0]}, which server {self.rank} never "
+                f"received for shard {shard.number}."
             )
         pushed = [shard.held.pop(Share(close.batch, share)) for share in close.shares]
         shard.holding.join(pushed, close.factor)
@@ -155,7 +156,9 @@ class Server:
 
     def on_apply(self, peer: int, apply: m.Apply, _: Any) -> None:
         if self.pending is None or self.pending.version != apply.version:
-            raise CommError(f"update {apply.version} was to be applied, and {self.pending} is joined", (peer,))
+            raise CommError(
+                f"Cannot apply update {apply.version}, because the pending update is {self.pending}.", (peer,)
+            )
         self.apply(self.scale(apply.norm), apply.norm)
         early, self.chains.early = self.chains.early, []
         for each in early:
@@ -225,6 +228,6 @@ class Server:
         self.gradients.forget(lost.peer)
         if lost.peer not in self.servers:
             if not lost.left:
-                self.ctx.tell("warning", text=f"worker {lost.peer} is gone: {lost.reason}")
+                self.ctx.tell("warning", text=f"Worker {lost.peer} is gone: {lost.reason}")
             for shard in self.shards.values():
                 shard.forget_worker(lost.peer)

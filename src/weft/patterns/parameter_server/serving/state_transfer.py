@@ -34,12 +34,12 @@ def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> 
             at += tensor.nbytes
         return cast(dict[str, Any], tree.decode(msgspec.json.decode(message.tree), tensors))
     except (ValueError, TypeError, KeyError, RuntimeError, msgspec.MsgspecError, WeftError) as error:
-        raise CommError(f"server {peer} sent a state that cannot be read: {error}", (peer,)) from error
+        raise CommError(f"Server {peer} sent a state that cannot be decoded: {error}", (peer,)) from error
 
 
 def dtype_named(name: str) -> torch.dtype:
     """Return the dtype with a name such as ``float32``. Raise CommError if there is none."""
     kind = getattr(torch, name, None)
     if not isinstance(kind, torch.dtype):
-        raise CommError(f"a tensor of type {name!r}, which there is not")
+        raise CommError(f"a tensor has the unknown dtype {name!r}")
     return kind
