@@ -1,8 +1,9 @@
-"""A virtual clock for federated runs: who takes part in a round, who is dropped and why, and how long all that would take. Pure.
+"""A virtual clock that simulates client availability, dropouts and round durations.
 
-The server draws some more clients than it needs of those that are available, and closes the round when enough have reported (Bonawitz et al. 2019, arXiv
-1902.01046). What the simulation trains on is what would come of that: slow devices are heard less often. Or nobody waits: who has reported makes room
-for another, and the server steps whenever so many have (Nguyen et al. 2022, FedBuff, arXiv 2106.06639).
+The server samples more available clients than it needs, and ends the round when enough have reported (Bonawitz et al.
+2019, arXiv 1902.01046). Slow devices therefore contribute less often to training. In asynchronous mode, a new client
+starts whenever one reports, and the server steps after a fixed number of reports (FedBuff, Nguyen et al. 2022, arXiv
+2106.06639).
 """
 
 from __future__ import annotations
@@ -21,54 +22,78 @@ from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 
 DAY_S, HOUR_S = 86400.0, 3600.0
-LOOK_S = 600.0  # how often a server that waits for devices looks for them
-ATTEMPTS = 100  # rounds in which nobody reports, one after the other
+LOOK_S = 600.0  # the interval at which the server polls for available devices
+ATTEMPTS = 100  # give up after this many consecutive attempts without a report
 
 
 @dataclass(frozen=True)
 class Devices:
-    """The clients' simulated devices.
+    """The simulated devices of federated clients.
 
-    Give a preset's name, optionally with overrides: ``-o devices=phones -o devices.deadline_s=120``.
+    On the command line, use a preset with optional overrides: ``-o devices=phones -o devices.deadline_s=120``. In
+    Python, the presets are in ``Devices.presets``. The constructor does not fill in a preset's values.
+
+    Args:
+        kind: "phones", "silos", or "none" to disable the simulation.
+        example_s: The training time per example on the median device, in seconds.
+        mbit: The bandwidth of the median device in each direction, in Mbit/s.
+        spread: The standard deviation of the log training time and the log bandwidth across devices.
+        available: The fraction of the day during which a device is available.
+        leaves: The fraction of selected clients that disconnect before they report.
+        over: The number of clients selected per required client in synchronous rounds.
+        deadline_s: The time after which a client is dropped, or 0 for no limit.
+        trace: A CSV file with the columns client, from and to (in hours). It replaces ``available``.
+
+    Raises:
+        ConfigError: If a value is out of range, or is set although ``kind`` is "none".
+
+    Example:
+        >>> devices = weft.Devices("phones", example_s=0.01, mbit=8.0, deadline_s=120)
+        >>> pattern = weft.Federated(clients=100, sample=10, devices=devices)
     """
 
     presets: ClassVar[Mapping[str, Devices]]
 
     kind: Literal["none", "phones", "silos"] = field(
-        default="none", metadata={"doc": "phones: slow, uneven, idle some hours a day; silos: a server in each house"}
+        default="none",
+        metadata={"doc": "Device type: phones (slow, uneven, available for part of the day) or silos (one per site)."},
     )
-    example_s: float = field(default=0.0, metadata={"doc": "seconds of training for one example, on the median device"})
-    mbit: float = field(default=1.0, metadata={"doc": "Mbit/s of the median device, each way"})
-    spread: float = field(default=0.0, metadata={"doc": "standard deviation of the logarithm of both, over devices"})
-    available: float = field(default=1.0, metadata={"doc": "part of the day in which a device can be asked"})
-    leaves: float = field(default=0.0, metadata={"doc": "part of those asked that are gone before they report"})
-    over: float = field(default=1.0, metadata={"doc": "clients asked for each that is needed, where rounds wait"})
+    example_s: float = field(default=0.0, metadata={"doc": "Seconds of training per example on the median device."})
+    mbit: float = field(default=1.0, metadata={"doc": "Bandwidth of the median device in each direction, in Mbit/s."})
+    spread: float = field(
+        default=0.0, metadata={"doc": ("Standard deviation of log speed and log bandwidth across devices.")}
+    )
+    available: float = field(default=1.0, metadata={"doc": "Fraction of the day during which a device is available."})
+    leaves: float = field(
+        default=0.0, metadata={"doc": ("Fraction of selected clients that disconnect before reporting.")}
+    )
+    over: float = field(default=1.0, metadata={"doc": "Clients selected per required client in synchronous rounds."})
     deadline_s: float = field(
-        default=0.0, metadata={"doc": "a round waits no longer for a client; 0: until enough have reported"}
+        default=0.0, metadata={"doc": "Seconds before a client is dropped. 0 waits until enough have reported."}
     )
     trace: str = field(
         default="",
         metadata={
-            "doc": "CSV file with columns client, from, to (hours): when who is available, in place of that part of the day"
+            "doc": "CSV file of availability windows with the columns client, from, to (hours). Replaces `available`."
         },
     )
 
     def __post_init__(self) -> None:
         if self.kind == "none":
             if any(getattr(self, each.name) != each.default for each in fields(self)):
-                raise Incompatible("devices.* describe phones or silos: say which, devices=phones.")
+                raise Incompatible("The devices.* options require a device type. Set devices=phones or devices=silos.")
             return
         for name, holds, need in (
             ("example_s", self.example_s > 0, "a positive number"),
             ("mbit", self.mbit > 0, "a positive number"),
-            ("spread", 0 <= self.spread <= 5, "from 0 to 5"),
-            ("available", 0 < self.available <= 1, "above 0, up to 1"),
-            ("leaves", 0 <= self.leaves < 1, "from 0 to below 1"),
-            ("over", 1 <= self.over < math.inf, "1 or more"),
-            ("deadline_s", 0 <= self.deadline_s < math.inf, "0 (none) or a positive number"),
+            ("spread", 0 <= self.spread <= 5, "a number from 0 to 5"),
+            ("available", 0 < self.available <= 1, "a number above 0 and at most 1"),
+            ("leaves", 0 <= self.leaves < 1, "a number of at least 0 and below 1"),
+            ("over", 1 <= self.over < math.inf, "a number of 1 or more"),
+            ("deadline_s", 0 <= self.deadline_s < math.inf, "a positive number, or 0 for no limit"),
         ):
             if not holds:
-                raise ConfigError(f"devices.{name}={getattr(self, name)} is not possible: {need}.")
+                raise ConfigError(f"devices.{name}={getattr(self, name)} is invalid. Use {need}.")
 
     def __bool__(self) -> bool:
         return self.kind != "none"
@@ -85,25 +110,26 @@ Devices.presets = {
 
 
 class Round(NamedTuple):
-    """``begun``: seconds since the run began; ``dropped``: of those that were asked, by why."""
+    """The clients of one round and its simulated timing.
+
+    ``begun`` is the start time in seconds since the start of the run. ``dropped`` counts the dropped clients by reason.
+    """
 
     clients: list[int]  # ascending
     begun: float = 0.0
     seconds: float = 0.0
     dropped: Mapping[str, int] = {}
-    begins: Sequence[
-        int
-    ] = ()  # of each client, after how many rounds the server had the parameters that it was given; empty: all before this one
-    parts: Mapping[int, float] = {}  # of their steps, that some come to
-    needed: Collection[int] = ()  # such of clients that are still under way
+    begins: Sequence[int] = ()  # the model version that each client started from; empty if all used the current one
+    parts: Mapping[int, float] = {}  # the fraction of its steps that each straggler completes
+    needed: Collection[int] = ()  # the model versions of clients that are still training
 
 
 class Tally:
-    """What became of the ``clients`` in all rounds so far."""
+    """Participation statistics over all rounds so far."""
 
     def __init__(self, clients: int) -> None:
         self.rounds, self.seconds, self.behind = 0, 0.0, 0
-        self.times = np.zeros(clients, np.int64)  # that each reported
+        self.times = np.zeros(clients, np.int64)  # the number of reports per client
         self.dropped = Counter[str]()
 
     def add(self, one: Round) -> None:
@@ -133,12 +159,12 @@ class Tally:
 
     @property
     def staleness(self) -> float:
-        """By how many steps of the server a client was late, in the mean."""
+        """The mean staleness of the client updates, in server steps."""
         return self.behind / max(1, self.reported)
 
 
 class Asked(NamedTuple):
-    """A client that is training: it started from the model after ``version`` rounds and stops at time ``ends``.
+    """A client that started training from model ``version`` and stops at time ``ends``.
 
     ``why`` is the reason it will not report, or empty if it will.
     """
@@ -149,8 +175,16 @@ class Asked(NamedTuple):
 
 
 class Fleet:
-    """``examples``: that each client goes through in a round; ``nbytes``: that it receives and sends, together; ``needed``: clients a round;
-    ``under_way``: if no round waits for its clients, how many train at any time."""
+    """A population of simulated devices that generates the rounds of a run.
+
+    Args:
+        devices: The distribution that the devices are sampled from.
+        examples: The number of examples that each client processes per round.
+        nbytes: The bytes that a client downloads and uploads per round, in total.
+        needed: The number of reports that completes a round.
+        seed: The run's seed.
+        under_way: The number of concurrent clients in asynchronous mode, or 0 for synchronous rounds.
+    """
 
     def __init__(
         self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, under_way: int = 0
@@ -159,7 +193,7 @@ class Fleet:
         rng, number = keyed(seed, "devices"), len(examples)
         slower, thinner = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
-        #: The seconds each client takes from being asked until it has reported.
+        #: The seconds from each client's selection to its report.
         self.takes = np.asarray(examples) * devices.example_s * slower + sending * thinner
         self.idle_from = rng.random(number) * DAY_S
         self.windows = read_trace(devices.trace, number) if devices.trace else None
@@ -168,11 +202,11 @@ class Fleet:
     def available(self, at: float) -> np.ndarray[Any, np.dtype[np.int64]]:
         if self.windows is None:
             return np.flatnonzero((at - self.idle_from) % DAY_S < self.devices.available * DAY_S)
-        at %= self.lasts  # what the trace tells comes again
+        at %= self.lasts  # the trace repeats
         return np.asarray([c for c, own in self.windows.items() if any(a <= at < b for a, b in own)], np.int64)
 
     def rounds(self) -> Iterator[Round]:
-        """One after the other, without end; the same each time."""
+        """Yield an infinite, deterministic sequence of rounds."""
         if self.under_way:
             yield from self._without_waiting()
         at, number = 0.0, 0
@@ -201,8 +235,9 @@ class Fleet:
                 return Round(sorted(asked[reported].tolist()), begun, at - begun, dict(dropped))
             at += LOOK_S * (not devices.deadline_s)
         raise ConfigError(
-            f"in round {number + 1} no device reported, {ATTEMPTS} times over: the quickest takes {self.takes.min():.3g} s and "
-            f"devices.deadline_s={devices.deadline_s:g}. Allow more, or train for fewer steps."
+            f"No device reported in round {number + 1} after {ATTEMPTS} attempts. The fastest device takes "
+            f"{self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase devices.deadline_s, "
+            "or use fewer local steps."
         )
 
     def _without_waiting(self) -> Iterator[Round]:
@@ -213,8 +248,9 @@ class Fleet:
                 if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.under_way):
                     why = ", ".join(f"{many} were {how}" for how, many in dropped.items())
                     raise ConfigError(
-                        f"{self.needed} clients are needed, and after {lasting(at - begun)} {len(reported)} have reported ({why or 'no other was there'}): raise devices.deadline_s or "
-                        "devices.available, or let a smaller buffer do."
+                        f"Only {len(reported)} of the {self.needed} required clients reported within "
+                        f"{lasting(at - begun)} ({why or 'no other client was available'}). Increase "
+                        "devices.deadline_s or devices.available, or use a smaller buffer."
                     )
                 if room := self.under_way - len(busy):
                     there = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
@@ -222,7 +258,7 @@ class Fleet:
                         busy[client] = self._ask(client, at, number, rng)
                 ends = min((asked.ends for asked in busy.values()), default=math.inf)
                 if len(busy) < self.under_way and ends > at + LOOK_S:
-                    at += LOOK_S  # somebody may be there by then
+                    at += LOOK_S  # another client may be available by then
                     continue
                 at = ends
                 for client in [c for c, asked in busy.items() if asked.ends <= at]:
@@ -232,7 +268,7 @@ class Fleet:
                     elif len(reported) < self.needed:
                         reported[client] = asked.version
                     else:
-                        busy[client] = asked  # at the same moment: it is the next round's
+                        busy[client] = asked  # it finished at the same time, and counts toward the next round
             clients = sorted(reported)
             needed = {asked.version for asked in busy.values() if not asked.why}
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
@@ -244,19 +280,20 @@ class Fleet:
         return Asked(at + min(takes, limit), version, "late" if takes > limit else "")
 
     def _wait(self, at: float) -> float:
-        """Until as many are available as are needed."""
+        """Return the first polling time, starting from ``at``, when enough clients are available."""
         until = at + (DAY_S if self.windows is None else self.lasts) + LOOK_S
         while len(self.available(at)) < self.needed:
             at += LOOK_S
             if at > until:
                 raise ConfigError(
-                    f"{self.needed} clients are needed in a round, and so many are never available at once: draw fewer (sample), or raise devices.available."
+                    f"A round needs {self.needed} clients, but that many are never available at once. Reduce sample, "
+                    "or increase devices.available."
                 )
         return at
 
 
 def lasting(seconds: float) -> str:
-    """In words."""
+    """Format a duration in days, hours, minutes or seconds."""
     for unit, length in (("days", DAY_S), ("hours", HOUR_S), ("minutes", 60.0)):
         if seconds >= 2 * length:
             return f"{seconds / length:.3g} {unit}"
@@ -264,7 +301,7 @@ def lasting(seconds: float) -> str:
 
 
 def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
-    """When each client is available, in seconds. ConfigError, with the line, for what cannot be."""
+    """Read each client's availability windows, in seconds. Raise ConfigError if the file is invalid."""
     found: dict[int, list[tuple[float, float]]] = {}
     try:
         rows = list(read_numbers(path, ("client", "from", "to")))
@@ -276,19 +313,22 @@ def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:
     for line, (number, begin, end) in rows:
         if not number.is_integer() or math.isnan(begin) or math.isnan(end):
             raise ConfigError(
-                f"{path}, line {line}: got client={number:g}, from={begin:g}, to={end:g}. "
-                "Give a whole client number and two times in hours, such as 3,0.5,2."
+                f"{path}, line {line}: got client={number:g}, from={begin:g}, to={end:g}. Use an integer client "
+                "number and two times in hours, such as 3,0.5,2."
             )
         client = int(number)
         own = found.setdefault(client, [])
         last = own[-1][1] / HOUR_S if own else 0.0
         if not 0 <= client < clients:
-            raise ConfigError(f"{path}, line {line}: client {client} does not exist: they are 0 to {clients - 1}.")
+            raise ConfigError(
+                f"{path}, line {line}: client {client} does not exist. Use a client from 0 to {clients - 1}."
+            )
         if not last <= begin < end < math.inf:
             raise ConfigError(
-                f"{path}, line {line}: client {client} is available from {begin:g} to {end:g}, after {last:g}: times go forward, for each client."
+                f"{path}, line {line}: client {client} has an invalid window from {begin:g} to {end:g}. Each window "
+                f"must start at or after the end of the previous one ({last:g}) and have a finite, positive length."
             )
         own.append((begin * HOUR_S, end * HOUR_S))
     if not found:
-        raise ConfigError(f"{path} tells of no client: give lines client,from,to below such a header.")
+        raise ConfigError(f"{path} lists no clients. Add lines of the form client,from,to below the header.")
     return found

@@ -1,4 +1,4 @@
-"""Options of the pattern `federated` that are made of several: how the server steps, what clients have for themselves."""
+"""Nested options of the ``federated`` pattern: the server optimizer and personalization."""
 
 from __future__ import annotations
 
@@ -12,33 +12,53 @@ from weft.errors import ConfigError, Incompatible
 
 @dataclass(frozen=True)
 class Server:
-    """How the server steps along the clients' mean. A name, or a name and what differs: ``-o server=adam -o server.lr=0.03``."""
+    """The server optimizer of federated learning, which uses the mean client update as a negative gradient.
+
+    On the command line, use a preset with optional overrides: ``-o server=adam -o server.lr=0.03``. In Python, the
+    presets are in ``Server.presets``. The constructor does not fill in a preset's values.
+
+    Args:
+        rule: "sgd", or one of the adaptive optimizers "adam", "yogi" and "adagrad".
+        lr: The server learning rate. SGD with ``lr=1`` is plain averaging.
+        momentum: The momentum, or beta1 for the adaptive optimizers.
+        beta2: The decay rate of the second moment, for Adam and Yogi.
+        tau: The constant added to the square root of the second moment. Larger values are less adaptive.
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> pattern = weft.Federated(server=weft.Server("adam", lr=0.03, momentum=0.9))
+    """
 
     presets: ClassVar[Mapping[str, Server]]
 
-    rule: Literal["sgd", "adam", "yogi", "adagrad"] = field(default="sgd", metadata={"doc": "sgd, or an adaptive one"})
-    lr: float = field(default=1.0, metadata={"doc": "of sgd 1 is the plain mean"})
-    momentum: float = field(default=0.0, metadata={"doc": "of the clients' mean (beta 1)"})
-    beta2: float = field(default=0.99, metadata={"doc": "how long adam and yogi remember squares"})
-    tau: float = field(default=1e-3, metadata={"doc": "added to the root of the squares: larger is less adaptive"})
+    rule: Literal["sgd", "adam", "yogi", "adagrad"] = field(default="sgd", metadata={"doc": "Server optimizer."})
+    lr: float = field(default=1.0, metadata={"doc": "Server learning rate. sgd with 1 is plain averaging."})
+    momentum: float = field(default=0.0, metadata={"doc": "Server momentum (beta1 for the adaptive optimizers)."})
+    beta2: float = field(default=0.99, metadata={"doc": "Decay rate of the second moment, for adam and yogi."})
+    tau: float = field(
+        default=1e-3,
+        metadata={"doc": ("Added to the square root of the second moment. Larger values are less adaptive.")},
+    )
 
     def __post_init__(self) -> None:
         for name, value in (("lr", self.lr), ("tau", self.tau)):
             if not (value > 0 and math.isfinite(value)):
-                raise ConfigError(f"server.{name}={value} is not possible: give a positive number.")
+                raise ConfigError(f"server.{name}={value} is invalid. Use a positive number.")
         for name, value in (("momentum", self.momentum), ("beta2", self.beta2)):
             if not 0 <= value < 1:
-                raise ConfigError(f"server.{name}={value} is not possible: from 0 to below 1.")
+                raise ConfigError(f"server.{name}={value} is invalid. Use a number of at least 0 and below 1.")
         unused = {"sgd": ("beta2", "tau"), "adagrad": ("beta2",)}.get(self.rule, ())
         for name in unused:
             if getattr(self, name) != type(self).__dataclass_fields__[name].default:
                 raise Incompatible(
-                    f"server.{name}={getattr(self, name)} is of adaptive servers, and {self.rule} has none: leave it out, or use adam."
+                    f"server.{name}={getattr(self, name)} does not apply to {self.rule}. Remove it, or use adam."
                 )
 
     @property
     def remembers(self) -> bool:
-        """Something from round to round, beside the parameters."""
+        """Whether the optimizer keeps state between rounds."""
         return self.rule != "sgd" or self.momentum > 0
 
     def __str__(self) -> str:
@@ -57,7 +77,23 @@ Server.presets = {
 
 @dataclass(frozen=True)
 class Personal:
-    """What each client has for itself. A name, or a name and what differs: ``-o personal=ditto -o personal.pull=1``."""
+    """The personalization method of federated learning.
+
+    On the command line, use a preset with optional overrides: ``-o personal=ditto -o personal.pull=1``.
+
+    Args:
+        rule: "tune" fine-tunes the global model on each client before evaluation. "norms" (FedBN) and "head" (FedPer)
+            keep the normalization layers or the last layer on the client. "ditto" trains a separate model per client.
+            "none" disables personalization.
+        epochs: The number of fine-tuning epochs, for "tune".
+        pull: The strength of the proximal term toward the global model, for "ditto".
+
+    Raises:
+        ConfigError: If a value is out of range or does not apply to ``rule``.
+
+    Example:
+        >>> pattern = weft.Federated(personal=weft.Personal("ditto", pull=1.0))
+    """
 
     presets: ClassVar[Mapping[str, Personal]]
     papers: ClassVar[Mapping[str, str]] = {"norms": "FedBN", "head": "FedPer", "ditto": "Ditto", "tune": "fine-tuned"}
@@ -65,33 +101,38 @@ class Personal:
     rule: Literal["none", "tune", "norms", "head", "ditto"] = field(
         default="none",
         metadata={
-            "doc": "tune: the server's model, trained on where it is judged; norms, head: these parts; ditto: a whole model beside"
+            "doc": (
+                "tune fine-tunes the global model before evaluation, norms and head keep those layers on the client, "
+                "and ditto trains a separate model per client."
+            )
         },
     )
-    epochs: int = field(default=1, metadata={"doc": "of tune: passes over the client's own examples"})
+    epochs: int = field(default=1, metadata={"doc": "Fine-tuning epochs on the client's examples, for tune."})
     pull: float = field(
-        default=0.1, metadata={"doc": "of ditto: how much its own model is drawn to the server's (lambda)"}
+        default=0.1, metadata={"doc": "Strength of the proximal term toward the global model (lambda), for ditto."}
     )
 
     def __post_init__(self) -> None:
         if self.epochs < 1:
-            raise ConfigError(f"personal.epochs={self.epochs} is not possible: give a whole number of 1 or more.")
+            raise ConfigError(f"personal.epochs={self.epochs} is invalid. Use an integer of 1 or more.")
         if not (self.pull >= 0 and math.isfinite(self.pull)):
             raise ConfigError(
-                f"personal.pull={self.pull} is not possible: 0 (a model of its own) or a positive number."
+                f"personal.pull={self.pull} is invalid. Use a positive number, or 0 for independent models."
             )
         for name, rule in (("epochs", "tune"), ("pull", "ditto")):
             if self.rule != rule and getattr(self, name) != type(self).__dataclass_fields__[name].default:
-                raise Incompatible(f"personal.{name} is of personal={rule}, and it is {self.rule}: leave it out.")
+                raise Incompatible(
+                    f"personal.{name} only applies to personal={rule}, not to personal={self.rule}. Remove it."
+                )
 
     @property
     def parts(self) -> bool:
-        """Parts of the model never leave a client: the server has no whole one."""
+        """Whether some layers stay on the clients, so that the server has no complete model."""
         return self.rule in ("norms", "head")
 
     @property
     def stays(self) -> bool:
-        """Something is kept from round to round."""
+        """Whether clients keep personal parameters between rounds."""
         return self.parts or self.rule == "ditto"
 
     def __str__(self) -> str:

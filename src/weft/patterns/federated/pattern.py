@@ -1,20 +1,23 @@
-"""Federated learning, simulated: clients train on examples that stay with them, a server averages their updates (McMahan et al. 2017).
+"""Simulated federated learning (McMahan et al. 2017).
 
-One rule: each client of a round takes the server's parameters and makes some steps of the task's optimizer on its own examples; the mean of their
-updates is a gradient for the server's optimizer. By its arguments it is
-  FedAvg                             local_epochs=E        (arXiv 1602.05629)
-  FedProx                            prox=mu               (Li et al. 2020, arXiv 1812.06127)
-  SCAFFOLD                           control=True          (Karimireddy et al. 2020, arXiv 1910.06378)
-  FedDyn                             dynamic=alpha         (Acar et al. 2021, arXiv 2111.04263)
-  FedNova                            normalise=True        (Wang et al. 2020, arXiv 2007.07481)
-  FedAvgM, FedAdam, FedYogi, FedAdagrad    server=...      (Reddi et al. 2021, arXiv 2003.00295)
-  FedBuff                            buffer=K              (Nguyen et al. 2022, arXiv 2106.06639)
-and any of these together. Where clients may lie, ``combine`` takes the place of the mean (aggregate/robust.py). What a client has for itself (``personal``) is
-  fine-tuned                         tune                  the server's model, trained on with its own examples
-  FedBN                              norms                 (Li et al. 2021, arXiv 2102.07623)
-  FedPer                             head                  (Arivazhagan et al. 2019, arXiv 1912.00818)
-  Ditto                              ditto                 (Li et al. 2021, arXiv 2012.04221)
-Workers are processes that simulate the clients, each the same ones in every round: the numbers do not depend on how many there are.
+Each client of a round starts from the server's parameters and takes a few steps of the task's optimizer on its own
+examples. The server optimizer uses the mean of the client updates as a negative gradient. The options select the
+algorithm, and most of them can be combined:
+
+    FedAvg                                   local_epochs=E    arXiv 1602.05629
+    FedProx                                  prox=mu           Li et al. 2020, arXiv 1812.06127
+    SCAFFOLD                                 control=True      Karimireddy et al. 2020, arXiv 1910.06378
+    FedDyn                                   dynamic=alpha     Acar et al. 2021, arXiv 2111.04263
+    FedNova                                  normalise=True    Wang et al. 2020, arXiv 2007.07481
+    FedAvgM, FedAdam, FedYogi, FedAdagrad    server=...        Reddi et al. 2021, arXiv 2003.00295
+    FedBuff                                  buffer=K          Nguyen et al. 2022, arXiv 2106.06639
+    Fine-tuning                              personal=tune
+    FedBN                                    personal=norms    Li et al. 2021, arXiv 2102.07623
+    FedPer                                   personal=head     Arivazhagan et al. 2019, arXiv 1912.00818
+    Ditto                                    personal=ditto    Li et al. 2021, arXiv 2012.04221
+
+``combine`` replaces the mean with a Byzantine-robust rule (aggregate/robust.py). Each worker process simulates a fixed
+subset of the clients, and the results do not depend on the number of workers.
 """
 
 from __future__ import annotations
@@ -59,13 +62,44 @@ if TYPE_CHECKING:
     from weft.events import Event
     from weft.task import Task
 
-FEW = 2000  # clients of all rounds together: tracing the task's loss takes as long as these one by one
-STACK_BYTES = 256 << 20  # of parameters and activations side by side
-IN_MEMORY_BYTES = 1 << 30  # of what a worker's clients keep; what is beyond lies in a file
+FEW = 2000  # tracing the loss takes about as long as training this many clients sequentially
+STACK_BYTES = 256 << 20  # the memory budget for the parameters and activations of vectorized clients
+IN_MEMORY_BYTES = 1 << 30  # client state beyond this size per worker is stored in a file
 
 
 @dataclass(frozen=True)
 class Federated(FederatedOptions):
+    """Simulated federated learning: clients train on their own data, and a server aggregates their updates.
+
+    Args:
+        clients: The number of clients. 0 uses the task's ``client_of``, or 10 clients if it has none.
+        sample: The number of clients sampled per round, or 0 for all.
+        buffer: If positive, the server steps after this many reports, without waiting for a round (FedBuff).
+        rounds: The number of rounds. 0 derives it from the run's epochs or steps.
+        local_epochs: The epochs that each client trains per round.
+        local_steps: If positive, the steps that each client takes per round, in place of ``local_epochs``.
+        stragglers: The fraction of a round's clients that complete only a random part of their steps.
+        partial: Whether stragglers send their partial updates. Otherwise they are dropped.
+        weights: How clients are weighted: "examples", "uniform" or "auto".
+        prox: The strength of the proximal term (FedProx).
+        control: Whether to correct client drift with control variates (SCAFFOLD).
+        dynamic: The strength of the dynamic regularizer (FedDyn).
+        normalise: Whether to normalize updates by the number of local steps (FedNova).
+        stack: Whether to vectorize training across clients: "auto", "on" or "off".
+        compress: The codec for client updates.
+        compress_values: The codec for the parameters that clients download.
+        server: The server optimizer, as a ``Server`` or a preset name.
+        combine: The aggregation rule, as a ``Combine`` or a preset name.
+        devices: The simulated devices, as a ``Devices`` or a preset name.
+        personal: The personalization method, as a ``Personal`` or a preset name.
+
+    Raises:
+        ConfigError: If an option is invalid or conflicts with another one.
+
+    Example:
+        >>> weft.run("digits", weft.Federated(clients=100, sample=10, rounds=200), batch=16)
+    """
+
     name: ClassVar[str] = "federated"
     worker: ClassVar[str] = "weft.patterns.federated.worker"
     preflight: ClassVar[str] = "weft.patterns.federated.preflight"
@@ -74,18 +108,18 @@ class Federated(FederatedOptions):
         step_may_read=("calls", "loss"), supports_robust_aggregation=True
     )
     summary: ClassVar[str] = (
-        "federated learning, simulated: clients train on their own examples, a server joins them; data that may not move"
+        "simulated federated learning: clients train locally, a server aggregates; for data that cannot be shared"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on the server; a round's clients borrow them",
-        "who talks to whom": "the clients of a round with the server",
-        "when": "after some steps of their own (`local_epochs`, `local_steps`)",
-        "what travels": "parameters to the clients, their updates back",
-        "how combined": "mean weighted by examples, then a step of the server's optimizer",
+        "where do parameters live": "on the server; each round's clients get a copy",
+        "who talks to whom": "each round's clients with the server",
+        "when": "after local training (`local_epochs`, `local_steps`)",
+        "what travels": "parameters to the clients, updates to the server",
+        "how combined": "mean weighted by examples, then a server optimizer step",
     }
 
     def roles(self, workers: int) -> tuple[Role, ...]:
-        does = "simulates its share of the clients, and holds a copy of the server"
+        does = "simulates a subset of the clients and holds a copy of the server"
         return (self.worker_role(workers, does),)
 
     def metric_goals(self, facts: Facts) -> dict[str, str]:
@@ -98,54 +132,61 @@ class Federated(FederatedOptions):
         num = len(facts.federated.client_examples)
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, and each client of a round begins with an optimizer of its own: {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
+                f"optimizer: {SET_BY_STEPS}"
             )
         if self.sample > num:
-            raise ConfigError(
-                f"sample={self.sample} cannot be drawn from the {num} clients of the task: give at most {num}."
-            )
+            raise ConfigError(f"sample={self.sample} exceeds the task's {num} clients. Use at most {num}.")
         if self.buffer > num:
-            raise ConfigError(
-                f"buffer={self.buffer} clients cannot report of the {num} of the task: give at most {num}."
-            )
+            raise ConfigError(f"buffer={self.buffer} exceeds the task's {num} clients. Use at most {num}.")
         least = self.drawn(num) - (0 if self.partial else math.ceil(mean_stragglers(self, num)))
         if least < 1:
             raise ConfigError(
-                f"stragglers={self.stragglers} of {self.drawn(num)} clients may leave none: lower it, or take what they have done (partial=true)."
+                f"stragglers={self.stragglers} could drop all {self.drawn(num)} clients of a round. Lower it, or "
+                "accept partial updates (partial=true)."
             )
         if self.devices and self.combine.robust:
             least = min(len(each.clients) for each in first_rounds(self, facts, config))
         if least < self.combine.least:
             raise ConfigError(
-                f"combine={self.combine} needs {self.combine.least} clients in a round, and of some {least} will be left: draw more, or lower combine.f."
+                f"combine={self.combine} needs {self.combine.least} clients per round, but some rounds will have only "
+                f"{least}. Sample more clients, or lower combine.f."
             )
         if config.attackers >= num:
-            raise ConfigError(f"attackers={config.attackers} leaves no honest client of {num}: use fewer.")
+            raise ConfigError(f"attackers={config.attackers} leaves no honest client among {num}. Use fewer attackers.")
         if config.attackers and (other := next((n for n in ("buffer", "control", "dynamic") if getattr(self, n)), "")):
             raise Incompatible(
-                f"attack={config.attack} replaces what clients send, and {other}={getattr(self, other)} goes by what they have computed: leave one of them out."
+                f"attack={config.attack} is not supported with {other}={getattr(self, other)}, which uses the "
+                "clients' original updates. Remove one of them."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
             raise Incompatible(
-                f"clients send dense updates, and {sparse[0]!r} has sparse gradients: make it dense (sparse=False)."
+                f"Parameter {sparse[0]!r} has sparse gradients, but clients send dense updates. Make it dense "
+                "(sparse=False)."
             )
         if self.personal.rule != "none" and not facts.federated.evaluated_clients:
             raise TaskError(
-                f"personal={self.personal.rule} is judged by held-out examples of each client, and the task does not tell whose these are. Write:\n"
-                "    def held_out_client_of(self, index):\n        return self.held_out_owners[index]  # as client_of does of training examples"
+                f"personal={self.personal.rule} is evaluated on each client's validation examples, but the task does "
+                "not assign them to clients. Add this method:\n"
+                "    def held_out_client_of(self, index):\n"
+                "        return self.held_out_owners[index]  # like client_of, for validation examples"
             )
         if self.normalise and facts.optimizer.name != "SGD":
             raise Incompatible(
-                f"normalise=True divides by what a client's steps add up to, which is known of SGD, and the task's optimizer is {facts.optimizer.name}: "
-                "leave it out, or use SGD."
+                f"normalise=True requires SGD, but the task's optimizer is {facts.optimizer.name}. Remove the option, "
+                "or use SGD."
             )
         if config.workers > self.drawn(num):
             raise ConfigError(
-                f"{config.workers} workers cannot share the {self.drawn(num)} clients of a round: use {self.drawn(num)} workers at most."
+                f"There are {config.workers} workers but only {self.drawn(num)} clients per round. Use at most "
+                f"{self.drawn(num)} workers."
             )
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        return "clients step by their own gradients, which is another algorithm than one process's: check --pattern allreduce"
+        return (
+            "clients take local steps, so the algorithm differs from single-process training (check --pattern "
+            "allreduce instead)"
+        )
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         (group,) = super().groups(facts, workers)
@@ -153,39 +194,40 @@ class Federated(FederatedOptions):
         return [Group(group.name, group.members, nbytes)]
 
     def unstacked(self, facts: Facts, rounds: int) -> str:
-        """Why clients are trained one after the other in a run of so many; empty: side by side."""
+        """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
-            return "asked for"
+            return "as requested"
         if not facts.optimizer.is_elementwise:
-            return f"{facts.optimizer.name} is not known to treat each number by itself"
+            return f"{facts.optimizer.name} is not known to be an elementwise optimizer"
         if facts.running:
-            return "the model has running buffers, which each client changes"
+            return "the model has running buffers that each client updates"
         if not facts.federated.is_tensor_dataset:
-            return "the training set is no TensorDataset, whose examples are the same each time"
+            return "the training set is not a TensorDataset, so its examples may change between reads"
         if facts.federated.why_not_vectorized:
             return facts.federated.why_not_vectorized
         few = rounds * self.drawn(len(facts.federated.client_examples)) < FEW
-        return "too few clients to gain from it" if self.stack == "auto" and few else ""
+        return "too few clients to benefit" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
-        """Clients that stand side by side, at most."""
+        """Return the maximum number of clients that are trained in one vectorized group."""
         each = sum(p.nbytes for p in facts.params if p.trainable) + facts.activation_bytes
         return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         received, sent = moved(self, facts)
-        result = [f"deployed, a client of a round would receive {received:,} bytes and send {sent:,}"]
+        result = [f"In a deployment, each client would receive {received:,} bytes and send {sent:,} bytes per round."]
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
-                result.append(f"{name}={by}: {TOO_SMALL}")
+                result.append(f"{name}={by}: {TOO_SMALL}.")
         if not facts.federated.evaluated_clients:
-            result.append("results of single clients: not told, as the task has no held_out_client_of")
+            result.append("Per-client metrics are not reported, because the task has no held_out_client_of.")
         if facts.running and self.personal.rule != "norms":
             result.append(
-                "running buffers (BatchNorm): each client normalises by its own batches; the server averages their statistics"
+                "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
+                "the statistics."
             )
         if frozen := sum(not p.trainable for p in facts.params):
-            result.append(f"{frozen} frozen parameter(s): neither sent nor trained")
+            result.append(f"{frozen} frozen parameter(s) are neither sent nor trained.")
         return result
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
@@ -219,7 +261,7 @@ class FederatedCosts(CostModel[Federated]):
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
         each = trained * pattern.drawn(len(facts.federated.client_examples)) * pattern.combine.robust
         nbytes = bytes_for(trained * (1 + pattern.corrects) + facts.running_bytes + tail + each, config.workers)
-        what = "the sum of each worker's client updates" + ", and of their corrections" * pattern.corrects
+        what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
@@ -228,8 +270,8 @@ class FederatedCosts(CostModel[Federated]):
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
         rows = 1 if pattern.unstacked(facts, pattern.rounds or FEW) else -(-pattern.rows(facts) // workers)
         result = {
-            "parameters": sum(p.nbytes for p in facts.params) + trained,  # where clients begin, and where one is
-            "gradients": trained + trained * (workers > 1),  # in sum, of this worker and of all
+            "parameters": sum(p.nbytes for p in facts.params) + trained,  # the model and the starting point
+            "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
             "optimizer": kept * trained,
             "clients": rows * (trained * (1 + (rows > 1)) + facts.optimizer.state_bytes + facts.activation_bytes),
             "buffers": 2 * sum(b.nbytes for b in facts.buffers),
@@ -237,7 +279,7 @@ class FederatedCosts(CostModel[Federated]):
         if pattern.combine.robust:
             result["client updates"] = 3 * trained * pattern.drawn(len(facts.federated.client_examples))
         played = -(-len(facts.federated.client_examples) // workers)
-        if pattern.buffer:  # versions of the server's parameters with which clients are still under way
+        if pattern.buffer:  # model versions that stale clients still need
             under_way = pattern.under_way(len(facts.federated.client_examples))
             result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
         if pattern.corrects:
@@ -257,7 +299,7 @@ class FederatedCosts(CostModel[Federated]):
 
 class FederatedWorkload(Workload[Federated]):
     def num_local_batches(self, workers: int) -> int:
-        """A client's batch is its own: no worker has a part of it."""
+        """Return 1, because a client's batch is never split across workers."""
         return 1
 
     def local_batch_of(self, rank: int, workers: int) -> int:
@@ -276,7 +318,7 @@ class FederatedWorkload(Workload[Federated]):
         return self.pattern.drawn(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """A client's last, smaller batch is counted by its examples."""
+        """Convert ``updates`` to epochs, counting a client's short last batch at its actual size."""
         return updates * self.examples_per_update(facts, config) / examples
 
 
@@ -284,7 +326,10 @@ class FederatedRecovery(Recovery[Federated]):
     @property
     def why_model_incomplete(self) -> str:
         if self.pattern.personal.parts:
-            return f"with personal={self.pattern.personal.rule} a part of it stays with each client, and the server never trained its own: use personal=tune or ditto"
+            return (
+                f"personal={self.pattern.personal.rule} keeps some layers on each client, so the server never trained "
+                "them (use personal=tune or ditto instead)"
+            )
         return ""
 
     def writer_for(self, rank: int) -> int:
@@ -294,16 +339,16 @@ class FederatedRecovery(Recovery[Federated]):
         pattern = self.pattern
         result = []
         if pattern.server.remembers:
-            result.append(ExtraState(SERVED, pattern.server.rule, "the state of the server's optimizer is dropped"))
+            result.append(ExtraState(SERVED, pattern.server.rule, "the server optimizer's state is dropped"))
         if pattern.buffer:
             what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
-            result.append(ExtraState(PAST, what, "what clients under way had begun with is dropped: they begin anew"))
+            result.append(ExtraState(PAST, what, "earlier model versions are dropped, so clients in progress restart"))
         if pattern.corrects:
             what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
-            result.append(ExtraState(CLIENTS, what, f"what {pattern.corrected} keeps for each client is dropped"))
+            result.append(ExtraState(CLIENTS, what, f"the per-client state of {pattern.corrected} is dropped"))
         if pattern.personal.stays:
             what = f"{pattern.personal.rule} of {pattern.clients}"
-            result.append(ExtraState(OWN, what, f"what {pattern.personal} has for each client is dropped"))
+            result.append(ExtraState(OWN, what, f"the personalized parameters of {pattern.personal} are dropped"))
         if pattern.leaves_unsent:
             what = f"{pattern.compress} of {pattern.clients}"
             result.append(ExtraState(UNSENT, what, parse(pattern.compress).dropped("client updates")))
@@ -312,15 +357,16 @@ class FederatedRecovery(Recovery[Federated]):
 
 class FederatedResolver(OptionResolver[Federated]):
     def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
-        """To how many clients examples are dealt, where neither the user nor the task tells."""
+        """Choose the number of clients if neither the user nor the task specifies it."""
         pattern = self.pattern
         dealt = parse_partitioner(partition).fixed
         if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
             return {}, ""
         clients = max(DEALT, pattern.sample, pattern.buffer)
-        how = f"as --partition {partition} says" if dealt else "at random"
+        how = f"by --partition {partition}" if dealt else "at random"
         return {"clients": clients}, (
-            f"clients: nothing tells whose examples are whose, so they are dealt to {clients} clients {how}; -o clients=N sets another number"
+            f"clients: no client assignment was given, so the examples are split among {clients} clients {how}. Use "
+            "-o clients=N to change the number."
         )
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
@@ -330,7 +376,7 @@ class FederatedResolver(OptionResolver[Federated]):
         alone = pattern.unstacked(facts, pattern.workload.total_updates(facts, config))
         if alone and pattern.stack == "on":
             raise Incompatible(
-                f"stack=on cannot be: {alone}. Leave it out: clients are then trained one after the other."
+                f"stack=on is not supported because {alone}. Remove it to train the clients sequentially."
             )
         own = (
             {"personal": f"{pattern.personal}: {', '.join(facts.federated.personal_params)}"}
@@ -339,13 +385,15 @@ class FederatedResolver(OptionResolver[Federated]):
         )
         if pattern.devices:
             own["devices"] = forecast(pattern, facts, config)
-        name = "round" if not pattern.buffer else f"step of the server, {pattern.under_way(len(sizes))} under way"
+        name = (
+            "round"
+            if not pattern.buffer
+            else f"server step, with {pattern.under_way(len(sizes))} training concurrently"
+        )
         return own | {
             "algorithm": pattern.algorithm,
-            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} in a {name} ({of})",
-            "stack": f"off ({alone})"
-            if alone
-            else f"on (up to {pattern.rows(facts)} clients are trained side by side)",
+            "clients": f"{pattern.drawn(len(sizes))} of {len(sizes)} per {name} ({of})",
+            "stack": f"off ({alone})" if alone else f"on (up to {pattern.rows(facts)} clients are vectorized)",
         }
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
@@ -366,8 +414,11 @@ class FederatedResolver(OptionResolver[Federated]):
 def factors(
     sizes: Sequence[int], weights: str, lengths: Sequence[float] | None = None
 ) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
-    """The weight of each client update in the mean (K,); they add up to 1. With the ``lengths`` that the updates would have if all gradients were alike (FedNova), each
-    update is taken as if it had the mean length."""
+    """Return the weight of each client update, with shape (clients,).
+
+    Without ``lengths``, the weights sum to 1. ``lengths`` holds the length that each update would have if all gradients
+    were equal. With it, each update is also rescaled to the weighted mean length (FedNova).
+    """
     share = np.asarray(sizes, np.float64) if weights == "examples" else np.ones(len(sizes))
     share /= share.sum()
     if lengths is not None:

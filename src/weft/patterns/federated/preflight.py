@@ -1,4 +1,4 @@
-"""What the preflight finds out about a task for `federated`: which parameters clients keep, and whether they can be trained side by side."""
+"""The federated preflight, which finds the personal parameters and checks whether clients can be vectorized."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
             group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
         ):
             raise Incompatible(
-                "normalise=True divides by what a client's steps add up to, and the task's optimizer has groups of different momentum: leave it out, or "
-                "give them the same."
+                "normalise=True needs the same momentum in all parameter groups, but those of the task's optimizer "
+                "differ. Remove the option, or use the same momentum settings."
             )
     found = facts.federated
     if pattern.personal.parts:
         found = replace(found, personal_params=own_parts(model, pattern.personal.rule))
     played = pattern.rounds * pattern.drawn(pattern.clients)
     if pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < FEW):
-        from weft.patterns.federated.client.vectorized import why_not  # torch's tracing takes a second to import
+        from weft.patterns.federated.client.vectorized import why_not  # imported lazily because it takes a second
 
         found = replace(found, why_not_vectorized=why_not(task, model, tried.batch))
     return replace(facts, federated=found)

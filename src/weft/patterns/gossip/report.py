@@ -1,4 +1,4 @@
-"""The section of a run's report on its peers: who talks to whom, and what each has learnt."""
+"""The "Peers" section of a run's report, with the communication graph and each peer's pictures."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from weft.patterns.report_sections import Chart, Drawing, Line, Pictures, Sectio
 if TYPE_CHECKING:
     from weft.events import Event
 
-MOST_STEPS = 6  # of which pictures are shown
+MOST_STEPS = 6  # the maximum number of steps whose pictures are shown
 MOST_PEERS = 16
 MOST_ROWS = 24
-SIDE = 240  # of the drawing of the graph
+SIDE = 240  # the width and height of the graph drawing
 
 
 def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
     drawn: dict[int, dict[int, str]] = {}  # by step and peer
     distances: dict[int, float] = {}  # by step
-    taken: dict[tuple[int, int], tuple[int, float]] = {}  # by who took and who gave: exchanges, sum of weights
+    taken: dict[tuple[int, int], tuple[int, float]] = {}  # (receiver, sender) -> (exchanges, sum of weights)
     for event in events:
         values = event.values
         if event.kind == "picture":
@@ -33,9 +33,9 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
                 taken[event.member, giver] = before[0] + exchanges, before[1] + weight
     if not taken:
         return [Section("Peers", pictures=gallery(drawn))] if drawn else ()
-    text = f"The graph is {name}. A line joins peers that have exchanged models."
+    text = f"The graph is {name}. Lines connect peers that have exchanged models."
     if len(taken) > MOST_ROWS:
-        text += f" The table has the first {MOST_ROWS} of {len(taken)} pairs; all are in events.jsonl."
+        text += f" The table shows the first {MOST_ROWS} of {len(taken)} pairs. All pairs are in events.jsonl."
     rows = [(str(a), str(b), str(n), weight / n) for (a, b), (n, weight) in sorted(taken.items())[:MOST_ROWS]]
     steps = sorted(distances)
     line = Line("distance", steps, [distances[step] for step in steps], dots=True)
@@ -43,27 +43,27 @@ def about_peers(name: str, events: Iterable[Event]) -> Sequence[Section]:
         Section(
             "Peers",
             text,
-            charts=[Chart("Distance from the mean model, as a part of its norm", "step", [line], from_zero=True)],
-            tables=[Table(["peer", "took from", "exchanges", "mean weight"], rows)],
-            drawings=[Drawing(f"who talks to whom: {name}", draw(taken))],
+            charts=[Chart("Distance from the mean model, relative to its norm", "step", [line], from_zero=True)],
+            tables=[Table(["peer", "received from", "exchanges", "mean weight"], rows)],
+            drawings=[Drawing(f"Communication graph: {name}", draw(taken))],
             pictures=gallery(drawn),
         )
     ]
 
 
 def gallery(drawn: dict[int, dict[int, str]]) -> Sequence[Pictures]:
-    """Steps below one another, peers side by side."""
+    """Arrange the pictures in a grid with one row per step and one column per peer."""
     if not drawn:
         return ()
     steps = sorted(drawn)
     shown = sorted({steps[round(k * (len(steps) - 1) / (MOST_STEPS - 1))] for k in range(MOST_STEPS)})
     peers = sorted({peer for step in shown for peer in drawn[step]})[:MOST_PEERS]
     rows = [(f"step {step}", [drawn[step].get(peer, "") for peer in peers]) for step in shown]
-    return [Pictures("What each peer's own model shows", [f"peer {peer}" for peer in peers], rows)]
+    return [Pictures("Output of each peer's local model", [f"peer {peer}" for peer in peers], rows)]
 
 
 def draw(pairs: Collection[tuple[int, int]]) -> str:
-    """As SVG: peers on a circle."""
+    """Draw the graph as SVG, with the peers on a circle."""
     peers = sorted({peer for pair in pairs for peer in pair})
     middle, radius, dot = SIDE / 2, SIDE / 2 - 14, max(2.0, min(8.0, 160 / len(peers)))
     turn = 2 * math.pi / len(peers)

@@ -1,9 +1,13 @@
-"""Servers hold the parameters, each a range of them, and step them; workers borrow them, compute gradients and push these (Li et al. 2014).
+"""The parameter server pattern (Li et al. 2014).
 
-How far a worker may be ahead is one number, ``staleness``: 0 is synchronous and gives one process's numbers; s lets a share of batch b be
-computed on parameters that lack the last s batches (stale synchronous parallel, Ho et al. 2013); none sets no bound. ``backup_workers``: a
-batch is closed without so many of its shares, the slowest (Chen et al. 2016). Late gradients are corrected: divided by how late they are
-(``rate``), or moved to where the parameters are now (``dc``, Zheng et al. 2017); by default as the task's optimizer needs it.
+Each server holds and updates one shard of the parameters. Workers pull the parameters and push gradients.
+
+``staleness`` bounds how far a worker may run ahead. With 0, training is synchronous and matches a single process. With
+s, a gradient may be computed on parameters that lack the last s updates (stale synchronous parallel, Ho et al. 2013).
+"none" removes the bound. ``backup_workers`` closes a global batch without its slowest local batches (Chen et al. 2016).
+
+Stale gradients can be scaled down by their staleness (``rate``) or delay-compensated (``dc``, Zheng et al. 2017). By
+default, the correction is chosen to suit the task's optimizer.
 """
 
 from __future__ import annotations
@@ -41,36 +45,63 @@ if TYPE_CHECKING:
 
 SERVER = "server"
 TRANSPORTS = ("shm", "tcp", "inproc")
-#: What `correction=auto` does beside letting fresh shares count more: docs/parameter_server.md tells what each is worth.
-TOGETHER = 1 / 3  # of the run is synchronous, while the learning rate is high
+#: Settings of `correction=auto`. See docs/parameter_server.md for the effect of each.
+TOGETHER = 1 / 3  # the initial fraction of the run that is synchronous, while the learning rate is high
 PATIENCE = 1.0
 AHEAD = 0.75
-MOST_AHEAD = 8  # pushes of one worker that lie in shared memory; more go through sockets
-ROWWISE = ("SparseAdam",)  # beside ELEMENTWISE: each number by itself, of sparse gradients
+MOST_AHEAD = 8  # the most pending pushes per worker in shared memory; further ones use sockets
+ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
-#: Why a task must not write to parameters; ``changed_parameters`` looks whether it does.
+#: The end of the error message for a task that modifies parameters (see ``changed_parameters``).
 LOST_CHANGE = (
-    "and the servers, which hold the parameters, would not have that: let the optimizer do it (a class of your own whose step does), or keep an average "
-    f"in buffers (register_buffer). {OTHER_WRITES}"
+    "but the servers hold the parameters and would not see the change. Make the change in the step() of a custom "
+    f"optimizer, or keep running averages in buffers (register_buffer). {OTHER_WRITES}"
 )
 
 
 @dataclass(frozen=True)
 class ParameterServer(ParameterServerOptions):
+    """Parameter server training: servers hold and update the parameters, and workers compute the gradients.
+
+    Args:
+        servers: The number of server processes, which hold equal shards of the parameters.
+        staleness: The number of batches that a worker may run ahead. 0 is synchronous, and "none" is unbounded.
+        start: The number of initial batches that are synchronous regardless of ``staleness``.
+        patience: How long a worker waits before it runs ahead, as a multiple of the median local batch time.
+        replicas: The number of servers that hold each shard. With 2 or more, a server can fail without data loss.
+        detect_s: The seconds without a heartbeat after which a replicated server counts as failed.
+        num_shares: The number of local batches per global batch. 0 uses one per worker.
+        backup_workers: The number of slowest local batches that are dropped from each global batch.
+        correction: The correction for stale gradients: "auto", "none", "rate" or "dc".
+        dc_lambda: The strength of the delay compensation, for ``correction="dc"``.
+        ahead: The number of updates by which the parameters are extrapolated for workers, or 0 to disable that.
+        clip_norm: The maximum L2 norm of the aggregated gradient, or None to disable clipping.
+        compress: The codec for pushed gradients.
+        compress_values: The codec for pulled parameters: "none" or "bf16".
+        accumulate: The number of micro-batches per local batch.
+        autocast: "bf16" for mixed precision, or "none".
+
+    Raises:
+        ConfigError: If an option is invalid or conflicts with another one.
+
+    Example:
+        >>> weft.run("digits", weft.ParameterServer(servers=2, staleness=4), workers=3)
+    """
+
     name: ClassVar[str] = "ps"
     tier: ClassVar[Literal["beta"]] = "beta"
     capabilities: ClassVar[Capabilities] = Capabilities(
         is_elastic=True, supports_gpus=False, workers_run_optimizer=False
     )
     summary: ClassVar[str] = (
-        "parameter server: servers hold and step the parameters, workers come and go; uneven workers, many workers"
+        "parameter server: servers hold and update the parameters; for many, uneven or changing workers"
     )
     answers: ClassVar[dict[str, str]] = {
-        "where do parameters live": "on servers, each a range of them",
+        "where do parameters live": "sharded across the servers",
         "who talks to whom": "workers with servers",
-        "when": "each share of a batch; how far ahead of the others, `staleness` says",
-        "what travels": "gradients up, parameters down",
-        "how combined": "mean weighted by examples, stepped by the task's optimizer on the servers",
+        "when": "after each local batch; `staleness` limits how far a worker runs ahead",
+        "what travels": "gradients to the servers, parameters to the workers",
+        "how combined": "mean weighted by examples, then a step of the task's optimizer on the servers",
     }
 
     def roles(self, workers: int) -> tuple[Role, ...]:
@@ -79,14 +110,14 @@ class ParameterServer(ParameterServerOptions):
                 "worker",
                 workers,
                 "weft.patterns.parameter_server.worker:work",
-                "borrows the parameters, computes gradients of a share of each batch",
+                "pulls the parameters and computes gradients on local batches",
                 spared=True,
             ),
             Role(
                 SERVER,
                 self.servers,
                 "weft.patterns.parameter_server.server_role:serve",
-                "holds a range of the parameters and steps it; one of them hands out shares and closes batches",
+                "holds and updates a shard of the parameters; one server also coordinates the workers",
                 spared=self.replicas > 1,
                 returns=True,
             ),
@@ -101,47 +132,50 @@ class ParameterServer(ParameterServerOptions):
         shares = self.workload.num_local_batches(config.workers)
         if self.backup_workers >= shares:
             raise ConfigError(
-                f"backup_workers={self.backup_workers} leaves no gradient of {shares} shares: give {shares - 1} at most."
+                f"backup_workers={self.backup_workers} would drop all {shares} local batches. Use at most {shares - 1}."
             )
         check_accumulate(self.accumulate, config.batch, shares)
         sparse = [p.name for p in facts.params if p.sparse]
         for asked, option in ((self.correction == "dc", "correction=dc"), (self.predicts, f"ahead={self.ahead}")):
             if asked and sparse:
                 raise Incompatible(
-                    f"{option} needs earlier values of every parameter, and of sparse ones ({', '.join(sparse)}) none are kept: use correction=rate."
+                    f"{option} needs earlier values of every parameter, but they are not kept for sparse parameters "
+                    f"({', '.join(sparse)}). Use correction=rate."
                 )
         for asked, what, cure in (
-            (facts.device != "cpu", f"device {facts.device!r}", "--device cpu"),
-            (config.cluster == "torchrun", "cluster 'torchrun'", "--cluster local"),
-            (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "--link tcp"),
-            (config.collective != AUTO, f"collective {config.collective!r}", "no --collective: nothing is all-reduced"),
-            (config.trace, "--trace", "no --trace"),
-            (bool(config.check_equivalence), "--check-equivalence", "weft diff of two runs"),
+            (facts.device != "cpu", f"device {facts.device!r}", "Use --device cpu"),
+            (config.cluster == "torchrun", "cluster 'torchrun'", "Use --cluster local"),
+            (config.link not in (AUTO, *TRANSPORTS), f"link {config.link!r}", "Use --link tcp"),
+            (config.collective != AUTO, f"collective {config.collective!r}", "Remove --collective"),
+            (config.trace, "--trace", "Remove the option"),
+            (bool(config.check_equivalence), "--check-equivalence", "Compare two runs with weft diff instead"),
         ):
             if asked:
-                raise Incompatible(f"pattern 'ps' does not go with {what}: use {cure}.")
+                raise Incompatible(f"Pattern 'ps' does not support {what}. {cure}.")
         if facts.side_effects.moves_parameter:
             raise Incompatible(
-                f"{facts.side_effects.moves_parameter}, and the server that steps it has it elsewhere: {WRITE_IN_PLACE}"
+                f"{facts.side_effects.moves_parameter}, but the server keeps it in a fixed buffer: {WRITE_IN_PLACE}"
             )
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, and the one that steps is the servers': {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {SET_BY_STEPS}"
             )
         if facts.side_effects.changes_parameter:
             raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
         wrong = [f["kind"] for f in config.faults if f["kind"] in ("corrupt", "skip")]
         if wrong:
             raise Incompatible(
-                f"fault {wrong[0]!r} is of collectives, and pattern 'ps' has none: use kill, freeze, delay or drop."
+                f"Fault {wrong[0]!r} applies to collectives, which pattern 'ps' does not use. Use kill, freeze, delay "
+                "or drop."
             )
         if config.link != "tcp" and any(f["kind"] == "throttle" for f in config.faults):
             raise Incompatible(
-                f"fault 'throttle' paces sockets, and by link {config.link!r} large payloads may not go through any: use --link tcp."
+                f"Fault 'throttle' slows down sockets, which link {config.link!r} may bypass for large payloads. Use "
+                "--link tcp."
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:
-        """The size of each parameter, in the units between which it may be cut: rows if it is sparse, else single numbers."""
+        """Return the size of each trainable parameter in units of sharding: rows if it is sparse, else elements."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
             for p in facts.params
@@ -149,11 +183,14 @@ class ParameterServer(ParameterServerOptions):
         }
 
     def borrows(self, facts: Facts) -> bool:
-        """Whether workers of a server's host compute with parameters where it has them."""
+        """Return True if workers on a server's host may use the parameters directly from its shared memory."""
         return not (self.runs_ahead or facts.side_effects.writes_parameter)
 
     def borrowed_bytes(self, facts: Facts) -> int:
-        """Bytes of the parameters that a worker reads in a server's memory. Only those that lie whole on one server count; others are put together in the worker's."""
+        """Return the bytes of the parameters that a worker uses directly from a server's memory.
+
+        Parameters that are split across servers do not count, because the worker assembles them in its own memory.
+        """
         if not self.borrows(facts):
             return 0
         sizes, sparse = self.sizes(facts), {p.name for p in facts.params if p.sparse}
@@ -161,11 +198,11 @@ class ParameterServer(ParameterServerOptions):
         return sum(sizes[p.name].nbytes for p in held if p.stop - p.start == sizes[p.name].numel)
 
     def cuts(self, facts: Facts) -> bool:
-        """Whether a parameter may lie on several servers."""
+        """Return True if a parameter may be split across servers."""
         return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
-        """Each server's. ConfigError if there are more servers than can hold something."""
+        """Return the pieces of each server. Raise ConfigError if a server would get none."""
         sizes = self.sizes(facts)
         return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
 
@@ -173,34 +210,36 @@ class ParameterServer(ParameterServerOptions):
         return [Group(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
 
     def heap_bytes(self, facts: Facts, workers: int) -> int:
-        """What a member sends from at once: a worker, pushes that wait for their batch; a server, what workers are still reading."""
+        """Return the send buffer size per process: enough for a worker's pending pushes or a server's read versions."""
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
         return max(self.under_way * dense, versions * -(-dense // self.servers))
 
     @property
     def under_way(self) -> int:
-        """Pushes of a worker that lie in its memory at once: one that it writes, and those that servers read until their batch is closed."""
+        """The number of push buffers per worker: the one being written and those that servers still read."""
         return 2 + (MOST_AHEAD if self.bound is None else min(self.bound, MOST_AHEAD))
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.runs_ahead:
-            return f"staleness={self.staleness} steps by late gradients"
+            return f"staleness={self.staleness} applies stale gradients"
         if self.compress_values != NONE:
-            return f"compress_values={self.compress_values} computes gradients at rounded parameters"
+            return f"compress_values={self.compress_values} computes gradients with rounded parameters"
         return differs_by(self.compress)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
         if facts.running:
             result.append(
-                "running buffers (BatchNorm): each worker normalises by its own share; the first server averages statistics, weighted by examples"
+                "Running buffers (BatchNorm): each worker normalizes with its local batch, and the first server "
+                "averages the statistics, weighted by examples."
             )
         if sparse := [p.name for p in facts.params if p.sparse]:
-            result.append(f"sparse gradients ({', '.join(sparse)}): workers read and push touched rows only")
+            result.append(f"Sparse gradients ({', '.join(sparse)}): workers pull and push only the rows that they use.")
         if not self.cuts(facts) and self.servers > 1:
             result.append(
-                f"{facts.optimizer.name} is not known to treat each number by itself: no parameter is cut between servers (if it looks at several together, use servers=1)"
+                f"{facts.optimizer.name} is not known to be elementwise, so no parameter is split across servers. If "
+                "it combines several parameters, use servers=1."
             )
         return result
 
@@ -232,19 +271,21 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         up = sum(facts.gradient_bytes.values())
         running = facts.running_bytes
         kinds = [f"gradients ({dtype})" for dtype in facts.gradient_bytes]
-        kinds += ["running buffers"] * bool(running) + [
-            "touched rows of sparse parameters, which are not counted here"
-        ] * any(p.sparse for p in facts.params)
+        kinds += ["running buffers"] * bool(running) + ["used rows of sparse parameters (not counted)"] * any(
+            p.sparse for p in facts.params
+        )
         what = ", ".join(kinds)
         if pattern.compress != NONE:
-            what += f", compressed by {pattern.compress} but for small tensors, which is not counted here"
+            what += f", with large tensors compressed by {pattern.compress} (savings not counted)"
         who = f"each of {config.workers} workers with {pattern.servers} server{'s' * (pattern.servers != 1)}"
         return [
             LinkPlan(
                 members=who,
                 transport=transport,
                 bytes_per_step=up + running,
-                what=f"{what}; {'half' if pattern.compress_values != NONE else 'all'} of the parameters come back",
+                what=(
+                    f"{what}; the parameters are sent back{' at half size' if pattern.compress_values != NONE else ''}"
+                ),
             )
         ]
 
@@ -252,13 +293,13 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         pattern = self.pattern
         dense, lent = dense_bytes(facts), transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
-        comes_apart = pattern.servers > 1 and not is_read_in_place  # and is put together in the model's own memory
+        comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
         slots = pattern.under_way if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
         return {
             "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
-            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's, and as they go
-            "pushed": (slots - 1) * dense,  # read where they lie, and not given back
+            "gradients": sum(p.nbytes for p in facts.params if p.trainable) + dense,  # autograd's and the send buffer
+            "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
             "activations": facts.activation_bytes // pattern.accumulate,
             "buffers": sum(b.nbytes for b in facts.buffers),
         }
@@ -269,19 +310,16 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             return self.worker_memory(facts, workers, transport)
         whole, trained = sum(p.nbytes for p in facts.params), sum(p.nbytes for p in facts.params if p.trainable)
         part, optimizer = trained // pattern.servers, facts.optimizer.state_bytes
-        late = (
-            0 if pattern.staleness == 0 else workers
-        )  # versions that somebody is at work on, shares that wait for others
-        came = (
-            0 if transport == "shm" and pattern.compress == NONE else workers + late
-        )  # else they lie with the workers
+        # The number of versions still in use by workers, and of gradients that wait for their batch.
+        late = 0 if pattern.staleness == 0 else workers
+        # Uncompressed pushes over shared memory stay in the workers' buffers.
+        came = 0 if transport == "shm" and pattern.compress == NONE else workers + late
         other = (trained + optimizer) * (pattern.servers - pattern.replicas) // pattern.servers
-        kept = (
-            pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
-        )  # held; as read; to look ahead from
+        # The replicas, the versions being read, and the history for extrapolation.
+        kept = pattern.replicas + pattern.runs_ahead + late + (3 if pattern.predicts else 0)
         result = {
-            "parameters": whole + kept * part,  # as built, to cut or to save
-            "gradients": (2 * pattern.replicas - 1) * part,  # joined, and as one passes them on
+            "parameters": whole + kept * part,  # the full model is needed for sharding and saving
+            "gradients": (2 * pattern.replicas - 1) * part,  # aggregated and forwarded gradients
             "pushed": came * part,
             "optimizer": pattern.replicas * optimizer // pattern.servers,
         }
@@ -307,7 +345,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
             return pattern
         if pattern.staleness == 0 or pattern.start or pattern.patience or pattern.ahead:
             return replace(pattern, correction="none")
-        keeps_earlier_values = not any(p.sparse for p in facts.params)  # at which `dc` and `ahead` look
+        keeps_earlier_values = not any(p.sparse for p in facts.params)  # `dc` and `ahead` need them
         if keeps_earlier_values and not facts.optimizer.has_momentum:
             return replace(pattern, correction="dc", patience=PATIENCE)
         start = int(TOGETHER * pattern.workload.total_updates(facts, config))
@@ -323,7 +361,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         options = [f"{name}={value:g}" for name in ("start", "patience", "ahead") if (value := getattr(pattern, name))]
         why = f"{facts.optimizer.name} {'has' if facts.optimizer.has_momentum else 'has no'} momentum"
         if any(p.sparse for p in facts.params):
-            why += ", and of sparse parameters no earlier values are kept"
+            why += ", and earlier values of sparse parameters are not kept"
         return {"correction": f"{', '.join([pattern.correction, *options])} (auto: {why})"}
 
     @property
@@ -332,5 +370,5 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
 
 
 def dense_bytes(facts: Facts) -> int:
-    """What travels whole, up and down."""
+    """Return the bytes of the dense parameters and running buffers, which are sent in full in both directions."""
     return sum(p.nbytes for p in facts.params if p.trainable and not p.sparse) + facts.running_bytes
