@@ -1,20 +1,24 @@
-"""All-reduce of float32 on one host, 1 KB to 100 MB, 2 and 4 ranks: Weft's shared memory against Gloo, Open MPI and DeepSpeed.
+"""Single-host float32 all-reduce benchmark: Weft's shared memory against Gloo, Open MPI and DeepSpeed.
 
     python bench/allreduce.py [--quick] [--worlds 2 4] [--rounds N] [--save]
 
-All contenders' ranks stay alive through the run, asleep but when it is their turn; a round measures each once, in an order that
-turns from round to round. Every call reduces in place a buffer that is kept; every batch of calls begins with a barrier, its time is
-that of the slowest rank, its sums are compared with the exact ones on every rank. First each peer is tuned: at each size it is
-measured in all its settings, and goes into the rounds with the best. Gloo: torch.distributed.all_reduce, and process groups
-of 1, 2 and 4 threads called directly. Open MPI through mpi4py: its algorithms by name, segments of 256 KB, coll/sm, with and without CMA; ranks bound to
-cores where there are enough, else yielding when idle. DeepSpeed: the inference_all_reduce op that it builds for CPUs (2 ranks: it
-spins without yielding). A peer that is not there is said so, and its figures are null.
+Sizes range from 1 KB to 100 MB, on 2 and 4 ranks. The ranks of all contenders stay alive and sleep between turns. Each
+round measures every contender once, in rotating order. Calls reduce a reused buffer in place. Each batch of calls
+starts with a barrier, is timed by its slowest rank, and is checked against the exact sums on every rank.
 
-Weft's buffers live in the link's heap, as a training run's do; "ordinary" are other tensors, "tcp" is the ring over loopback. "copy" is
-the copy limit: two processes that each copy as many bytes at once, numpy to numpy, with no exchange at all.
+Each baseline is first tuned per size and then runs with its best setting. A missing baseline is reported as null.
+    Gloo: torch.distributed.all_reduce, and direct calls to process groups with 1, 2 and 4 threads.
+    MPI: Open MPI through mpi4py, with each named algorithm, 256 KB segments, coll/sm, and CMA on and off. Ranks are
+        bound to cores if there are enough, and otherwise yield when idle.
+    DeepSpeed: the CPU inference_all_reduce op, on 2 ranks only because it spins without yielding.
 
-Last line: one JSON object. vs_*: the peer's time / Weft's (more than 1: Weft is quicker), medians over rounds of the ratio within a
-round; *_min: the least over all sizes. of_copy_limit_100MB: the time of the copy / Weft's.
+Weft's buffers are in the link's heap, as in training. "ordinary" uses regular tensors, and "tcp" uses the ring over
+loopback. "copy" is the memory bandwidth limit: two processes each copy the same number of bytes without communicating.
+
+The last line is a JSON object:
+    vs_*: baseline time / Weft time (above 1, Weft is faster), as the median of per-round ratios.
+    *_min: the minimum over all sizes.
+    of_copy_limit_100MB: copy time / Weft time.
 """
 
 from __future__ import annotations
@@ -76,7 +80,7 @@ QUICK_MPI = ("sm", "ring 256K")
 
 
 class Group:
-    """The ranks of one contender, each at the other end of a socket."""
+    """The processes of one contender, each controlled through a socket."""
 
     def __init__(self, command: Sequence[str], world: int, env: dict[str, str] | None = None) -> None:
         self.folder = tempfile.TemporaryDirectory(prefix="weft-bench-")
@@ -126,7 +130,7 @@ class Group:
         return answers
 
     def measure(self, way: str, nbytes: int, calls: int, batches: int) -> float:
-        """Seconds of a call: in each batch those of the slowest rank, and of these the median."""
+        """Return the seconds per call: the median over batches of the slowest rank's time."""
         for end in self.ends:
             end.write(json.dumps({"way": way, "nbytes": nbytes, "calls": calls, "batches": batches}) + "\n")
             end.flush()
@@ -134,7 +138,7 @@ class Group:
         return statistics.median(max(batch) for batch in zip(*by_rank, strict=True))
 
     def close(self) -> None:
-        """The ranks leave when their sockets end."""
+        """Close the sockets, which makes the ranks exit."""
         for end in self.ends:
             end.close()
         if self.process is not None:
@@ -151,14 +155,14 @@ class GroupFailed(Exception):
 
 
 class Contender:
-    """One column: at each size a group and the way in which it does best."""
+    """One column of the results, with its fastest group and setting for each size."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.best: dict[str, tuple[float, Group, str, str]] = {}  # by size: seconds, group, way, the setting in words
+        self.best: dict[str, tuple[float, Group, str, str]] = {}  # size -> (seconds, group, way, setting)
 
     def offer(self, group: Group, way: str, setting: str, sizes: Sequence[str]) -> None:
-        """Measure this setting, and keep it where it is the best so far."""
+        """Measure a setting, and keep it for the sizes at which it is the fastest so far."""
         for size in sizes:
             seconds = group.measure(way, SIZES[size], *effort(SIZES[size], tuning=True))
             if size not in self.best or seconds < self.best[size][0]:
@@ -174,7 +178,7 @@ class Contender:
 
 
 def effort(nbytes: int, tuning: bool = False) -> tuple[int, int]:
-    """(calls of a batch, batches). At most 50 calls: 4 ** 50 times the sum is a float32."""
+    """Return (calls per batch, batches). Batches have at most 50 calls, so that repeated sums fit in float32."""
     calls, batches = next(e for most, e in EFFORT.items() if nbytes <= most)
     return (max(1, calls // 2), max(1, batches // 2)) if tuning else (calls, batches)
 
@@ -182,7 +186,7 @@ def effort(nbytes: int, tuning: bool = False) -> tuple[int, int]:
 EFFORT = {64 * KB: (50, 5), MB: (20, 3), 4 * MB: (10, 3), 25 * MB: (4, 2), 100 * MB: (2, 2)}
 
 
-# -- who takes part
+# -- contenders
 
 
 def free_port() -> int:
@@ -196,16 +200,16 @@ def weft_group(world: int) -> Group:
 
 
 def peer_group(name: str, world: int) -> Group:
-    """Each rank is a process; a shell starts them, so that one group is one process group."""
+    """Start one process per rank from a single shell, so that they share an OS process group."""
     port = free_port()
     ranks = f'for r in $(seq 0 {world - 1}); do "$0" "$@" --rank $r & done; wait'
     env = {
         "PATH": f"{Path(peer_python()).parent}:{os.environ['PATH']}"
-    }  # DeepSpeed builds with the ninja that is there
+    }  # DeepSpeed needs the environment's ninja to build its op
     try:
         return Group(["bash", "-c", ranks, peer_python(), MEMBER, name, "--port", str(port)], world, env)
     finally:
-        if name == "deepspeed":  # it leaves its memory behind
+        if name == "deepspeed":  # DeepSpeed leaks its shared memory files
             for left in Path("/dev/shm").glob(f"*weft-bench_{port}_*"):
                 left.unlink()
 
@@ -219,7 +223,7 @@ def mpi_group(world: int, setting: Sequence[str]) -> Group:
 
 
 def gather(world: int, sizes: Sequence[str], quick: bool, say: Callable[[str], None]) -> dict[str, Contender]:
-    """All that take part, tuned, by name."""
+    """Start and tune the available contenders, and return them by name."""
     contenders = {name: Contender(name) for name in ("weft", "ordinary", "tcp", "copy", "gloo", "mpi", "deepspeed")}
     ours = weft_group(world)
     for name, way in (("weft", "heap"), ("ordinary", "ordinary"), ("tcp", "tcp"), ("copy", "copy")):
@@ -250,7 +254,7 @@ def gather(world: int, sizes: Sequence[str], quick: bool, say: Callable[[str], N
     return {name: contender for name, contender in contenders.items() if contender.best}
 
 
-# -- the bench
+# -- benchmark
 
 
 def main() -> None:
@@ -296,7 +300,7 @@ def main() -> None:
 
 
 def measure(contenders: Sequence[Contender], sizes: Sequence[str], rounds: int) -> dict[str, dict[str, Sample]]:
-    """Seconds of a call, by contender and size; a value for each round."""
+    """Return the seconds per call by contender and size, with one value per round."""
     seconds: dict[str, dict[str, list[float]]] = {each.name: {size: [] for size in sizes} for each in contenders}
     for number in range(rounds):
         first = number % len(contenders)

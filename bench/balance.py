@@ -1,16 +1,15 @@
-"""What --balance auto gains where one of three workers is slow: examples per second over those of equal shares.
+"""Throughput gain of --balance auto over equal local batches when one of three workers is slow.
 
     python bench/balance.py [--quick] [--factor F] [--rounds N] [--save]
 
-Runs of equal shares and balanced ones in turns, the first of a round alternating; the gain is taken within a round, and
-the median and the spread over rounds are printed. The slow worker sleeps: F - 1 times what its compute took, so that it
-does not compete for cores. Throughput is of the last half of the steps, by worker 0's events: the balancer has settled
-(how soon, and at which shares, is printed), and start-up, evaluation and saving stand outside the clock.
+Each round runs both settings, in alternating order. The script prints the median and range of the per-round gain. The
+slow worker sleeps for F - 1 times its compute time, so it does not compete for cores. Throughput is measured from
+worker 0's events over the second half of the steps, after the balancer has settled. Startup, evaluation and
+checkpointing are excluded.
 
-What could be gained: three workers of speeds 1, 1 and 1/F on as many free cores would be (2F + 1) / 3 times as quick
-together. `possible_here` is that of fewer cores, which three workers share: see `possible`.
+With three free cores, the ideal speedup is (2F + 1) / 3. `possible_here` is the ideal for this machine's cores.
 
-Last line: one JSON object; balance_gain is to be at least 1.5 for F = 3.
+The last line is a JSON object. The target for balance_gain is at least 1.5 at F = 3.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ BATCH = 48
 
 class Run(NamedTuple):
     examples_per_s: float
-    shares: list[int]  # at the end
-    settled_at: int  # the step of the last change
+    shares: list[int]  # final local batch sizes
+    settled_at: int  # step of the last rebalancing
     bottleneck: str
 
 
@@ -126,10 +125,10 @@ def report(runs: dict[str, list[Run]], equal: Sample, auto: Sample, gain: Sample
 
 
 def possible(factor: float, cores: int) -> float:
-    """A step's time at equal shares over that at the best ones, where a share of a third is a second of a core's work.
+    """Return the ideal speedup of balanced over equal local batches on ``cores`` cores.
 
-    At equal shares all work at first, on cores that they share fairly, and then the slow one sleeps. At the best ones a
-    step takes as long as the workers' speeds ask, or as the work does on all cores.
+    An equal local batch counts as one core-second. With equal batches, the workers share the cores and the slow one
+    then sleeps. With balanced batches, a step is limited by either the workers' speeds or the number of cores.
     """
     equal_s = max(1.0, WORKERS / cores) + (factor - 1)
     balanced_s = max(WORKERS / (WORKERS - 1 + 1 / factor), WORKERS / cores)

@@ -1,18 +1,22 @@
-"""Speed of the codecs on one thread, 25 million float32: encode, decode, and a rank's whole exchange with error feedback.
+"""Single-threaded codec throughput on 25 million float32 values: encoding, decoding and a rank's full exchange.
 
     python bench/codecs.py [--quick] [--save]
 
-Peers, on the same numbers in turns: the plain way to write it in torch (whole tensors, one operation after the other, new memory
-for each; for top-k torch.topk), against encode; and torch's own DDP hooks, against the whole exchange. The hooks run unchanged,
-in a process group of one, which moves nothing; the quantization hook does not run on Gloo, so its arithmetic is called instead.
+Encoding is compared with a straightforward torch implementation that allocates a new tensor for each operation. The
+full exchange is compared with torch's DDP hooks, which run unmodified in a process group of size 1. The quantization
+hook does not support Gloo, so its arithmetic is called directly.
 
-The machine's limits are the best of what was measured between the codecs. A codec that reads all of x encodes at the read limit
-at most (PowerSGD, which reads it twice, at half of it; chosen blocks are 1 % of it): *_of_limit is its share of that, the writing
-of its payload not counted.
+The memory bandwidth limits are the best values measured between codecs. A codec that reads its entire input cannot
+encode faster than the read limit. PowerSGD reads the input twice, and block selection reads 1% of it.
 
-Last line: one JSON object. *_GBps: bytes of float32 encoded a second; *_decode_GBps: decoded and added; *_exchange_GBps: all that
-one of two ranks computes in an exchange; *_feedback_GBps: the same where error feedback belongs to it; *_vs_plain: plain time /
-ours, encoding; *_vs_torch_hook: the hook's time / our exchange; *_of_limit.
+The last line is a JSON object:
+    *_GBps: float32 input encoded per second.
+    *_decode_GBps: throughput of decoding and accumulating.
+    *_exchange_GBps: throughput of all the computation of one of two ranks in an exchange.
+    *_feedback_GBps: the same, including error feedback.
+    *_vs_plain: straightforward encoding time / Weft's encoding time.
+    *_vs_torch_hook: hook time / Weft's exchange time.
+    *_of_limit: encoding throughput as a fraction of the limit, which ignores writing the payload.
 """
 
 from __future__ import annotations
@@ -57,7 +61,7 @@ def plain_topk(x: Tensor) -> Sequence[Tensor]:
 
 
 def plain_powersgd(x: Tensor) -> Sequence[Tensor]:
-    """As torch's hook does it for one matrix: P = M Q, QR, Q = M' P."""
+    """Compress one matrix as torch's hook does: P = M Q, orthogonalize P, then Q = M' P."""
     m = x.view(SIDE, SIDE)
     p, _ = torch.linalg.qr(m @ PLAIN_Q)
     return p, m.T @ p
@@ -85,7 +89,7 @@ PLAIN: dict[str, Callable[[Tensor], object]] = {
 
 
 class Bucket:
-    """What DDP hands to a hook: one matrix."""
+    """A stand-in for DDP's GradBucket that holds one matrix."""
 
     def __init__(self, x: Tensor) -> None:
         self.flat = x
@@ -104,7 +108,7 @@ class Bucket:
 
 
 def torch_hooks() -> dict[str, Callable[[Tensor], object]]:
-    """By our name of the codec."""
+    """Return torch's DDP hooks, keyed by the name of the matching Weft codec."""
     import torch.distributed as dist
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook, quantization_hooks
 
@@ -118,7 +122,7 @@ def torch_hooks() -> dict[str, Callable[[Tensor], object]]:
         scale, zero = observer.calculate_qparams()
         codes = quantization_hooks._quantize_per_tensor_backend(x, scale, zero)
         total = torch.zeros_like(codes, dtype=torch.float32)
-        for _ in range(2):  # ranks
+        for _ in range(2):  # once per rank
             total += quantization_hooks._dequantize_per_tensor_backend(codes, scale, zero)
         return total / 2
 
@@ -131,7 +135,7 @@ def torch_hooks() -> dict[str, Callable[[Tensor], object]]:
 
 
 def exchange(feedback: Plain, x: Tensor, keys: Keys) -> None:
-    """As one of two ranks, whose link takes no time; the other sends the same."""
+    """Run one exchange as one of two ranks, with no transfer time and a peer that sends the same payload."""
     exchanging = feedback.exchange(x, keys, 2)
     try:
         asked = next(exchanging)
@@ -142,7 +146,7 @@ def exchange(feedback: Plain, x: Tensor, keys: Keys) -> None:
 
 
 def limits(x: Tensor, out: Tensor) -> list[float]:
-    """GB/s of reading, writing and copying 100 MB."""
+    """Return the bandwidth, in GB/s, of reading, writing and copying 100 MB."""
     return [x.nbytes / seconds(fn) / 1e9 for fn in (x.sum, out.zero_, lambda: out.copy_(x))]
 
 
@@ -180,7 +184,7 @@ def main() -> None:
         codec, feedback = build_codec(parse(text), segments), build(parse(text), segments, x)
         payload = codec.encode(x, Keys(1, 0, 0)).clone()
         times: dict[str, list[float]] = {"encode": [], "plain": [], "decode": [], "exchange": [], "hook": []}
-        for number in range(-1, repeats):  # the first is to warm up
+        for number in range(-1, repeats):  # the first iteration is a warmup
             keys = Keys(1, 1 + number, 0)
             now = {
                 "encode": seconds(lambda codec=codec, keys=keys: codec.encode(x, keys)),

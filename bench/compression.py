@@ -1,14 +1,16 @@
-"""What does compression cost in loss? Held-out loss by step under each codec, and the digits that are read rightly.
+"""Effect of gradient compression on validation loss and accuracy.
 
     python bench/compression.py [--quick] [--save] [--runs FOLDER]
 
-codelm small, 300 steps of the task's own AdamW and schedule, 2 workers, 3 seeds; each codec's loss at the end is compared with
-that of the uncompressed run of the same seed. digits: the default 15 epochs, 2 workers, 3 seeds. Nothing is timed, so a busy
-machine does no harm. --runs keeps the runs in FOLDER, and takes from it what is there: an hour's work can be stopped and gone on
-with. --quick shows that it works: codelm tiny, one seed, 60 steps, three codecs each; its gaps mean nothing.
+Each codec trains codelm small for 300 steps and digits for 15 epochs, on 2 workers with 3 seeds. The final loss is
+compared with that of the uncompressed run with the same seed. Nothing is timed, so the machine may be busy.
 
-Last line: one JSON object. *_gap: mean over seeds of held-out loss / uncompressed - 1; digits_min: the least mean over seeds of
-all codecs' accuracies.
+The benchmark takes about an hour. --runs stores the runs in FOLDER and reuses them, so it can be interrupted and
+resumed. --quick is only a smoke test, with codelm tiny, one seed, 60 steps and three codecs per task.
+
+The last line is a JSON object:
+    *_gap: validation loss / uncompressed validation loss - 1, averaged over seeds.
+    digits_min: the lowest mean accuracy of any codec.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from weft.events import read_events
 
 NONE = "none"
 CODELM = [NONE, "int8", "topk:0.01", "sign", "powersgd:4"]
-#: of random-k and random blocks the least ratio that is held to the goal (docs/compression.md)
+#: For random-k and random blocks, this uses the lowest ratio that must meet the accuracy target (docs/compression.md).
 DIGITS = [
     NONE, "bf16", "fp16", "int8", "qsgd", "qsgd:7", "sign", "topk:0.01", "dgc:0.01", "randomk:0.5", "blocks:0.5", "powersgd:4", "powersgd:1",
 ]  # fmt: skip
@@ -41,9 +43,9 @@ PICTURE = Path(__file__).parent.parent / "docs" / "compression.svg"
 
 @dataclass(frozen=True)
 class Trained:
-    curve: list[tuple[int, float]]  # (step, held-out loss)
+    curve: list[tuple[int, float]]  # (step, validation loss)
     accuracy: float
-    bytes_sent: int  # of both workers
+    bytes_sent: int  # total of both workers
 
     @property
     def loss(self) -> float:
@@ -71,7 +73,7 @@ def main() -> None:
         seeds, codelm, digits = (SEEDS[:1], CODELM[:3], DIGITS[:4]) if args.quick else (SEEDS, CODELM, DIGITS)
         options, steps = ({"size": "tiny"}, 60) if args.quick else ({"size": "small"}, 300)
         found: dict[str, list[Trained]] = {compress: [] for compress in codelm}
-        for seed in seeds:  # all codecs with one seed, then the next: what is there can be compared
+        for seed in seeds:  # finish one seed at a time, so that partial results are comparable
             for compress in codelm:
                 found[compress].append(
                     trained(runs, "codelm", compress, seed, task_options=options, steps=steps, eval_every=steps // 6)
@@ -94,7 +96,7 @@ def main() -> None:
 
 
 def compared(found: dict[str, list[Trained]], say: Any) -> dict[str, float]:
-    """Seed by seed: runs of one seed begin with the same model and see the same examples."""
+    """Compare each codec with the uncompressed run of the same seed, which has the same initial model and data."""
     figures: dict[str, float] = {}
     base = found[NONE]
     for compress, each in found.items():
@@ -114,7 +116,7 @@ def compared(found: dict[str, list[Trained]], say: Any) -> dict[str, float]:
 def trained(runs: Path, task: str, compress: str, seed: int, **settings: Any) -> Trained:
     run_dir = runs / f"{task}-{compress.replace(':', '_')}-{seed}"
     if not (run_dir / "result.json").exists():
-        shutil.rmtree(run_dir, ignore_errors=True)  # of a bench that was stopped
+        shutil.rmtree(run_dir, ignore_errors=True)  # left over from an interrupted benchmark
         pattern = weft.AllReduce(compress=compress)
         weft.run(task, pattern, workers=WORKERS, seed=seed, save_every=0, run_dir=run_dir, **settings)
     result = json.loads((run_dir / "result.json").read_text())

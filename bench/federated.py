@@ -1,15 +1,20 @@
-"""Federated learning, simulated: against Flower and pfl-research, the same clients, model and rounds.
+"""Federated simulation benchmark against Flower and pfl-research, with the same clients, model and rounds.
 
     python bench/federated.py [--quick] [--rounds N] [--only speed job growth accuracy] [--save]
 
-speed: 100 clients of scanned digits (Dirichlet 0.3), one epoch of their own a round, batches of 16, some 10,000 parameters. Seconds of a round once it
-goes (the peers' median, ours by the clock over the second half), for an MLP with 10 and 100 clients a round and a CNN with 10 (--quick: only the first, as Flower takes 13 s to start); turns interleaved. Held-out accuracy beside it.
-job: 200 rounds (--quick: 10) of the MLP with 10 clients, from the command to its end; and the most memory that all its processes have together (proportional shares).
-growth: how much more memory 10,000 clients take than 100, 100 a round.
-accuracy (only where it is asked for): held-out accuracy of the algorithms on Synthetic(alpha, beta) with stragglers, as in the FedProx paper, and on digits of which each client has
-two; --rounds seeds each.
+Parts:
+    speed: Steady-state seconds per round, and validation accuracy. It uses 100 clients of digits (Dirichlet 0.3), one
+        local epoch, batch size 16 and about 10,000 parameters. The cases are an MLP with 10 and 100 clients per round
+        and a CNN with 10. Baselines report their median round, and Weft its mean over the second half. Runs are
+        interleaved. --quick runs only the first case, because Flower takes 13 s to start.
+    job: Wall time and peak memory (PSS of all processes) for 200 rounds of the MLP with 10 clients per round. --quick
+        runs 10 rounds.
+    growth: Additional memory for 10,000 clients compared with 100, at 100 clients per round.
+    accuracy: Validation accuracy of each algorithm over --rounds seeds, on Synthetic(alpha, beta) with stragglers as in
+        the FedProx paper, and on digits with two labels per client. It runs only on request.
 
-Last line: one JSON object with vs_flower_mlp10, vs_flower_mlp100, vs_flower_cnn10, vs_pfl_mlp10, vs_pfl_mlp100, vs_pfl_cnn10, job_vs_flower, mem_vs_flower, mem_growth_MB.
+The last line is a JSON object with vs_flower_mlp10, vs_flower_mlp100, vs_flower_cnn10, vs_pfl_mlp10, vs_pfl_mlp100,
+vs_pfl_cnn10, job_vs_flower, mem_vs_flower and mem_growth_MB.
 """
 
 from __future__ import annotations
@@ -47,10 +52,10 @@ sys.path.append(str(PEERS))
 from federated_common import BATCH, LR, make_model
 
 CLIENTS, PARTITION = 100, "dirichlet:0.3"
-#: Model, clients a round, and our rounds: some seconds, as a shared machine may be slow for one.
+#: (model, clients per round, Weft's rounds). Each case runs for several seconds to average out noise.
 CASES = {"mlp10": ("mlp", 10, 3000), "mlp100": ("mlp", 100, 600), "cnn10": ("cnn", 10, 600)}
 ROUNDS = {"pfl": 60, "flower": 20}
-JOB_ROUNDS = 200  # the MLP then reads nine digits of ten
+JOB_ROUNDS = 200  # enough for the MLP to reach about 90% accuracy
 ALGORITHMS: dict[str, dict[str, Any]] = {
     "FedAvg": {},
     "FedProx": {"prox": 1.0},
@@ -85,7 +90,7 @@ class Digits(weft.Task):
 
 
 class Many(weft.Task):
-    """Some examples for each of so many clients."""
+    """A task with a configurable number of clients that each have a few examples."""
 
     defaults = weft.Defaults(batch=10)
 
@@ -110,7 +115,7 @@ def write_digits(path: Path) -> None:
 
 
 def ours(kind: str, sample: int, rounds: int) -> tuple[float, float]:
-    """(seconds of a round, accuracy)."""
+    """Return Weft's seconds per round and its final accuracy."""
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         pattern = weft.Federated(clients=CLIENTS, sample=sample, rounds=rounds)
         result = weft.run(
@@ -194,7 +199,7 @@ def job(turns: int, quick: bool, digits: Path, say: Callable[[str], None]) -> tu
 
 
 def watched(command: Sequence[str]) -> tuple[float, float]:
-    """Seconds, and the most MB that the program and all that it started had together; what several share counts once."""
+    """Run a command, and return its wall time in seconds and the peak PSS of its process tree in MB."""
     begun, most = time.perf_counter(), 0.0
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     while process.poll() is None:
@@ -227,8 +232,10 @@ def growth(turns: int, quick: bool, digits: Path, say: Callable[[str], None]) ->
 
 
 def learnt(level: float | None, part: float, algorithm: str, seed: int, rounds: int) -> float:
-    """Held-out accuracy on Synthetic(level, level), or, of none, on digits of which each client has two. FedAvg and others drop stragglers, FedProx and
-    FedNova take what they have done, as their papers have it."""
+    """Return the validation accuracy on Synthetic(level, level), or on two-label digits clients if ``level`` is None.
+
+    As in their papers, FedProx and FedNova use the partial work of stragglers, and the other algorithms drop it.
+    """
     own = ALGORITHMS[algorithm] | {"partial": part > 0 and algorithm in TAKES_PARTS, "stragglers": part}
     pattern = weft.Federated(sample=10, rounds=rounds, local_epochs=5, clients=CLIENTS if level is None else 0, **own)
     task = Digits() if level is None else Synthetic(level, level, number=seed)
@@ -245,7 +252,7 @@ def accuracy(
     cases: list[tuple[float | None, float]] = [(level, part) for level in (0.0, 0.5, 1.0) for part in (0.0, 0.5, 0.9)]
     cases = cases[:1] if quick else [*cases, (None, 0.0)]
     rounds, found = 5 if quick else 20, dict[str, dict[str, list[float]]]()
-    with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:  # a run takes one core
+    with ProcessPoolExecutor(mp_context=get_context("spawn")) as pool:  # each run uses one core
         asked = {
             case: {
                 name: [pool.submit(learnt, *case, name, seed, rounds) for seed in range(turns)] for name in ALGORITHMS

@@ -1,11 +1,11 @@
-"""How right are the predictions of `weft compare`? For several tasks, each pattern's seconds to the goal over 100 Mbit/s, as predicted and as measured.
+"""Accuracy of the predictions of `weft compare`: predicted and measured time to target at 100 Mbit/s.
 
     python bench/forecast.py [--quick] [--save]
 
-A comparison on this machine predicts them; then some steps over a link of that rate, between network namespaces, tell how long it takes. Needs root, or
-a kernel that lets ordinary users have user namespaces.
+For several tasks, a local comparison predicts each pattern's time. A few steps between network namespaces at that rate
+then provide the measurement. This requires root or unprivileged user namespaces.
 
-Last line: one JSON object with the median of |predicted / measured - 1|.
+The last line is a JSON object with the median of |predicted / measured - 1|.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""Averaging without a server: 4 peers on one host come to the mean of their tensors, beside Hivemind in the same run.
+"""Decentralized averaging benchmark against Hivemind, with 4 peers on one host.
 
     python bench/gossip.py [--quick] [--rounds N] [--save]
 
-Weft: rounds of mixing in the graph base:1 until all are equal, over TCP, each peer a process with one thread. Hivemind: its DecentralizedAverager, a step for each mean.
-Both are there and connected before the clock starts; turns interleaved. --quick: 1M parameters alone.
+Weft mixes over the base:1 graph until all peers are equal, using TCP and one single-threaded process per peer. Hivemind
+runs one DecentralizedAverager step per average. Both are connected before timing starts, and their runs are
+interleaved. --quick uses only 1M parameters.
 
-Last line: one JSON object with vs_hivemind_1M, vs_hivemind_25M: how many times as quick.
+The last line is a JSON object with Weft's speedups, vs_hivemind_1M and vs_hivemind_25M.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ SIZES = {"1M": 1_000_000, "25M": 25_000_000}
 
 
 def peer(rank: int, listeners: Any, numel: int, means: int, answers: Any) -> None:
-    """Tells how long a mean takes, and how far it is from the right one."""
+    """Run one peer, and report the time per average and the error of the result."""
     torch.set_num_threads(1)
     addresses = {member: listener.getsockname() for member, listener in enumerate(listeners)}
     endpoint = TcpEndpoint(rank, listeners[rank], addresses)

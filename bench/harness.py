@@ -1,4 +1,4 @@
-"""What every bench shares: medians with their spread, the machine in words, dated result files."""
+"""Shared benchmark utilities: summary statistics, baseline environments, machine details and result files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PEERS = Path(__file__).parent / "peers"
 
 @dataclass(frozen=True)
 class Sample:
-    """Repeats of one figure."""
+    """Repeated measurements of one quantity."""
 
     values: Sequence[float]
 
@@ -30,18 +30,18 @@ class Sample:
         return statistics.median(self.values)
 
     def text(self, scale: float = 1, unit: str = "", digits: int = 2) -> str:
-        """Median, and the least and greatest in brackets."""
+        """Format the median, followed by the range in brackets."""
         low, high = min(self.values) * scale, max(self.values) * scale
         return f"{self.median * scale:.{digits}f}{unit} [{low:.{digits}f}..{high:.{digits}f}]"
 
 
 def ratio(of: Sample, over: Sample) -> Sample:
-    """Round by round: the two figures of a round saw the same state of a shared machine."""
+    """Return the per-round ratios. Pairing by round cancels changes in the load of a shared machine."""
     return Sample([a / b for a, b in zip(of.values, over.values, strict=True)])
 
 
 def run(command: Sequence[str], env: dict[str, str] | None = None, timeout_s: float = 600) -> str:
-    """Standard output of a command that ended well; else an error with the end of what it said."""
+    """Run a command and return its standard output. If it fails, raise an error with the end of its output."""
     done = subprocess.run(
         command,
         env=os.environ | (env or {}),
@@ -58,12 +58,12 @@ def run(command: Sequence[str], env: dict[str, str] | None = None, timeout_s: fl
 
 
 def peer_python() -> str:
-    """The interpreter of the peers' own environment, made the first time from bench/peers/requirements.txt."""
+    """Return the interpreter of the baselines' environment, creating it from bench/peers/requirements.txt if needed."""
     return _environment(PEERS / ".venv", PEERS / "requirements.txt")
 
 
 def own_python(name: str) -> str:
-    """That of a peer which gets on with no other: made from requirements-NAME.txt."""
+    """Return the interpreter of a separate environment, from requirements-NAME.txt, for a conflicting baseline."""
     return _environment(PEERS / f".venv-{name}", PEERS / f"requirements-{name}.txt")
 
 
@@ -78,7 +78,7 @@ def _environment(place: Path, requirements: Path) -> str:
 
 
 def peer_extra(name: str) -> str | None:
-    """Install bench/peers/requirements-NAME.txt beside the other peers; if that fails, the end of what pip said."""
+    """Install requirements-NAME.txt into the baselines' environment. Return the end of pip's error output, or None."""
     wanted, ready = PEERS / f"requirements-{name}.txt", PEERS / ".venv" / f".ready-{name}"
     python = peer_python()
     if ready.exists() and ready.read_text() == wanted.read_text():
@@ -115,9 +115,9 @@ def save(
     command: str,
     parts: Sequence[str] = (),
 ) -> list[Path]:
-    """Write bench/results/BENCH.json (figures) and .md (what was printed), in place of the last ones.
+    """Write the figures to bench/results/BENCH.json and the printed lines to BENCH.md, replacing earlier results.
 
-    ``parts``: of a bench that can be run in parts, those that were, if not all; they have files of their own.
+    If only some ``parts`` of a benchmark were run, their names are appended to the file names.
     """
     date = datetime.datetime.now(datetime.UTC).date().isoformat()
     stem = "-".join([bench, *parts])

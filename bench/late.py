@@ -1,14 +1,17 @@
-"""What do late gradients cost? Held-out metric by step under a parameter server with uneven workers, over AllReduce's.
+"""Effect of stale gradients on validation metrics: a parameter server with uneven workers against AllReduce.
 
     python bench/late.py [--quick] [--tasks digits codelm] [--seeds 10 3] [--others 10 1] [--kept FILE] [--save]
 
-`digits` and `codelm -t size=small`, their own steps, batch, rate and optimizer, four workers; a quarter of all shares, drawn by key, takes
-SLOW times as long: of four workers one a step. A gap is the part of AllReduce's held-out metric, of the same seed, by which a run ends worse
-(accuracy of digits, loss of codelm; below 0: better); the median over seeds. How late gradients came is counted and told.
-Each task has a correction that it is meant to have, measured with --seeds; the rest, for comparison, with --others.
-Who comes when is up to the machine: two runs of one seed differ. --kept: finished runs are kept in this file, and taken from there.
+`digits` and `codelm -t size=small` train with their defaults on four workers. A random quarter of the local batches
+takes SLOW times as long. The gap is the relative amount by which a run ends worse than AllReduce with the same seed, in
+accuracy for digits and in loss for codelm. It is the median over seeds, and negative values are better. The observed
+staleness is also reported.
 
-Last line: one JSON object: TASK_staleness4_gap and TASK_async_gap of the task's own correction, and TASK_BOUND_CORRECTION_gap of each.
+Each task's intended staleness correction runs with --seeds seeds, and the other corrections with --others. Arrival
+order depends on the machine, so runs with the same seed differ. --kept caches finished runs in FILE.
+
+The last line is a JSON object with TASK_staleness4_gap and TASK_async_gap for the intended correction, and
+TASK_BOUND_CORRECTION_gap for every combination.
 """
 
 from __future__ import annotations
@@ -57,8 +60,11 @@ PATTERNS: dict[str, Pattern] = {"allreduce": weft.AllReduce()} | {
 
 
 class Uneven:
-    """Comes before a task's class. A slow share takes SLOW times as long as this worker's last ones, by the clock on the wall: workers share cores.
-    ``together``: so many steps are synchronous, where who is slow changes nothing but how long it takes."""
+    """A task mixin that makes some local batches take SLOW times as long as the worker's recent ones.
+
+    It uses wall time, because workers share cores. The first ``together`` steps are synchronous, so a delay there would
+    affect only the duration of the run.
+    """
 
     together = 0
 
@@ -97,7 +103,7 @@ class Case:
         return arm in ("allreduce", *(f"{bound}_{self.correction}" for bound in BOUNDS))
 
     def gap(self, value: float, truth: float) -> float:
-        """Of the truth, by which it is worse."""
+        """Return how much worse ``value`` is than ``truth``, as a fraction of ``truth``."""
         return (truth - value if self.metric == "accuracy" else value - truth) / truth
 
 
@@ -108,10 +114,10 @@ CASES = {
 
 
 def measure(case: Case, pattern: Pattern, seed: int, quick: bool) -> dict[str, Any]:
-    """``curve``: (step, held-out metric); ``late``: shares by how many updates late they were."""
+    """Run one case. ``curve`` holds (step, validation metric), and ``late`` counts gradients by staleness."""
     settings: dict[str, Any] = {"steps": case.quick_steps} if quick else {}
     settings |= {"workers": WORKERS, "seed": seed, "eval_every": case.eval_every, "save_every": 0}
-    task = case.task if pattern.name == "allreduce" else case.uneven  # its numbers are the same whoever is slow
+    task = case.task if pattern.name == "allreduce" else case.uneven  # delays do not affect AllReduce's results
     case.uneven.together = getattr(pattern, "start", 0)
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         run_dir = Path(folder) / "run"

@@ -1,12 +1,12 @@
-"""What do late gradients cost, whatever the machine is doing? A parameter server with uneven workers in virtual time.
+"""Effect of stale gradients, measured on a deterministic simulation of a parameter server with uneven workers.
 
     python bench/late_simulated.py [--tasks digits digits-mlp diabetes] [--seeds 8]
 
-Four workers; a quarter of all shares takes eight times as long. The real queue says who computes what, and Weft's own formulas correct what is
-late; only clock and messages are not real. All seeds train at once, as one stacked model, on one timeline: so the same command gives the same
-numbers. ``synchronous`` is what allreduce computes.
+There are four workers, and a quarter of the local batches take eight times as long. The simulation uses Weft's real
+work queue and staleness corrections, with a virtual clock and no messages. All seeds train together as one stacked
+model on the same timeline, so the results are reproducible. ``synchronous`` is equivalent to allreduce.
 
-Last line: one JSON object: TASK_ARM, the median over seeds of the held-out metric.
+The last line is a JSON object that maps TASK_ARM to the median validation metric over seeds.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ ARMS = {
 
 
 class Stacked:
-    """One model for each seed. ``values`` (S, D): all parameters of each, end to end."""
+    """One model per seed. ``values`` (S, D) holds the flattened parameters of each."""
 
     def __init__(self, task: weft.Task, seeds: int) -> None:
         self.task, models = task, []
@@ -64,7 +64,7 @@ class Stacked:
 
 
 def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[float], float]:
-    """The held-out metric of each seed, and how many updates late a share was on average."""
+    """Return the validation metric of each seed, and the mean staleness in updates."""
     batch = task.defaults.batch
     config = Config(
         task=TaskRef(name="t"), pattern="ps", workers=WORKERS, batch=batch, epochs=task.defaults.epochs, device="cpu"

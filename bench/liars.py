@@ -1,11 +1,13 @@
-"""What liars among ten peers of `gossip` do to held-out accuracy, under the plain mean and under each robust rule.
+"""Validation accuracy of `gossip` on ten peers with Byzantine attackers, for the plain mean and each robust rule.
 
     python bench/liars.py [--quick] [--save]
 
-`digits-mlp -t hidden=32`, 100 steps of 320 examples, in the graph regular:8. First two liars under each attack, the median of five seeds; then where each rule
-breaks: `sign_flip` with more and more liars, one seed. --quick: one seed and one attack.
+`digits-mlp -t hidden=32` trains for 100 steps of 320 examples on the regular:8 graph. The first part runs each attack
+with two attackers and reports the median of five seeds. The second finds each rule's breakdown point by adding
+`sign_flip` attackers, with one seed. --quick uses one seed and one attack.
 
-Last line: one JSON object with worst_vs_honest: the recommended rule's accuracy under its worst attack, over that of the plain mean without liars.
+The last line is a JSON object with worst_vs_honest: the recommended rule's accuracy under its worst attack, divided by
+the accuracy of the plain mean without attackers.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ SETTINGS = {"task_options": {"hidden": 32}, "workers": 10, "steps": 100, "batch"
 
 
 def accuracy(rule: str, attack: str, liars: int, seed: int = 0) -> float:
-    """0 where training diverges."""
+    """Return the validation accuracy, or 0 if training diverges."""
     pattern = weft.Gossip(graph="regular:8", combine=RULES[rule])
     lies = {} if attack == "none" else {"attack": attack, "attackers": liars}
     with tempfile.TemporaryDirectory() as folder:
@@ -55,7 +57,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true")
     parser.add_argument("--save", action="store_true")
     args = parser.parse_args()
-    warnings.filterwarnings("ignore", "attackers=")  # too many are what is tried
+    warnings.filterwarnings("ignore", "attackers=")  # the benchmark uses too many attackers on purpose
     where, lines, found = machine(), [], {}
 
     def say(label: str, values: dict[str, float]) -> None:

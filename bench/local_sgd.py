@@ -1,12 +1,14 @@
-"""When does training apart pay? Held-out loss by step for several periods, and the time to one loss on links of any speed.
+"""Local SGD benchmark: validation loss for several averaging periods, and time to a target loss by link speed.
 
     python bench/local_sgd.py [--quick] [--save]
 
-Loss and step time are measured (codelm tiny, 2 workers on this machine, a thread each); the time on a link of b bit/s is then
-steps * step_s + exchanges * (bytes * 8 / b + latency), by the bytes that were counted. --save writes the figures to
-bench/results and the picture docs/local_sgd.svg.
+Loss, step time and bytes are measured with codelm tiny on 2 single-threaded local workers. The time on a link of b
+bit/s is then modeled as steps * step_s + exchanges * (bytes * 8 / b + latency). --save writes the results to
+bench/results and the plot to docs/local_sgd.svg.
 
-Last line: one JSON object. loss_ratio_*: held-out loss at the end / AllReduce's; bytes_ratio_*: bytes sent / AllReduce's.
+The last line is a JSON object:
+    loss_ratio_*: final validation loss / that of AllReduce.
+    bytes_ratio_*: bytes sent / those of AllReduce.
 """
 
 from __future__ import annotations
@@ -33,23 +35,23 @@ PATTERNS: dict[str, Pattern] = {
     "diloco every=20": weft.LocalSGD(every=20, outer=DILOCO),
     "diloco every=100": weft.LocalSGD(every=100, outer=DILOCO),
 }
-LATENCY_S = 1e-3  # of an exchange, on every link
+LATENCY_S = 1e-3  # per exchange, on every link
 LINKS_BIT_S = [10 ** (k / 8) for k in range(5 * 8, 10 * 8 + 1)]
 PICTURE = Path(__file__).parent.parent / "docs" / "local_sgd.svg"
 
 
 @dataclass
 class Measured:
-    curve: list[tuple[int, float]]  # (step, held-out loss)
-    step_s: float  # of compute and loading
-    bytes_per_step: float  # of one worker, exchanges spread evenly
+    curve: list[tuple[int, float]]  # (step, validation loss)
+    step_s: float  # compute and data loading only
+    bytes_per_step: float  # per worker, amortized over the steps
     exchanges_per_step: float
 
     def seconds(self, steps: float, bits_per_s: float) -> float:
         return steps * (self.step_s + self.bytes_per_step * 8 / bits_per_s + self.exchanges_per_step * LATENCY_S)
 
     def steps_to(self, loss: float) -> float | None:
-        """By straight lines between evaluations; None if it never gets there."""
+        """Return the steps needed to reach ``loss``, interpolated between evaluations, or None if it is not reached."""
         before: tuple[int, float] | None = None
         for step, value in self.curve:
             if value <= loss:
@@ -77,7 +79,7 @@ def main() -> None:
         )
         print(lines[-1], flush=True)
     base = found["allreduce"]
-    step_s = statistics.median(m.step_s for m in found.values())  # all do the same work between exchanges
+    step_s = statistics.median(m.step_s for m in found.values())  # all settings do the same work between exchanges
     for m in found.values():
         m.step_s = step_s
     target = base.curve[len(base.curve) * 2 // 3][1]
@@ -125,7 +127,7 @@ def measure(pattern: Pattern, steps: int) -> Measured:
             task_options={"size": "tiny"},
             workers=2,
             steps=steps,
-            eval_every=100 if steps > 100 else 20,  # a whole number of periods
+            eval_every=100 if steps > 100 else 20,  # a multiple of the averaging periods
             save_every=0,
             run_dir=run_dir,
         )

@@ -1,23 +1,29 @@
-"""The parameter server against others, in one run: what a push and pull takes, what stragglers cost, what a table's rows cost.
+"""Parameter server benchmarks: push-pull time, stragglers, sparse tables, failover and scaling.
 
     python bench/ps.py [--quick] [--rounds N] [--only pushpull stragglers sparse failover growth] [--save]
 
-pushpull: one worker (and four) pushes a gradient of 4 KB, 1, 25 and 100 MB, and has the new parameters; over the quickest of the peers, a server
-of torch.distributed.rpc and an actor of Ray.
-Ours is a run of `ps` on a task that computes nothing: the seconds of its steps outside of computing. GB/s are of both ways together, beside
-what one process copies (the best of ten), which bounds them: a gradient is written once, read by the step, and the parameters are copied out.
-"bare" is the least that a Python program can do: two processes that copy a gradient, look whether it is finite, step torch's SGD, and nothing else.
-Each has the threads that suit it: ours all cores (--threads), the peers one, as they were slower with two.
-stragglers: in each step one of four shares, drawn by key, sleeps until it is four times as slow; time to one training loss, synchronous over the others.
-Beside it the same of one worker that is four times as slow all the time.
-failover: with replicas=2 a server is killed, or stopped, under load, the one that leads and the other by turns; seconds to the next completed step; and, by a
-parameter for each example, how many were lost or counted twice.
-growth: 1, 2 and 4 servers, 1 to 16 workers: what they push and read in a second, 25 MB and 4 KB at a time (--save: docs/ps_growth.svg).
-sparse: `wordvec` on a table of a million rows; bytes that workers push and read, over the touched rows' own; examples/s over a dense push.
-With --quick: no growth, 1 or 100 MB, bare or permanent straggler, and rpc is the only peer, as Ray takes 6 s to start.
+Parts:
+    pushpull: One or four workers push a gradient of 4 KB, 1 MB, 25 MB or 100 MB and pull the new parameters. Weft's
+        time is the non-compute time of a `ps` run on a trivial task. The baseline is the faster of
+        torch.distributed.rpc and a Ray actor. Bandwidth counts both directions, and is shown next to its upper bound, a
+        single-process copy (best of ten). "bare" is a minimal Python implementation (peers/ps_bare.py). Weft uses all
+        cores, and the baselines use one thread because they were slower with two.
+    stragglers: In each step, a random one of the four local batches takes four times as long. The result is the time to
+        a target training loss, for synchronous training relative to the other modes. It is also measured with one
+        permanently slow worker.
+    failover: With replicas=2, a server is killed or stopped under load, alternating between the leader and the other
+        server. The results are the seconds until the next completed step, and the number of examples lost or applied
+        twice.
+    growth: Push-pull throughput at 25 MB and 4 KB, for 1, 2 and 4 servers and 1 to 16 workers. --save writes
+        docs/ps_growth.svg.
+    sparse: `wordvec` with a million-row table. The results are the bytes sent relative to the size of the rows in use,
+        and the throughput relative to dense pushes.
 
-Last line: one JSON object with pushpull_25MB_GBps, pushpull_100MB_over_copy, 25MB_over_bare, vs_best_peer_1MB, vs_best_peer_25MB, rtt_vs_best_peer, straggler_gain, sparse_bytes_ratio, sparse_vs_dense,
-failover_p95_s, stopped_p95_s, lost, twice.
+--quick skips growth, the 1 MB and 100 MB sizes, "bare", the permanent straggler, and Ray, which takes 6 s to start.
+
+The last line is a JSON object with pushpull_25MB_GBps, pushpull_100MB_over_copy, 25MB_over_bare, vs_best_peer_1MB,
+vs_best_peer_25MB, rtt_vs_best_peer, straggler_gain, sparse_bytes_ratio, sparse_vs_dense, failover_p95_s, stopped_p95_s,
+lost and twice.
 """
 
 from __future__ import annotations
@@ -53,15 +59,15 @@ from weft.finished_run.difference import final_parameters
 from weft.tasks.wordvec import WordVec
 from weft.testing import slow
 
-SIZES = {"4KB": 1 << 10, "1MB": 1 << 18, "25MB": 25 << 18, "100MB": 100 << 18}  # float32 numbers
-REPEATS = {"4KB": 1500, "1MB": 1000, "25MB": 100, "100MB": 30}  # a second or so of steps
+SIZES = {"4KB": 1 << 10, "1MB": 1 << 18, "25MB": 25 << 18, "100MB": 100 << 18}  # float32 elements
+REPEATS = {"4KB": 1500, "1MB": 1000, "25MB": 100, "100MB": 30}  # about a second of steps
 WARM_UP = 5
 CORES = len(os.sched_getaffinity(0))
 PICTURE = Path(__file__).parent.parent / "docs" / "ps_growth.svg"
 
 
 class Nothing(weft.Task):
-    """One parameter whose gradient takes no computing to speak of."""
+    """A task with a single parameter whose gradient takes negligible time to compute."""
 
     defaults = weft.Defaults(batch=8, steps=20, epochs=None)
 
@@ -84,10 +90,10 @@ class Nothing(weft.Task):
 
 
 def ours_s(numel: int, workers: int, repeats: int) -> float:
-    """A step's seconds outside of computing: median over the ticks (0.25 s each) of the run's second half, as first steps take longer."""
+    """Return the median non-compute seconds per step over the second half of a run, because early steps are slower."""
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         settings: dict[str, Any] = {"steps": WARM_UP + repeats, "save_every": 0, "batch": 8}
-        settings["threads"] = max(1, CORES // workers)  # while the workers wait the server may have all cores
+        settings["threads"] = max(1, CORES // workers)  # the server can use the cores of waiting workers
         weft.run(Nothing(numel), "ps", workers=workers, run_dir=Path(folder) / "run", **settings)
         ticks = [e for e in read_events(Path(folder) / "run" / "events.jsonl") if e.kind == "ticks" and e.member == 0]
     each = [
@@ -113,7 +119,7 @@ def peer_s(program: str, numel: int, workers: int, repeats: int) -> float:
 
 
 def peers(say: Any) -> dict[str, Callable[[int, int, int], float]]:
-    """Those that can be installed here."""
+    """Return the baselines that can be installed on this machine."""
     found = {"rpc": partial(peer_s, "ps_rpc.py")}
     if why := peer_extra("ray"):
         say(f"ray does not take part: {why}")
@@ -163,7 +169,7 @@ WORKERS, TIMES = 4, 4
 
 
 class Uneven(weft.Task):
-    """A small regression whose gradients take a while. ``drawn``: of each step's shares one, by key, takes TIMES as long, whoever computes it."""
+    """A small regression task with slow steps. If ``drawn``, one random local batch per step takes TIMES as long."""
 
     defaults = weft.Defaults(batch=64, steps=200, epochs=None)
     base_s = 0.004
@@ -185,7 +191,8 @@ class Uneven(weft.Task):
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
         if torch.is_grad_enabled():
-            time.sleep(self.base_s * (TIMES if torch.initial_seed() in self.slow else 1))  # of this share at this step
+            # the seed identifies the batch and step
+            time.sleep(self.base_s * (TIMES if torch.initial_seed() in self.slow else 1))
         return (model(x) - y).pow(2).mean()
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -193,7 +200,7 @@ class Uneven(weft.Task):
 
 
 def seconds_to(run_dir: Path, target: float) -> float:
-    """From the first step to the first at which the mean of the last 20 training losses is at most ``target``."""
+    """Return the seconds from the start until the mean of the last 20 training losses is at most ``target``."""
     recent: list[float] = []
     begun = 0.0
     for event in read_events(RunFolder(run_dir).events):
@@ -246,7 +253,7 @@ GROWTH_SERVERS, GROWTH_WORKERS = (1, 2, 4), (1, 2, 4, 8, 16)
 
 
 def growth(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Pushes and reads of all workers in a second."""
+    """Measure the total push-pull throughput for each number of servers and workers."""
     many = GROWTH_WORKERS[:2] if quick else GROWTH_WORKERS
     few = GROWTH_SERVERS[:2] if quick else GROWTH_SERVERS
     samples: dict[str, dict[str, list[float]]] = {}
@@ -271,7 +278,7 @@ def growth(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str
 
 
 def step_s(run_dir: Path) -> float:
-    """Median of a step's seconds by the clock of the server that leads, after the first ones."""
+    """Return the median step time after the warmup, measured on the lead server's clock."""
     events = [e for e in read_events(RunFolder(run_dir).events) if e.kind == "ticks" and e.values.get("staleness")]
     pairs = [
         (later.time - earlier.time) / (later.values["last"] - earlier.values["last"])
@@ -282,7 +289,7 @@ def step_s(run_dir: Path) -> float:
 
 
 class Counted(WordVec):
-    """Tells how many rows each look-up touches."""
+    """A variant of WordVec that reports how many rows each embedding lookup uses."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -298,7 +305,7 @@ def tell_rows(module: nn.Module, args: tuple[Any, ...]) -> None:
 
 
 class Dense(WordVec):
-    """The same tables, pushed whole."""
+    """A variant of WordVec with dense gradients."""
 
     def model(self) -> nn.Module:
         model = super().model()
@@ -309,7 +316,7 @@ class Dense(WordVec):
 
 
 def sparse(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Bytes: all that workers and server sent in training, over what the touched rows' values take, read and pushed."""
+    """Compare sparse with dense pushes, and compare the bytes sent with the size of the rows read and pushed."""
     rows, dim = (50_000 if quick else 1_000_000), 64
     found: dict[str, list[float]] = {"rows": [], "dense": [], "bytes": []}
     made = []
@@ -348,13 +355,13 @@ def bytes_over_rows(run_dir: Path, rows: int, dim: int, steps: int = 20) -> floa
         for line in log.read_text().splitlines()
         if line.startswith("rows ")
     )
-    # what the first evaluation reads comes after the last tick of training
+    # The first evaluation's reads come after the last training tick, so they are not counted.
     sent = sum(e.values["bytes_sent"] for e in read_events(run_dir / "events.jsonl") if e.kind == "ticks")
     return float(sent / (2 * touched * dim * 4))
 
 
 class Counting(weft.Task):
-    """Of each example its parameter tells how often it counted; beside them there is ballast, so that copies take their time."""
+    """A task with one parameter per example that counts how often it was applied. Ballast slows down replication."""
 
     examples = 4000
     defaults = weft.Defaults(batch=20, steps=200, epochs=None)
@@ -377,14 +384,14 @@ class Counting(weft.Task):
         return model.seen[numbers].mean() + 0 * model.ballast.sum()
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params, lr=20.0)  # times a batch's share of a mean: one for each time
+        return torch.optim.SGD(params, lr=20.0)  # cancels the batch mean, so each use counts as 1
 
 
 DETECT_S = 1.0
 
 
 def lose_a_server(how: signal.Signals, lead: bool, key: int, steps: int) -> tuple[float, int, int]:
-    """(seconds from the signal to the first share of a later step, examples that were lost, that counted twice)."""
+    """Signal a server, and return (seconds until a later step starts, examples lost, examples applied twice)."""
     done: list[float] = []
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         run_dir = Path(folder) / "run"
@@ -413,7 +420,7 @@ def lose_a_server(how: signal.Signals, lead: bool, key: int, steps: int) -> tupl
             if line.startswith("began ")
         )
         before = {number for when, number in began if when <= done[0]}
-        new: dict[int, float] = {}  # shares by their first example; of the step under way two at most are not begun yet
+        new: dict[int, float] = {}  # local batches by first example; at most two of the current step have not started
         for when, number in began:
             if when > done[0] and number not in before:
                 new.setdefault(number, when)
@@ -425,7 +432,7 @@ def lose_a_server(how: signal.Signals, lead: bool, key: int, steps: int) -> tupl
 
 
 def failover(rounds: int, quick: bool, say: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Of a run with replicas=2 a server is killed, or stopped, under load: the one that leads and the other by turns."""
+    """Kill or stop a server under load with replicas=2, alternating between the leader and the other server."""
     found: dict[str, list[float]] = {"kill": [], "stop": []}
     lost = twice = 0
     keys, steps = ([0, 4], 200) if quick else (range(10 * rounds), 400)

@@ -1,15 +1,17 @@
-"""What watching a run costs its steps: --trace, and the exporters, against the same run without them.
+"""Step time overhead of --trace and of the metric exporters.
 
     python bench/reporting.py [--quick] [--rounds N] [--save]
 
-Two measurements, because one alone misleads. What recording costs is measured by itself: the spans of a step, flushing
-included, and a sample of use (one a second, in every run), over the step of the plain runs: precise, but blind to what it
-does to caches and to the launcher's share of the cores. Whole runs, plain, traced and exported in turns, another one first in
-each round, see that too; a run's step time is the lower quartile over worker 0's ticks (0.2 s each) after the warm-up. Their
-ratio is given only where the plain runs agree among themselves to within AGREE; else it is null: on a busy machine it would
-say anything.
+There are two measurements, because either one alone is misleading. The first times the recording in isolation: the
+spans of one step, including flushing, and the resource sample that every run takes once per second. It is precise, but
+misses cache effects and the launcher's CPU use.
 
-Last line: one JSON object. trace_overhead: the worst case of the first measurement. traced_* and exported_*: the second.
+The second compares plain, traced and exported runs in rotating order. A run's step time is the lower quartile of worker
+0's ticks (0.2 s each) after the warmup. The ratios are null unless the plain runs agree to within AGREE, because they
+are meaningless on a busy machine.
+
+The last line is a JSON object. trace_overhead is the worst case of the first measurement, and traced_* and exported_*
+come from the second.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ from weft.comm.trace_spans import Spans, local_clock
 from weft.events import read_events
 from weft.machine.resource_usage import Usage
 
-WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # as the console script does
+WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # same as the console script
 ARMS = {"plain": [], "traced": ["--trace"], "exported": ["--tensorboard", "--metrics-port", "0"]}
 AGREE = 0.05
 SPANS_PER_STEP = 6  # data, forward, backward, wait, all_reduce, optimizer
-#: name: (task and its options, global batch, warm-up and timed steps of a full and of a quick bench)
+#: name -> (task and options, global batch size, warmup and timed steps for the full and quick benchmarks)
 CASES = {
     "digits": (["digits"], 64, (200, 50), (2500, 400)),
     "codelm_tiny": (["codelm", "-t", "size=tiny", "-t", "test_windows=2"], 16, (20, 5), (120, 20)),
@@ -87,7 +89,7 @@ def main() -> None:
 
 
 def measure(task: list[str], batch: int, warmup: int, steps: int, rounds: int) -> dict[str, list[float]]:
-    """Seconds a step, by arm and round."""
+    """Return the seconds per step of each configuration, with one value per round."""
     found: dict[str, list[float]] = {arm: [] for arm in ARMS}
     names = list(ARMS)
     for number in range(rounds):
@@ -111,7 +113,7 @@ def step_s(task: list[str], batch: int, warmup: int, steps: int, arm: str) -> fl
 
 
 def spans_us(steps: int = 20_000) -> float:
-    """Microseconds of recording a step's spans, to the disk."""
+    """Return the microseconds needed to record the spans of one step, including writing them to disk."""
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
         spans = Spans(Path(folder) / "spans", "worker", 0, local_clock())
         begun = time.perf_counter()
@@ -123,7 +125,7 @@ def spans_us(steps: int = 20_000) -> float:
 
 
 def usage_share(repeats: int = 2000) -> float:
-    """Seconds of one sample, which is taken once a second."""
+    """Return the seconds per resource sample. Runs take one per second, so this is also the relative overhead."""
     usage = Usage()
     begun = time.perf_counter()
     for _ in range(repeats):

@@ -1,22 +1,27 @@
-"""Training between hosts on slow links: Weft with compression against torch DDP and its hooks, to the same held-out loss.
+"""Slow-network benchmark: time to the same validation loss for Weft with compression and PyTorch DDP with its hooks.
 
     python bench/slowlink.py [--quick | --steps-only] [--hosts 2 4] [--only PART ...] [--fresh] [--save]
 
-Hosts are network namespaces of this machine at 100 Mbit/s (weft.testing.hosts: Linux, root), one worker and one torch thread on
-each, under torchrun. The task is `codelm -t size=wire`: 25 MB of gradients, one sequence of 16 bytes per worker. All sides have
-the same model, first weights, order of data, optimizer, schedule (300 steps) and held-out windows.
+Hosts are network namespaces limited to 100 Mbit/s (weft.testing.hosts, which needs Linux and root). Each runs one
+single-threaded worker under torchrun. The task is `codelm -t size=wire`, with 25 MB of gradients and one 16-byte
+sequence per worker. All contenders use the same model, initial weights, data order, optimizer, 300-step schedule and
+validation set.
 
-end to end: seconds from starting torchrun until the held-out loss is what DDP fp32 has after step 150 (earlier the model sits
-on the plateau of byte frequencies). Every side evaluates every 10 steps, on the clock. --quick (2 hosts, about a minute) and
---steps-only time some steps instead and say so: without start-up and evaluation, and after a sparsifier's warm-up.
-losses: after all 300 steps, three seeds, at full speed on one host (the network does not touch them).
-overlap: uncompressed, gradients that leave during backward against after it, also at 1 Gbit/s and with larger models.
-ring: our uncompressed ring over TCP against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two of the hosts.
+Parts:
+    time: Seconds from starting torchrun until the validation loss reaches that of fp32 DDP at step 150. Before that
+        step, the model is on the unigram plateau. Evaluation runs every 10 steps and is included. --quick (2 hosts,
+        about a minute) and --steps-only instead time a few steps, without startup, evaluation or sparsifier warmup.
+    losses: The loss after 300 steps with three seeds, on one host because the network does not affect it.
+    overlap: Uncompressed gradients sent during the backward pass or after it, also at 1 Gbit/s and with larger models.
+    ring: Weft's uncompressed TCP ring against 2(p-1)a + 2(p-1)/p n b, with a and b measured between two hosts.
 
-A whole bench takes most of an hour. Each measurement is kept in runs/slowlink as soon as it is done, and not made again;
---fresh forgets them. Last line: one JSON object. vs_*: the peer's seconds / Weft's, compressed by OURS. bytes_ratio: bytes that
-left a host on the way to that loss, DDP's / Weft's, as the kernel counted, the least over numbers of hosts. loss_gap: held-out
-loss at the end / DDP's - 1, mean over seeds. formula_error: the greatest over numbers of hosts.
+The full benchmark takes almost an hour. Finished measurements are cached in runs/slowlink, and --fresh discards them.
+
+The last line is a JSON object:
+    vs_*: baseline seconds / Weft's seconds with the codec in OURS.
+    bytes_ratio: DDP's bytes / Weft's bytes to reach the target, as counted by the kernel (minimum over host counts).
+    loss_gap: final validation loss / that of DDP - 1, averaged over seeds.
+    formula_error: the error of the ring formula (maximum over host counts).
 """
 
 from __future__ import annotations
@@ -47,39 +52,39 @@ TASK, TARGET = "weft.tasks.codelm:CodeLM", "codelm"
 STEPS, TARGET_STEP, EVAL_EVERY = 300, 150, 10
 WORLDS = (2, 4)
 SEEDS = (0, 1, 2)
-OURS = "weft powersgd:4:0"  # no warm-up: its bytes would be most of all
+OURS = "weft powersgd:4:0"  # no warmup, which would dominate the bytes sent
 DDP, FP16 = "ddp", "ddp fp16"
 SIDES = (DDP, FP16, "ddp powersgd:4", OURS, "weft topk:0.01")
-MAY_FAIL = ("ddp powersgd:4",)  # torch's hook does not survive everywhere
+MAY_FAIL = ("ddp powersgd:4",)  # torch's hook crashes in some setups
 PARTS = ("ring", "time", "losses", "overlap")
 PARTIAL = Path(__file__).parent.parent / "runs" / "slowlink"
 SOURCE = str(Path(weft.__file__).parents[1])
 ENV = {"OMP_NUM_THREADS": "1", "PYTHONPATH": SOURCE, "GLOO_SOCKET_IFNAME": "eth0"}
 PORT = 29400
-SILENCE_S = 90.0  # without a step: a side has hung
+SILENCE_S = 90.0  # a contender that makes no step for this long has hung
 OVERLAP = (("100mbit", "small", 8, 9), ("1gbit", "small", 8, 18), ("1gbit", "medium", 4, 9))
 RING_NUMEL = 6_250_000  # 25 MB
 Say = Callable[[str], None]
 
 
 class Setup(NamedTuple):
-    """Hosts, their network, and what is trained on them. ``share``: sequences of a worker and step."""
+    """The hosts, network and model of one measurement. ``share`` is the local batch size."""
 
     world: int
     rate: str = RATE
     size: str = "wire"
     share: int = 1
-    options: tuple[str, ...] = ()  # more of them, for Weft
+    options: tuple[str, ...] = ()  # extra options for Weft
 
 
 @dataclass
 class Timed:
-    """``marks``: (step, seconds since the command was started, held-out loss if it was evaluated)."""
+    """A timed run. ``marks`` holds (step, seconds since launch, validation loss or None)."""
 
     side: str
     world: int
     marks: list[tuple[int, float, float | None]] = field(default_factory=list)
-    sent: float = 0.0  # bytes that a host sent, on average, from the end of step 1 to the end
+    sent: float = 0.0  # mean bytes sent per host after step 1
     failed: str = ""
 
     def seconds_to(self, loss: float) -> float | None:
@@ -90,7 +95,7 @@ class Timed:
         return self.bytes_per_step * (steps - 1)
 
     def step_s(self, after: int) -> float:
-        """Median over steps later than ``after``; where several steps were told together, their mean."""
+        """Return the median step time from step ``after`` on. Steps that were reported together use their mean."""
         told = [(step, s) for step, s, held_out in self.marks if held_out is None and step >= after]
         return statistics.median((b[1] - a[1]) / (b[0] - a[0]) for a, b in pairwise(told))
 
@@ -103,13 +108,13 @@ class Failed(Exception):
     pass
 
 
-# -- one side on hosts
+# -- running one contender
 
 
 def on_hosts(
     side: str, setup: Setup, steps: int, until_step: int, until_loss: float = float("-inf"), eval_every: int = 0
 ) -> Timed:
-    """Run one side until it has come to ``until_loss`` or ``until_step``; ``steps``: what its schedule is made for."""
+    """Run one contender until it reaches ``until_loss`` or ``until_step``. ``steps`` is the length of its schedule."""
     world, eval_every = setup.world, eval_every or until_step
     timed = Timed(side, world)
     with ExitStack() as at_end:
@@ -236,7 +241,7 @@ def read_peer(folder: Path) -> list[tuple[int, float, float | None]]:
 
 
 def bytes_sent(pid: int) -> int:
-    """By the interface of the host that the process is on."""
+    """Return the bytes sent by the network interface of the host that the process runs on."""
     for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines():
         name, _, counters = line.partition(":")
         if name.strip() == "eth0":
@@ -248,7 +253,7 @@ def bytes_sent(pid: int) -> int:
 
 
 def final_loss(side: str, world: int, seed: int) -> float:
-    """After all steps, on this host."""
+    """Train for all steps on this host, and return the final validation loss."""
     compress = side.partition(" ")[2] or "none"
     if side.startswith("weft"):
         with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
@@ -262,11 +267,11 @@ def final_loss(side: str, world: int, seed: int) -> float:
     return float(json.loads(said.splitlines()[-1])["loss"])
 
 
-# -- the ring
+# -- ring
 
 
 def ring_member(rank: int, addresses: Sequence[str]) -> None:
-    """One rank: what a small frame and a large one take between ranks 0 and 1, then the ring. Rank 0 prints the figures."""
+    """Time a small and a large frame between ranks 0 and 1, and then the ring. Rank 0 prints the results."""
     import torch
 
     from weft.comm.collectives import RingLink
@@ -282,7 +287,7 @@ def ring_member(rank: int, addresses: Sequence[str]) -> None:
         return TcpEndpoint(rank, listener, {k: (a, port) for k, a in enumerate(members)}, deadline_s=60.0)
 
     def one_way(endpoint: TcpEndpoint, num_bytes: int, repeats: int) -> float:
-        """Seconds of a frame of so many bytes, answered by an empty one."""
+        """Return the seconds to send a frame of ``num_bytes`` and receive an empty reply."""
         took = []
         for number in range(repeats):
             begin = time.perf_counter()
@@ -336,11 +341,11 @@ def ring(world: int) -> dict[str, float]:
     return found
 
 
-# -- all of it
+# -- benchmark
 
 
 class Kept:
-    """Measurements by name, each in a file of its own as soon as it is made."""
+    """An on-disk cache of measurements, with one file per name."""
 
     def __init__(self, say: Say) -> None:
         self.say = say
@@ -442,7 +447,7 @@ def end_to_end(worlds: Sequence[int], sides: Sequence[str], kept: Callable[..., 
             if side == DDP:
                 target = next(loss for step, _, loss in timed.marks if step == TARGET_STEP and loss is not None)
             say(describe(timed, target))
-        base = found[DDP].seconds_to(target)  # held-out losses rise and fall: it may have been there before that step
+        base = found[DDP].seconds_to(target)  # validation loss is noisy, so DDP may reach the target earlier
         assert base is not None
         for side, timed in found.items():
             seconds = timed.seconds_to(target)
@@ -477,7 +482,7 @@ def describe(timed: Timed, target: float) -> str:
 def steps_only(
     worlds: Sequence[int], sides: Sequence[str], steps: tuple[int, int], kept: Callable[..., Any], say: Say
 ) -> dict[str, float]:
-    """``steps``: of the peers, and of Weft, whose steps are shorter. The later half counts."""
+    """Time steps only, using the second half. ``steps`` is the count for (baselines, Weft), as Weft's are shorter."""
     say("steps only: no start-up, no evaluation, no warm-up; not the time to a loss")
     figures: dict[str, float] = {}
     for world in worlds:
@@ -506,7 +511,7 @@ def steps_only(
 
 
 def report_overlap(kept: Callable[..., Any], say: Say) -> dict[str, float]:
-    """Weft uncompressed, whose gradients leave during backward, against itself, whose gradients leave after it."""
+    """Compare uncompressed Weft with and without overlapping communication and the backward pass."""
     figures: dict[str, float] = {}
     for rate, size, share, num in OVERLAP:
         step_s = {}

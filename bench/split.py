@@ -1,22 +1,31 @@
-"""The patterns that split a model: what memory they leave to a worker, their steps against plain torch's, and whether what is predicted comes.
+"""Model-parallel benchmarks: memory per worker, step time against plain PyTorch, and accuracy of Weft's predictions.
 
     python bench/split.py [--quick] [--only PART ...] [--rounds N] [--save]
 
-memory: `codelm -t size=large` (116M parameters, AdamW) on 4 workers against one process, the same global batch of 4 x 16 bytes: at most 2 %
-of what one process takes are activations, and they count on both sides. Measured is the peak of a step beyond what the process had before it
-made its model, by the kernel; of workers the worst.
-step: `codelm -t size=medium`, 2 workers of one thread each, 8 x 128 bytes a step, in 8 micro-batches where there is a pipeline. The peer is plain
-torch over Gloo (peers/torch_split.py) with the same layout and schedule; with several settings of one way, its best.
-schedules: every schedule on 2 workers, what `weft explain` predicts for it just before a round of turns, against what a step then takes.
-slowlink: the same between two hosts (network namespaces: Linux, root) at 100 Mbit/s; the schedule that `auto` takes there, which measures the
-link first, and (`-o trial=always`: these runs are short) tries the best, against the quickest.
-layouts: the same model and batch, one worker, two copies of it, and two workers that hold it together in each way: memory, bytes, and steps on
-one host and between two at 1 Gbit/s and 100 Mbit/s, with what each plan said; with --save docs/split.svg shows it.
+Parts:
+    memory: `codelm -t size=large` (116M parameters, AdamW) on 4 workers against a single process, with a global batch
+        of 4 x 16 bytes. Activations are included, but are at most 2% of the single-process total. The result is the
+        worst worker's peak memory, as measured by the kernel, above its usage before building the model.
+    step: `codelm -t size=medium` on 2 single-threaded workers, with 8 x 128 bytes per step and 8 micro-batches for
+        pipelines. The baseline is the fastest setting of plain PyTorch over Gloo (peers/torch_split.py) with the same
+        layout and schedule.
+    schedules: The step time of each schedule on 2 workers, against the prediction of `weft explain` made just before
+        each round.
+    slowlink: The same between two hosts at 100 Mbit/s (network namespaces, which need Linux and root). It also compares
+        the schedule that `auto` chooses with the fastest one, using `-o trial=always` because the runs are short.
+    layouts: Memory, bytes sent and step time, measured and predicted, for one worker, two replicas and each two-worker
+        layout. It runs on one host and between two at 1 Gbit/s and 100 Mbit/s. --save writes docs/split.svg.
 
-Steps of programs that are compared are taken in turns of 8 s (against plain torch three times as many of 4 s, against predictions twice as many), and of two whole steps at least, in which the others are
-frozen (turns.py): the shorter they are, the more alike is the machine's pace. Ratios are taken within a turn; medians, and least and greatest. Last line: one JSON object. mem_*: worst worker's / one process's. mem_prediction_error: |predicted / measured - 1|, the worst. step_vs_torch_max: our step / torch's, the worst of the ways.
-schedule_error_max: |predicted / measured - 1|, the worst of the schedules. schedule_regret: step of the schedule taken / the quickest's - 1, the
-median over the runs in which `auto` chose.
+Compared programs run in turns while the others are frozen (turns.py), so that they see the same machine load. A turn
+lasts 8 s and at least two full steps. Comparisons with PyTorch use three times as many turns of 4 s, and comparisons
+with predictions use twice as many turns. Ratios are computed per turn and reported as a median and range.
+
+The last line is a JSON object:
+    mem_*: memory of the worst worker / that of a single process.
+    mem_prediction_error: the largest |predicted / measured - 1| for memory.
+    step_vs_torch_max: the largest ratio of Weft's step time to PyTorch's.
+    schedule_error_max: the largest |predicted / measured - 1| over the schedules.
+    schedule_regret: step time of the schedule that `auto` chose / that of the fastest - 1 (median over runs).
 """
 
 from __future__ import annotations
@@ -61,7 +70,7 @@ WANTED = {
     "schedule_error_max": 0.10,
     "schedule_regret": 0.03,
 }
-WAYS = {  # the peer's, and ours
+WAYS = {  # baseline name -> Weft's pattern and options
     "fsdp": ("sharded",),
     "tensor": ("tensor",),
     "gpipe": ("pipeline", "-o", "schedule=gpipe"),
@@ -83,13 +92,13 @@ RATES = {"one host": None, "1 Gbit/s": "1gbit", "100 Mbit/s": "100mbit"}
 PICTURE = Path(__file__).parent.parent / "docs" / "split.svg"
 PORT = 29500
 ENDLESS = 2000  # steps
-FROZEN_S = 3600  # that a member may be, while others have their turn
+FROZEN_S = 3600  # timeout long enough for a worker to stay frozen during the other turns
 Say = Callable[[str], None]
 
 
 @dataclass(frozen=True)
 class Setup:
-    """What is trained. ``batch``: joined."""
+    """The training configuration. ``batch`` is the global batch size."""
 
     size: str
     batch: int
@@ -111,13 +120,13 @@ class Setup:
 LARGE = Setup("large", 4, 0, 3, seq_len=16)
 MEDIUM = Setup("medium", 8, 2, 8)
 SLOW = Setup("medium", 8, 1, 5)
-#: With --quick.
+#: The setup for --quick.
 SMALL = Setup("small", 8, 1, 3, turn_s=3.0)
 SMALL_MEMORY = Setup("small", 4, 0, 2, seq_len=16)
 
 
 class Ours(NamedTuple):
-    """A run of Weft's, measured and as its plan said. ``predicted``: bytes of a worker, by purpose."""
+    """The measurements and predictions of one Weft run. ``predicted`` is a worker's bytes of memory by category."""
 
     step_s: float
     peak_bytes: int
@@ -125,7 +134,7 @@ class Ours(NamedTuple):
     predicted_s: float
     schedule: str
     tried_s: float
-    bytes_a_step: float = 0.0  # of the worker that sends most
+    bytes_a_step: float = 0.0  # maximum over workers
 
 
 def main() -> None:
@@ -183,7 +192,7 @@ def main() -> None:
 
 
 def memory(setup: Setup, rounds: int, at_once: int, samples: dict[str, Any], say: Say) -> dict[str, float]:
-    """``at_once``: so many runs, as far as the machine's memory allows; what a run takes is its own."""
+    """Measure peak memory, with ``at_once`` runs in parallel. Concurrent runs do not affect each other's results."""
     found: dict[str, list[Ours]] = {name: [] for name in ["allreduce", "sharded", "pipeline", "tensor"]}
 
     def one(name: str) -> Ours:
@@ -240,7 +249,7 @@ def steps(setup: Setup, turns: int, ways: Sequence[str], samples: dict[str, Any]
 
 
 def check_alike(losses: dict[str, list[float]]) -> None:
-    """All ways of the peer's train on the same batches: one that does not come to the same losses is no peer."""
+    """Exit unless all baselines report the same losses, which they must because they train on the same batches."""
     first = next(iter(losses.values()))
     for way, each in losses.items():
         if any(abs(a / b - 1) > 1e-4 for a, b in zip(each, first, strict=True)):
@@ -250,8 +259,8 @@ def check_alike(losses: dict[str, list[float]]) -> None:
 def weft_program(
     setup: Setup, place: Path, pattern: Sequence[str], hosts_: Sequence[Host] = (), port: int = 0
 ) -> Program:
-    """Two workers, on one host or on two, that train until they are killed."""
-    known = ["-o", "trial=never"] if pattern[0] == "pipeline" else []  # which a run of so many steps would begin with
+    """Return a program with two workers, on one or two hosts, that trains until it is killed."""
+    known = ["-o", "trial=never"] if pattern[0] == "pipeline" else []  # a run this long would start with a trial
     command = [
         *replace(setup, steps=ENDLESS).command(*pattern, *known),
         "--run-dir",
@@ -321,13 +330,13 @@ def told(place: Path, warmup: int) -> Ours:
 
 
 def told_plan(place: Path) -> tuple[dict[str, Any], float]:
-    """The plan, and the seconds of a step that it predicts."""
+    """Return a run's plan and its predicted seconds per step."""
     plan = json.loads((place / "plan.json").read_text())
     return plan, seconds_of(plan)
 
 
 def seconds_of(plan: dict[str, Any]) -> float:
-    """Of a step, as predicted; 0: nothing was."""
+    """Return the predicted seconds per step, or 0 if the plan has no prediction."""
     return sum((plan.get("step") or {"seconds": {}})["seconds"].values())
 
 
@@ -340,7 +349,7 @@ def most_sent(events: Sequence[Event]) -> float:
 
 
 def step_seconds(events: Sequence[Event], warmup: int) -> float:
-    """By worker 0's events: steady state, the median over stretches of steps that were told together."""
+    """Return the median steady-state step time, from the intervals between worker 0's reports."""
     timed = [e for e in events if e.kind == "ticks" and e.member == 0 and e.values["last"] >= max(1, warmup)]
     return statistics.median((b.time - a.time) / (b.values["last"] - a.values["last"]) for a, b in pairwise(timed))
 
@@ -349,12 +358,12 @@ def step_seconds(events: Sequence[Event], warmup: int) -> float:
 
 
 def schedules(setup: Setup, turns: int, among: Sequence[str], samples: dict[str, Any], say: Say) -> dict[str, float]:
-    """What a run predicted when it began would be of another pace of the machine."""
+    """Compare predicted and measured step times. Predictions are redone each round, because machine load drifts."""
     told: dict[str, list[float]] = {name: [] for name in among}
     asked = itertools.count()
 
     def explain() -> None:
-        if next(asked) % len(among) == 0:  # each round of turns begins with it
+        if next(asked) % len(among) == 0:  # once at the start of each round
             for name, seconds in explained(setup, among).items():
                 told[name].append(seconds)
 
@@ -379,7 +388,7 @@ def schedules(setup: Setup, turns: int, among: Sequence[str], samples: dict[str,
 
 
 def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
-    """Seconds of a step that `weft explain` predicts of each schedule, all from one look at the model and the machine."""
+    """Return the step time that `weft explain` predicts for each schedule, all from a single profile."""
     settings = {"workers": 2, "steps": setup.steps, "batch": setup.batch, "partition": "shuffle"}
     config = make_config("codelm", "pipeline", "local", setup.task, {}, **settings)
     with open_cluster(config) as session:
@@ -396,13 +405,16 @@ def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
     return result
 
 
-# -- a slow link
+# -- slow link
 
 
 def slowlink(
     setup: Setup, rounds: int, turns: int, among: Sequence[str], samples: dict[str, Any], say: Say
 ) -> dict[str, float]:
-    """``rounds``: how often `auto` chooses. Turns hold a few steps each and vary by 5 %: 6 of them cannot tell schedules 3 % apart, 24 can."""
+    """Compare the schedules on a slow link, and let `auto` choose one ``rounds`` times.
+
+    Turns contain few steps and vary by 5%, so resolving a 3% difference takes about 24 turns rather than 6.
+    """
     chosen = [hosts_run(setup, "pipeline", "-o", f"schedule={AUTO}", "-o", "trial=always") for _ in range(rounds)]
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder, hosts(2, rate=RATE) as members:
         programs = []
@@ -427,7 +439,7 @@ def slowlink(
 
 
 def layouts(setup: Setup, rounds: int, samples: dict[str, Any], say: Say) -> None:
-    """For people to look at: nothing of it is a figure that was promised."""
+    """Measure each layout for the report and the plot. These results have no targets."""
     found: dict[str, dict[str, list[Ours]]] = {}
     rates = {where: rate for where, rate in RATES.items() if rate is None or not why_not()}
     for _ in range(rounds):
@@ -475,7 +487,7 @@ def hosts_run(setup: Setup, *pattern: str, rate: str = RATE) -> Ours:
 
 
 def start_on(members: Sequence[Host], command: Sequence[str], port: int, folder: Path) -> list[subprocess.Popen[bytes]]:
-    """One worker on each host, under torchrun. What they say is left in ``folder``."""
+    """Start one worker per host under torchrun, and write their output to ``folder``."""
     processes = []
     for rank, host in enumerate(members):
         launcher = ["-m", "torch.distributed.run", "--nnodes", str(len(members)), "--nproc-per-node", "1"]

@@ -1,17 +1,18 @@
-"""Step time and start-up of Weft against torch DDP over Gloo, HF Accelerate and Lightning Fabric; of one worker against a
-plain torch loop.
+"""Step time and startup benchmark against PyTorch DDP over Gloo, Accelerate, Lightning Fabric and a plain loop.
 
     python bench/step.py [--quick] [--only vs_ddp_digits ...] [--rounds N] [--save]
 
-Both sides run in the same call, in turns, the first of a round alternating; every ratio is taken within a round, and
-the median and the spread over rounds are printed. DDP's figure is that of its best bucket setting (with --quick it has
-one). Step times are steady state, the median over stretches of 0.2 s (or a step): warm-up, start-up, evaluation and saving
-stand outside the clock. One torch thread per worker. The peers run in an environment of their own (bench/peers), made the first time, with the same torch.
+Each round runs Weft and the baseline in alternating order. The script prints the median and range of the per-round
+ratios. DDP uses its fastest bucket setting, or a single setting with --quick. Step times are steady-state medians over
+intervals of 0.2 s or one step, and exclude warmup, startup, evaluation and checkpointing. Each worker uses one thread.
+The baselines run with the same torch version in their own environment (bench/peers), which is created on first use.
 
-Last line: one JSON object. vs_*: the peer's step time / Weft's (more than 1: Weft is quicker). overhead_one_worker*:
-Weft's step time / the plain loop's - 1. startup_vs_torchrun: seconds from starting the command to the end of the first
-training step, torchrun's / Weft's, in the runs of vs_ddp_digits. attached_vs_ddp, attached_vs_run: the step time of DDP, and of `weft run`, / that of
-the plain loop under `weft launch`, in the runs of vs_ddp_codelm_small.
+The last line is a JSON object:
+    vs_*: baseline step time / Weft's step time (above 1, Weft is faster).
+    overhead_one_worker*: Weft's step time / that of the plain loop - 1.
+    startup_vs_torchrun: torchrun's time from launch to the end of the first step / Weft's, for vs_ddp_digits.
+    attached_vs_ddp: DDP's step time / that of the plain loop under `weft launch`, for vs_ddp_codelm_small.
+    attached_vs_run: the same ratio for `weft run` instead of DDP.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ from weft.events import read_events
 PEER = str(Path(__file__).parent / "peers" / "torch_loop.py")
 SETTINGS = ("copy", "view", "view+static")
 FRAMEWORKS = ("accelerate", "fabric")
-WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # as the console script does
-WEFT_SOURCE = str(Path(weft.__file__).parents[1])  # the peers train on Weft's tasks
+WEFT = (sys.executable, "-c", "from weft.cli import main; main()")  # same as the console script
+WEFT_SOURCE = str(Path(weft.__file__).parents[1])  # the baselines import Weft's tasks
 STARTUP_OF = "vs_ddp_digits"
 
 
 @dataclass(frozen=True)
 class Case:
-    """One comparison. ``warmup`` and ``steps`` are those of a full and of a quick bench."""
+    """One comparison. ``warmup`` and ``steps`` each hold the values for the full and the quick benchmark."""
 
     name: str
     task: str
@@ -53,7 +54,7 @@ class Case:
     warmup: tuple[int, int]
     steps: tuple[int, int]
     options: dict[str, Any] = field(default_factory=dict)
-    frameworks: bool = False  # an attached loop, too; and, but with --quick, Accelerate and Fabric
+    frameworks: bool = False  # also time an attached loop and, without --quick, Accelerate and Fabric
     in_quick: bool = True
 
 
@@ -62,7 +63,7 @@ def digits(name: str, workers: int, warmup: tuple[int, int], steps: tuple[int, i
 
 
 def codelm(name: str, size: str, batch: int, workers: int, warmup: tuple[int, int], steps: tuple[int, int]) -> Case:
-    options = {"size": size, "test_windows": 2}  # the evaluation at the end is not under the clock
+    options = {"size": size, "test_windows": 2}  # the final evaluation is not timed
     return Case(name, "codelm", "weft.tasks.codelm:CodeLM", batch, workers, warmup, steps, options)
 
 
@@ -78,7 +79,7 @@ CASES = [
 
 class Run(NamedTuple):
     step_s: dict[str, float]  # by setting
-    startup_s: float  # from starting the command to the end of the first step
+    startup_s: float  # from launch to the end of the first step
 
 
 def main() -> None:
@@ -117,7 +118,7 @@ def main() -> None:
 
 
 def measure(case: Case, settings: Sequence[str], warmup: int, steps: int, rounds: int) -> tuple[list[Run], list[Run]]:
-    """Weft's runs and the peer's, in turns; in odd rounds the peer goes first."""
+    """Return the runs of Weft and of the baseline. The baseline goes first in odd rounds."""
     ours: list[Run] = []
     theirs: list[Run] = []
     for number in range(rounds):
@@ -133,7 +134,7 @@ def measure(case: Case, settings: Sequence[str], warmup: int, steps: int, rounds
 
 
 def report_steps(case: Case, ours: list[Run], theirs: list[Run], say: Callable[[str], None]) -> dict[str, float]:
-    """The figure that the case is named for, and those against the frameworks."""
+    """Print the step times, and return the case's main ratio and its ratios against the frameworks."""
     weft = Sample([r.step_s["weft"] for r in ours])
     timed = {setting: Sample([r.step_s[setting] for r in theirs]) for setting in theirs[0].step_s}
     peers = {setting: sample for setting, sample in timed.items() if setting not in FRAMEWORKS}
@@ -175,7 +176,7 @@ def report_startup(ours: list[Run], theirs: list[Run], say: Callable[[str], None
 
 
 def weft_run(case: Case, warmup: int, steps: int) -> Run:
-    """By worker 0's events: the end of step 1 is told by itself, those of later steps some at a time."""
+    """Time a Weft run from worker 0's events, which report step 1 alone and later steps in groups."""
     options = [word for key, value in case.options.items() for word in ("-t", f"{key}={value}")]
     size = ["--workers", str(case.workers), "--batch", str(case.batch * case.workers), "--steps", str(warmup + steps)]
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as folder:
@@ -198,7 +199,7 @@ def attached_run(case: Case, warmup: int, steps: int) -> dict[str, float]:
 
 
 def torch_run(case: Case, settings: Sequence[str], warmup: int, steps: int, number: int) -> Run:
-    """Under torchrun in each setting, another one first in each round; for one worker the plain loop."""
+    """Time each setting under torchrun, rotating their order each round. One worker runs the plain loop instead."""
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(case.workers)]
     command = [peer_python(), *(launcher if case.workers > 1 else []), PEER, case.target]
     command += ["--options", json.dumps(case.options), "--batch", str(case.batch)]

@@ -1,11 +1,13 @@
-"""Memory and speed of streaming a generated set ten times its buffer: resident memory at each tenth of an epoch.
+"""Memory and throughput of streaming a generated dataset that is ten times the size of the shuffle buffer.
 
     python bench/stream.py [--quick] [--kind npy] [--buffer-mb 32]
 
-Runs without torch, so that what is measured is the reader's. Beside it the same records in the order of the files, each file
-read at once: what reading costs without shuffling.
+Resident memory is sampled at each tenth of an epoch. torch is not imported, so only the reader is measured. The
+baseline reads each file at once, without shuffling.
 
-Last line: one JSON object: streamed_over_read, the speed over the files' alone, and resident_over_buffer, the most memory over the buffer's.
+The last line is a JSON object:
+    streamed_over_read: streaming throughput / baseline throughput.
+    resident_over_buffer: peak resident memory / buffer size.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Reader, Shards
 
 FILES = 20
-ROW = 1024  # float32 numbers, 4 kB
+ROW = 1024  # float32 elements (4 kB)
 
 
 def write_set(folder: Path, kind: str, nbytes: int) -> None:

@@ -1,10 +1,12 @@
-"""Trials a minute of a search over `digits`: `weft tune` beside Optuna that starts a `weft run` for each trial, and Ray Tune; and what halving saves.
+"""Hyperparameter search benchmark on `digits`: `weft tune` against Ray Tune and Optuna with one `weft run` per trial.
 
     python bench/tune.py [--quick] [--rounds N] [--save]
 
-24 trials of about a second, each search from its start to its end, on all cores; turns interleaved, another seed in each round. --quick: 4 trials, without Ray.
+Each search runs 24 trials of about a second on all cores, and is timed from start to finish. Searches are interleaved,
+with a new seed in each round. --quick runs 4 trials and skips Ray.
 
-Last line: one JSON object. vs_one_by_one, vs_optuna, vs_ray: how many times as quick `weft tune --no-halving` is; halving_steps, halving_accuracy: with halving over without.
+The last line is a JSON object. vs_one_by_one, vs_optuna and vs_ray are the speedups of `weft tune --no-halving`.
+halving_steps and halving_accuracy are ratios of the search with successive halving to the search without it.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ def by_optuna(cores: int, trials: int, seed: int, folder: str) -> None:
         lr, momentum = trial.suggest_float("lr", 1e-4, 1, log=True), trial.suggest_float("momentum", 0, 0.99)
         words = f"run digits -t lr={lr} -t momentum={momentum} --seed {seed} --save-every 0 --json --run-dir"
         done = subprocess.run([*WEFT, *words.split(), f"{folder}/{trial.number}"], capture_output=True, timeout=300)
-        return json.loads(done.stdout.splitlines()[-1]).get("accuracy", 0.0)  # it may diverge
+        return json.loads(done.stdout.splitlines()[-1]).get("accuracy", 0.0)  # a diverged run has no accuracy
 
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     optuna.create_study(direction="maximize").optimize(accuracy, trials, n_jobs=cores)

@@ -1,7 +1,7 @@
-"""Programs that train, in turns of some seconds: one computes while the others are frozen, so that all meet the machine at the same pace.
+"""Time-sliced benchmarking: programs take turns of a few seconds while the others are frozen.
 
-A shared machine changes its pace by a tenth or two within minutes. Whole runs, one after the other, are minutes apart, and so a ratio of theirs
-is as far off.
+The speed of a shared machine drifts by 10-20% within minutes, which would distort the ratio of consecutive full runs.
+Short turns expose all programs to the same conditions.
 """
 
 from __future__ import annotations
@@ -17,14 +17,18 @@ from dataclasses import dataclass
 import psutil
 
 START_S = 300.0
-LEAST_STEPS = 2  # in a turn, from the end of its first one
+LEAST_STEPS = 2  # minimum per turn, counted from the end of its first step
 
-Mark = tuple[float, int]  # time.time() at which a step ended, and its number
+Mark = tuple[float, int]  # (time.time() at the end of a step, step number)
 
 
 @dataclass
 class Program:
-    """``start`` it; ``marks``: of its steps so far; ``before`` each of its turns, while all are frozen."""
+    """A program to time.
+
+    ``start`` launches it, and ``marks`` returns its finished steps. ``before`` runs before each of its turns, while all
+    programs are frozen.
+    """
 
     start: Callable[[], Sequence[subprocess.Popen[bytes]]]
     marks: Callable[[], Sequence[Mark]]
@@ -32,11 +36,15 @@ class Program:
 
 
 def in_turns(programs: Sequence[Program], warmup: int, turns: int, turn_s: float) -> list[list[float]]:
-    """Seconds of a step: of each program, turn by turn. They are started one after the other, each alone, and killed at the end. What a turn begins
-    with, a part of a step and links that have long been quiet, does not count."""
+    """Return each program's seconds per step in each turn.
+
+    The programs start one at a time and are killed at the end. The first step of each turn is excluded, because it is
+    partial and its connections have been idle.
+    """
     found: list[list[float]] = [[] for _ in programs]
     started: list[Sequence[subprocess.Popen[bytes]]] = []
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # or the frozen ones would stay
+    # run the cleanup, or frozen processes would remain
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     with ExitStack() as at_end:
         for program in programs:
             started.append(program.start())
@@ -72,7 +80,7 @@ def check(processes: Sequence[subprocess.Popen[bytes]], until: float) -> None:
 
 
 def signal_all(processes: Sequence[subprocess.Popen[bytes]], number: int) -> None:
-    """Who looks after the members, too: it would look many times a second, while others have their turn."""
+    """Signal each process tree, including the launcher, whose polling would disturb the other programs' turns."""
     for process in processes:
         root = psutil.Process(process.pid)
         for each in (root, *root.children(recursive=True)):

@@ -1,4 +1,4 @@
-"""Fine-tunes a Hugging Face model to classify texts. It needs the extra `pretrained`; docs/pretrained.md is the guide.
+"""Fine-tuning of a Hugging Face model for text classification. Requires the `pretrained` extra (docs/pretrained.md).
 
 weft run examples/fine_tune.py --workers 2 -t train=lora --run-dir runs/lora
 python examples/fine_tune.py runs/lora my-adapter        # writes a folder for from_pretrained
@@ -65,10 +65,10 @@ class FineTune(weft.Task):
             pad_token_id=self.tokenizer.pad_token_id,
             problem_type="single_label_classification",
             dtype=torch.float32,
-            ignore_mismatched_sizes=True,  # a head for other labels is replaced
+            ignore_mismatched_sizes=True,  # replace a head that was trained for other labels
             output_loading_info=True,
         )
-        model.config.use_cache = False  # a decoder's cache is for generating text
+        model.config.use_cache = False  # the cache is only needed for generation
         # Layers of the backbone that were not loaded are random, so they are trained and saved with the head.
         new = {key.rpartition(".")[0] for key in loaded["missing_keys"] if key.startswith(model.base_model_prefix)}
         if self.train == "head":
@@ -111,7 +111,7 @@ class FineTune(weft.Task):
 
 
 def docstrings(each=400):
-    """(the first line of a docstring, its package). Lines that name their package are left out."""
+    """Return (first line of a docstring, package) pairs, excluding lines that mention their package."""
     rows = {}
     for package in PACKAGES:
         files = Path(importlib.util.find_spec(package).origin).parent.rglob("*.py")
@@ -131,7 +131,7 @@ def read_csv(path):
 
 
 def save_pretrained(run_dir, folder, merge=False):
-    """Writes the model of a run, or its LoRA adapter, and the tokenizer as a Hugging Face folder."""
+    """Save a run's model, or its LoRA adapter, and the tokenizer as a Hugging Face folder."""
     with tempfile.TemporaryDirectory() as temporary:
         file = Path(temporary, "model.safetensors")
         weft.export(run_dir, output=file)
@@ -141,7 +141,7 @@ def save_pretrained(run_dir, folder, merge=False):
         model = task.model()
         model.load_state_dict(safetensors.torch.load_file(file))
     (model.merge_and_unload() if merge else model).save_pretrained(folder)
-    model.config.save_pretrained(folder)  # an adapter by itself does not know the labels
+    model.config.save_pretrained(folder)  # an adapter alone does not store the labels
     task.tokenizer.save_pretrained(folder)
     return task.labels
 

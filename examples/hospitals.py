@@ -1,8 +1,8 @@
-"""Five hospitals learn to tell malignant tumours: each alone, federated, and with all records in one place.
+"""Tumor classification at five hospitals, comparing single-site, federated and pooled training.
 
     python examples/hospitals.py [--deals 10]
 
-Each deal holds out other records. Prints the mean over deals, and how far they spread.
+Each of the --deals random splits uses different validation records. The script prints the mean and spread over splits.
 """
 
 from __future__ import annotations

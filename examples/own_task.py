@@ -1,4 +1,4 @@
-"""Twenty lines to train your own model: weft run examples/own_task.py:Sine --workers 2"""
+"""A minimal custom task. Run it with: weft run examples/own_task.py:Sine --workers 2"""
 
 import torch
 

@@ -1,8 +1,9 @@
-"""Two optimizers for one model: Muon for its matrices, AdamW for the rest.
+"""Two optimizers for one model: Muon for the weight matrices and AdamW for the other parameters.
 
     weft run examples/two_optimizers.py --workers 2
 
-A task returns one optimizer. This one holds others, shows their groups and state as its own, and gives both back to them when a run is resumed.
+A task must return a single optimizer. The wrapper below exposes the parameter groups and state of several optimizers as
+its own, and restores them when a run resumes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import weft
 
 
 class Together(torch.optim.Optimizer):
-    """Steps several optimizers, each of its own parameters."""
+    """A wrapper that steps several optimizers, each with its own parameters."""
 
     def __init__(self, *parts: torch.optim.Optimizer) -> None:
         self.parts = parts
@@ -26,7 +27,7 @@ class Together(torch.optim.Optimizer):
         self._share()
 
     def _share(self) -> None:
-        """The groups, with their learning rates, are the same objects here and there."""
+        """Share the parameter groups with the wrapped optimizers, so that learning rate changes reach them."""
         groups = iter(self.param_groups)
         for part in self.parts:
             part.param_groups = [next(groups) for _ in part.param_groups]
@@ -46,7 +47,7 @@ class Together(torch.optim.Optimizer):
 
 
 class Distances(weft.Task):
-    """How long is a vector? A regression that takes a moment."""
+    """A small regression task that predicts the norm of a vector."""
 
     defaults = weft.Defaults(batch=64, epochs=20)
 

@@ -1,4 +1,4 @@
-"""An unusual task that runs unchanged: tied weights, BatchNorm, dropout, a frozen layer, a batch that is a dict.
+"""A task with tied weights, BatchNorm, dropout, a frozen layer and dict batches, none of which needs special code.
 
 weft run examples/unusual.py:Denoise --workers 2
 """
@@ -13,14 +13,14 @@ import weft
 class Autoencoder(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.mix = nn.Linear(16, 16).requires_grad_(False)  # a fixed random rotation
+        self.mix = nn.Linear(16, 16).requires_grad_(False)  # a fixed random projection
         self.encode = nn.Linear(16, width)
         self.norm, self.drop = nn.BatchNorm1d(width), nn.Dropout(0.1)
         self.bias = nn.Parameter(torch.zeros(16))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         hidden = self.drop(F.relu(self.norm(self.encode(self.mix(x)))))
-        return F.linear(hidden, self.encode.weight.T, self.bias)  # the decoder is the encoder, transposed
+        return F.linear(hidden, self.encode.weight.T, self.bias)  # the decoder uses the encoder's transposed weights
 
 
 class Denoise(weft.Task):

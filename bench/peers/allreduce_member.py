@@ -1,10 +1,12 @@
-"""One rank of a contender of allreduce.py, or for Weft all of them. It does what it is told over a Unix socket, a line of JSON at a time.
+"""Worker process for allreduce.py. It runs one rank of a baseline, or all ranks of Weft.
 
-    {"way": "gloo", "nbytes": 1024, "calls": 50, "batches": 5}  ->  {"seconds": [of a call, in each batch]}
+Requests and replies are lines of JSON on a Unix socket:
 
-A batch: fill the buffer, barrier, the calls under the clock, compare. Rank r begins with i % 251 + r at element i, so that one call
-gives S = world * (i % 251) + world (world - 1) / 2, and each further one the same times ``world``, a power of two: every float32 is
-exact, and what is compared is what was timed.
+    {"way": "gloo", "nbytes": 1024, "calls": 50, "batches": 5}  ->  {"seconds": [per call, for each batch]}
+
+Each batch fills the buffer, waits at a barrier, times the calls and verifies the result. Element i of rank r starts at
+i % 251 + r, so one call gives world * (i % 251) + world * (world - 1) / 2. Each further call multiplies that by
+``world``, a power of two, so the timed results are exact in float32.
 """
 
 from __future__ import annotations
@@ -22,17 +24,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 PERIOD = 251
-PIECE = 1 << 18  # elements filled and compared at a time: a multiple of PERIOD would hide a shift
+PIECE = 1 << 18  # elements filled and checked at a time; a multiple of PERIOD would hide a shift
 GLOO_THREADS = (2, 1, 4)  # 2 is torch's default
 
 
 class Way(NamedTuple):
-    """``array`` is the contender's memory; ``call`` reduces the first bytes of it, made once for each size."""
+    """One all-reduce variant. ``call(nbytes)`` returns a function that reduces the first bytes of ``array``."""
 
     array: np.ndarray
     call: Callable[[int], Callable[[], object]]
     barrier: Callable[[], object]
-    check: Callable[[np.ndarray, int], None] | None = None  # other than that of an all-reduce; (of the size, calls)
+    check: Callable[[np.ndarray, int], None] | None = None  # custom check(result, calls) for other operations
 
 
 def main() -> None:
@@ -50,15 +52,15 @@ def main() -> None:
 
 
 def ordinary(nbytes: int) -> np.ndarray:
-    """numpy asks the kernel for huge pages, torch does not."""
+    """Allocate the buffer with NumPy, which requests huge pages. torch does not."""
     return np.zeros(nbytes // 4, np.float32)
 
 
-# -- the contenders
+# -- contenders
 
 
 def weft(args: argparse.Namespace) -> None:
-    """Ways: heap, ordinary (tensors outside the link's own memory), tcp, and copy: ranks 0 and 1 copy the bytes at once."""
+    """Serve Weft's variants: heap, ordinary (tensors outside the heap), tcp, and copy (a local copy on two ranks)."""
     import torch
 
     from weft.comm.collectives import RingLink
@@ -121,7 +123,7 @@ def weft(args: argparse.Namespace) -> None:
 
 
 def gloo(args: argparse.Namespace) -> None:
-    """Ways: gloo, and gloo-T for a process group with T threads, called without torch.distributed's Python."""
+    """Serve Gloo's variants: gloo, and gloo-T, which calls a process group with T threads directly."""
     import torch
     import torch.distributed as dist
 
@@ -146,7 +148,7 @@ def gloo(args: argparse.Namespace) -> None:
 
         ways[f"gloo-{threads}"] = Way(tensor.numpy(), by_group, dist.barrier)
     serve(args, args.rank, ways)
-    os._exit(0)  # torch 2.13 at times aborts while it takes Gloo's threads down
+    os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
 def mpi(args: argparse.Namespace) -> None:
@@ -163,7 +165,7 @@ def mpi(args: argparse.Namespace) -> None:
 
 def deepspeed(args: argparse.Namespace) -> None:
     os.environ |= {"DS_ACCELERATOR": "cpu", "LOCAL_SIZE": str(args.world)}
-    os.environ |= {"MASTER_ADDR": "weft-bench", "MASTER_PORT": str(args.port)}  # names of its memory in /dev/shm
+    os.environ |= {"MASTER_ADDR": "weft-bench", "MASTER_PORT": str(args.port)}  # these name its files in /dev/shm
     import torch
     from deepspeed.ops.op_builder.cpu import ShareMemCommBuilder
 
@@ -181,11 +183,11 @@ def deepspeed(args: argparse.Namespace) -> None:
     serve(args, args.rank, {"deepspeed": Way(tensor.numpy(), call, functools.partial(reduce, small))})
 
 
-# -- what all do
+# -- shared code
 
 
 def serve(args: argparse.Namespace, rank: int, ways: Mapping[str, Way]) -> None:
-    """Until the other side is gone."""
+    """Answer measurement requests until the socket closes."""
     with socket.socket(socket.AF_UNIX) as sock:
         sock.connect(args.socket)
         lines = sock.makefile("rw")
@@ -207,7 +209,7 @@ def serve(args: argparse.Namespace, rank: int, ways: Mapping[str, Way]) -> None:
 
 
 def measure(way: Way, rank: int, world: int, nbytes: int, calls: int, batches: int) -> list[float]:
-    """Seconds of a call in each batch; one more goes before, untold."""
+    """Return the seconds per call for each batch, after one warmup batch."""
     array, call, seconds = way.array[: nbytes // 4], way.call(nbytes), []
     for _ in range(1 + batches):
         for start, numbers in pieces(len(array)):
@@ -232,7 +234,7 @@ NUMBERS = (np.arange(PIECE + PERIOD) % PERIOD).astype(np.float32)
 
 
 def pieces(numel: int) -> list[tuple[int, np.ndarray]]:
-    """(start, i % PERIOD for the elements i from there on)."""
+    """Return (start, values) for each chunk, where element i has the value i % PERIOD."""
     return [(start, NUMBERS[start % PERIOD :][: min(PIECE, numel - start)]) for start in range(0, numel, PIECE)]
 
 

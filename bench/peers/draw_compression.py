@@ -1,4 +1,4 @@
-"""Draws what compression.py measured: python draw_compression.py CURVES.json PICTURE.svg"""
+"""Plot of the results of compression.py: python draw_compression.py CURVES.json PICTURE.svg"""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pathlib import Path
 import matplotlib as mpl
 
 mpl.use("svg")
-mpl.rcParams["svg.hashsalt"] = "weft"  # the same data give the same file
+mpl.rcParams["svg.hashsalt"] = "weft"  # make the SVG reproducible
 from matplotlib import pyplot as plt  # noqa: E402
 
 COLOURS = ["#222222", "#1f77b4", "#2ca02c", "#ff7f0e", "#9467bd"]
 
 
 def main() -> None:
-    """Left: the mean over seeds by step. Right: how far each codec is behind the uncompressed run of the same seed."""
+    """Plot the mean loss by step (left), and each codec's gap to the uncompressed run with the same seed (right)."""
     curves: dict[str, list[list[tuple[int, float]]]] = json.loads(Path(sys.argv[1]).read_text())
     figure, (left, right) = plt.subplots(1, 2, figsize=(11, 4.2), constrained_layout=True)
     base = curves["none"]

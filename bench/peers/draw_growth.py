@@ -1,4 +1,4 @@
-"""Draws what ps.py measured of growth: python draw_growth.py DATA.json PICTURE.svg"""
+"""Plot of the growth results of ps.py: python draw_growth.py DATA.json PICTURE.svg"""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import matplotlib as mpl
 
 mpl.use("svg")
-mpl.rcParams["svg.hashsalt"] = "weft"  # the same data give the same file
+mpl.rcParams["svg.hashsalt"] = "weft"  # make the SVG reproducible
 from matplotlib import pyplot as plt  # noqa: E402
 
 COLOURS = ("#1f77b4", "#ff7f0e", "#2ca02c")

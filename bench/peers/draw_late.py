@@ -1,4 +1,4 @@
-"""Draws what late.py measured: python draw_late.py DATA.json PICTURE.svg"""
+"""Plot of the results of late.py: python draw_late.py DATA.json PICTURE.svg"""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import matplotlib as mpl
 
 mpl.use("svg")
-mpl.rcParams["svg.hashsalt"] = "weft"  # the same data give the same file
+mpl.rcParams["svg.hashsalt"] = "weft"  # make the SVG reproducible
 from matplotlib import pyplot as plt  # noqa: E402
 
 COLOURS = {"none": "#d62728", "rate": "#ff7f0e", "dc": "#1f77b4", "ahead": "#2ca02c"}

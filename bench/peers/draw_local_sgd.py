@@ -1,4 +1,4 @@
-"""Draws what local_sgd.py measured: python draw_local_sgd.py DATA.json PICTURE.svg"""
+"""Plot of the results of local_sgd.py: python draw_local_sgd.py DATA.json PICTURE.svg"""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import matplotlib as mpl
 
 mpl.use("svg")
-mpl.rcParams["svg.hashsalt"] = "weft"  # the same data give the same file
+mpl.rcParams["svg.hashsalt"] = "weft"  # make the SVG reproducible
 from matplotlib import pyplot as plt  # noqa: E402
 
 COLOURS = ["#222222", "#1f77b4", "#2ca02c", "#ff7f0e", "#9467bd", "#d62728"]

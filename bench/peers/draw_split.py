@@ -1,4 +1,4 @@
-"""Draws what split.py measured: python draw_split.py SAMPLES.json PICTURE.svg"""
+"""Plot of the results of split.py: python draw_split.py SAMPLES.json PICTURE.svg"""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any
 import matplotlib as mpl
 
 mpl.use("svg")
-mpl.rcParams["svg.hashsalt"] = "weft"  # the same data give the same file
+mpl.rcParams["svg.hashsalt"] = "weft"  # make the SVG reproducible
 from matplotlib import pyplot as plt  # noqa: E402
 
 PURPOSES = {"parameters": "#1f77b4", "gradients": "#ff7f0e", "optimizer": "#2ca02c"}
-OTHER = "#9467bd"  # whatever else a plan names
+OTHER = "#9467bd"  # color for any other memory category
 COLOURS = {
     "one worker": "#222222",
     "2 copies": "#7f7f7f",
@@ -37,7 +37,7 @@ def main() -> None:
 
 
 def draw_memory(axes: Any, found: dict[str, list[dict[str, Any]]]) -> None:
-    """Bars: as planned, by purpose. Diamonds: as the kernel measured."""
+    """Plot the predicted memory by category as bars, and the measured peak as diamonds."""
     for k, runs in enumerate(found.values()):
         below = 0.0
         planned = runs[0]["predicted"]
@@ -59,7 +59,7 @@ def draw_memory(axes: Any, found: dict[str, list[dict[str, Any]]]) -> None:
 
 
 def draw_steps(axes: Any, found: dict[str, dict[str, list[dict[str, Any]]]]) -> None:
-    """Bars: measured. Diamonds: as planned, where a plan says."""
+    """Plot the measured step times as bars, and any predicted times as diamonds."""
     width = 0.16
     for k, (name, colour) in enumerate(COLOURS.items()):
         for place, each in enumerate(found.values()):

@@ -1,4 +1,4 @@
-"""What federated.py and its peers share: models, clients and held-out digits, which federated.py wrote to one file for all."""
+"""Models and data shared by federated.py and its baselines. The data comes from a file that federated.py writes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Digits(NamedTuple):
 
 
 def make_model(kind: str) -> nn.Module:
-    """Some 10,000 parameters, the same numbers each time."""
+    """Return a deterministically initialized model with about 10,000 parameters."""
     torch.manual_seed(0)
     if kind == "mlp":
         return nn.Sequential(nn.Flatten(), nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
@@ -36,7 +36,7 @@ def read(path: str) -> Digits:
 
 
 def train(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> None:
-    """One epoch."""
+    """Train for one epoch."""
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
     order = torch.randperm(len(x))
     for k in range(0, len(x), BATCH):

@@ -1,4 +1,4 @@
-"""FedAvg in Flower's simulation. Prints one JSON object: seconds of each round, and the accuracy on held-out digits.
+"""FedAvg baseline in Flower's simulator. It prints the seconds per round and the validation accuracy as JSON.
 
 python federated_flower.py DIGITS.npz mlp|cnn CLIENTS_A_ROUND ROUNDS
 """
@@ -30,7 +30,7 @@ path, kind, sample, rounds = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys
 logging.getLogger("flwr").setLevel(logging.ERROR)
 torch.set_num_threads(1)
 client_app, server_app = ClientApp(), ServerApp()
-known = {}  # of a process: read once
+known = {}  # per-process cache
 
 
 @client_app.train()

@@ -1,4 +1,4 @@
-"""FedAvg in pfl-research's simulation, in one process. Prints one JSON object: seconds of each round, and the accuracy on held-out digits.
+"""Single-process FedAvg baseline in pfl-research. It prints the seconds per round and validation accuracy as JSON.
 
 python federated_pfl.py DIGITS.npz mlp|cnn CLIENTS_A_ROUND ROUNDS
 """

@@ -1,8 +1,8 @@
-"""How long Hivemind's averager takes to bring peers of this host to the mean of their tensors.
+"""Hivemind baseline that times the averaging of tensors among peers on this host.
 
-python gossip_hivemind.py PEERS NUMEL MEANS
+    python gossip_hivemind.py PEERS NUMEL MEANS
 
-Prints one JSON object: the median of seconds, and how far the last result was from the right one. Nobody outside this host is asked for anything.
+It prints a JSON object with the median seconds and the error of the last result. It contacts no other host.
 """
 
 from __future__ import annotations

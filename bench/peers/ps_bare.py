@@ -1,11 +1,12 @@
-"""What a parameter server in Python cannot go below: two processes that do what a push and pull must at least, and nothing else.
-
-The worker copies its gradient to shared memory and says so in a struct over a socket; the server compares step and version, checks that all is
-finite, lets torch.optim.SGD step the parameters where both have them, and answers. One worker, one tensor, no timeouts, no recovery. Each of both may compute
-on all cores, as the other waits meanwhile.
-Prints one JSON list: seconds of each push and pull, after a warm-up.
+"""A minimal two-process parameter server, as a lower bound on push-pull time in Python.
 
     python ps_bare.py NUMEL WORKERS REPEATS
+
+The worker copies its gradient to shared memory and notifies the server over a socket. The server checks the step, the
+version and that the gradient is finite, applies torch.optim.SGD to the shared parameters, and replies. There is one
+worker and one tensor, with no timeouts or recovery. Each process may use all cores while the other waits.
+
+The script prints a JSON list with the seconds of each push-pull after a warmup.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import struct
 import sys
 import time
 
-# Read when torch is imported: threads that are done leave their cores to the other process.
+# Must be set before importing torch. It makes idle threads yield their cores to the other process.
 os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
 import torch
@@ -58,7 +59,7 @@ def work(sock: socket.socket, values: torch.Tensor, gradient: torch.Tensor, repe
 
 if __name__ == "__main__":
     numel, _, repeats = map(int, sys.argv[1:])
-    memory = torch.frombuffer(mmap.mmap(-1, 2 * 4 * numel), dtype=torch.float32)  # of zeros
+    memory = torch.frombuffer(mmap.mmap(-1, 2 * 4 * numel), dtype=torch.float32)  # zero-initialized
     torch.set_num_threads(len(os.sched_getaffinity(0)))
     ours, theirs = socket.socketpair()
     if os.fork():

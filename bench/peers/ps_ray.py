@@ -1,7 +1,8 @@
-"""A parameter server as a Ray actor: a worker's gradient and the new parameters travel through the object store, in shared memory.
-Prints one JSON list: seconds of each push and pull of worker 0, after a warm-up.
+"""Parameter server baseline as a Ray actor, which exchanges tensors through the shared-memory object store.
 
     python ps_ray.py NUMEL WORKERS REPEATS
+
+The script prints a JSON list with the seconds of each push-pull of worker 0 after a warmup.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import ray  # noqa: E402
 
 @ray.remote(num_cpus=1)
 class Server:
-    """Calls to an actor run one after the other: no lock, no half-done step in what is returned."""
+    """The server actor. Ray runs its calls sequentially, so it needs no lock."""
 
     def __init__(self, numel: int) -> None:
         import torch
@@ -33,7 +34,7 @@ class Server:
         self.parameters = torch.zeros(numel)
 
     def push_pull(self, gradient: np.ndarray) -> np.ndarray:
-        """``gradient`` is a read-only look into the object store; what is returned is copied there, once."""
+        """Apply ``gradient``, a read-only view of the object store. Ray copies the result there once."""
         import torch
 
         self.parameters.add_(torch.from_numpy(gradient), alpha=-0.01)
@@ -52,10 +53,10 @@ class Worker:
         seconds = []
         for _ in range(WARM_UP + repeats):
             begun = time.perf_counter()
-            # small ones go with the call itself, others as by ray.put
+            # Ray inlines small arguments, and passes large ones as with ray.put.
             parameters = ray.get(self.server.push_pull.remote(self.gradient))
             seconds.append(time.perf_counter() - begun)
-            del parameters  # else the store keeps it
+            del parameters  # release it from the object store
         return seconds[WARM_UP:]
 
 

@@ -1,10 +1,12 @@
-"""A parameter server over torch.distributed.rpc, as its tutorials have it: a worker sends its gradient, the server steps in place and sends
-the parameters back. Prints one JSON list: seconds of each push and pull of worker 0, after a warm-up.
-
-TensorPipe is told what was quickest inside one host of two cores: calls over a socket, tensors from memory to memory (cross-memory attach). Left
-to itself it sends calls through shared memory, and 25 MB took it twice as long.
+"""Parameter server baseline on torch.distributed.rpc, following the PyTorch tutorials.
 
     python ps_rpc.py NUMEL WORKERS REPEATS
+
+A worker sends its gradient, and the server updates the parameters in place and returns them. The script prints a JSON
+list with the seconds of each push-pull of worker 0 after a warmup.
+
+TensorPipe uses the fastest settings found on a two-core host: sockets for calls and cross-memory attach for tensors.
+Its default of shared memory for calls took twice as long for 25 MB.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ WARM_UP = 5
 
 
 class Server:
-    """One thread carries out calls, one after the other: no lock. What is returned is sent as it is by then, and not copied first."""
+    """The server. One thread runs all calls, so it needs no lock. The parameters are returned without a copy."""
 
     def __init__(self, numel: int) -> None:
         self.parameters = torch.zeros(numel)

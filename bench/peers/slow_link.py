@@ -1,7 +1,8 @@
-"""The peers of slowlink.py: torch DDP over Gloo on a task of Weft's, with torch's own communication hooks.
+"""Baselines for slowlink.py: PyTorch DDP over Gloo on a Weft task, with torch's communication hooks.
 
-Model, first weights, loss, optimizer, schedule, evaluation and the order of the data are those of a Weft run of the same seed.
-Rank 0 prints one JSON object a line: after each step {"step", "time"}, after each evaluation {"step", "loss", "time"}.
+The model, initial weights, loss, optimizer, schedule, evaluation and data order match a Weft run with the same seed.
+Rank 0 prints one JSON object per line: {"step", "time"} after each step, and {"step", "loss", "time"} after each
+evaluation.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from torch.utils.data import TensorDataset
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 
-VIEW = {"gradient_as_bucket_view": True, "static_graph": True}  # the best of step.py's settings
+VIEW = {"gradient_as_bucket_view": True, "static_graph": True}  # the fastest of step.py's settings
 ONE_BUCKET_MB = 1024
 
 
@@ -67,7 +68,7 @@ def main() -> None:
             if loss <= args.until_loss:
                 break
     dist.barrier()
-    os._exit(0)  # torch 2.13 at times aborts while it takes Gloo's threads down
+    os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
 def wrap(model: torch.nn.Module, hook: str) -> DistributedDataParallel:
@@ -77,8 +78,8 @@ def wrap(model: torch.nn.Module, hook: str) -> DistributedDataParallel:
         if kind == "fp16":
             ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
         return ddp
-    # With several buckets the hook starts its all-reduces from callbacks, in an order that differs between ranks: it crashes or
-    # hangs. Compressing begins with the third step, the earliest that the hook allows with error feedback.
+    # With several buckets, the hook starts all-reduces in a different order on each rank, and crashes or hangs.
+    # Compression starts at the third step, the earliest that the hook allows with error feedback.
     ddp = DistributedDataParallel(model, bucket_cap_mb=ONE_BUCKET_MB, **VIEW)
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=int(rank), start_powerSGD_iter=2)
     ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
@@ -87,7 +88,7 @@ def wrap(model: torch.nn.Module, hook: str) -> DistributedDataParallel:
 
 @torch.no_grad()
 def evaluate(task: Any, model: torch.nn.Module, held_out: list[torch.Tensor]) -> float:
-    """This rank's share in one batch, added up over ranks."""
+    """Evaluate this rank's validation data in one batch, and return the mean loss over all ranks."""
     model.eval()
     value, count = task.evaluate(model, held_out)["loss"]
     model.train()

@@ -1,8 +1,10 @@
-"""The peers of step.py: a plain torch loop on a task of Weft's; under torchrun in DDP over Gloo, HF Accelerate, Lightning Fabric; attached to Weft.
+"""Baselines for step.py: a plain PyTorch loop on a Weft task, alone or with DDP, Accelerate, Fabric or weft.attach.
 
-Model, data, loss, optimizer and schedule are the task's own, so that both sides do the same work, and batches are cut
-by direct indexing, not by a DataLoader. Each setting is timed on a new model in the same process; of DDP's the harness
-takes the best, and Accelerate and Fabric, which wrap DDP, get the same bucket views. Rank 0 prints one JSON object: seconds per step by setting, and when the very first step ended.
+The model, data, loss, optimizer and schedule come from the task, so both sides do the same work. Batches are built by
+direct indexing rather than by a DataLoader. Each setting is timed on a new model in the same process. The harness uses
+DDP's fastest setting, and Accelerate and Fabric get the same bucket views.
+
+Rank 0 prints a JSON object with the seconds per step of each setting and the time at which the first step ended.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ DDP: dict[str, dict[str, bool]] = {
     "view+static": {"gradient_as_bucket_view": True, "static_graph": True},
 }
 VIEW = DDP["view+static"]
-STRETCH_S = 0.2  # as Weft's members tell of their steps
+STRETCH_S = 0.2  # the interval at which Weft's workers report their steps
 
 
 def main() -> None:
@@ -62,7 +64,7 @@ def main() -> None:
     first_step_at: list[float] = []
     step_s = {}
     for setting in args.settings if world > 1 else ["plain"]:
-        torch.manual_seed(key_int(0, "init"))  # Weft's weights: a step's time depends on them (max-pooling branches)
+        torch.manual_seed(key_int(0, "init"))  # match Weft's weights, which affect the time of max pooling
         model: Model = task.model()
         optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
         schedule = task.schedule(optimizer, args.warmup + args.steps)
@@ -74,11 +76,11 @@ def main() -> None:
         print(json.dumps({"step_s": step_s, "first_step_at": first_step_at[0]}), flush=True)
     if world > 1:
         dist.barrier()
-        os._exit(0)  # torch 2.13 at times aborts while it takes Gloo's threads down
+        os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
 def time_attached(task: Any, batch: int, warmup: int, steps: int) -> None:
-    """Under `weft launch`, with a DataLoader as a script has one."""
+    """Time the loop under `weft launch`, using a DataLoader as a typical script would."""
     run = weft.attach()
     torch.manual_seed(key_int(0, "init"))
     model = task.model()
@@ -91,7 +93,7 @@ def time_attached(task: Any, batch: int, warmup: int, steps: int) -> None:
 
 
 def prepare(setting: str, model: Model, optimizer: Any, world: int) -> tuple[Model, Any, Callable[[Any], None]]:
-    """Model, optimizer and the call that goes backward from a loss, as this setting's own documentation has them."""
+    """Return the model, optimizer and backward function, set up as the framework's documentation recommends."""
     if setting == "accelerate":
         from accelerate import Accelerator, DistributedDataParallelKwargs
 
@@ -135,7 +137,7 @@ def time_steps(
 
 
 def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float:
-    """Over ``steps`` calls after ``warmup``: the median of stretches of about STRETCH_S."""
+    """Time ``steps`` calls after ``warmup``, and return the median step time over intervals of about STRETCH_S."""
     marks: list[tuple[float, int]] = []
     for number in range(warmup + steps):
         if number >= warmup and (not marks or time.perf_counter() - marks[-1][0] >= STRETCH_S):
@@ -146,7 +148,7 @@ def seconds_per_step(step: Callable[[], None], warmup: int, steps: int) -> float
 
 
 def batches_of(task: Any, size: int, rank: int, world: int) -> Iterator[Any]:
-    """This rank's batches, epoch after epoch, in an order that all ranks draw alike."""
+    """Yield this rank's batches indefinitely, using the same shuffle on all ranks."""
     dataset, _ = task.data()
     fetch = fetcher(task, dataset)
     generator = torch.Generator().manual_seed(0)

@@ -1,9 +1,11 @@
-"""The peers of split.py: codelm split over workers by plain torch over Gloo, each way as its documentation has it, under torchrun.
+"""Baselines for split.py: model-parallel codelm in plain PyTorch over Gloo, run under torchrun.
 
-fsdp: fully_shard over each block and over the model. tensor: parallelize_module, columns and rows in pairs, each worker its heads. Others:
-torch.distributed.pipelining, the stages cut by hand in equal numbers of blocks; gradients of the embedding that the head shares are summed
-over both. Model, weights, data, optimizer and schedule are the task's own. Each prints its process id, then rank 0, in lines of JSON, when each step
-ended, and the losses of the first ones, by which the harness sees that all train alike.
+"fsdp" applies fully_shard to each block and to the model. "tensor" uses parallelize_module with paired column and row
+sharding, split by head. The others use torch.distributed.pipelining with equal numbers of blocks per stage, and sum the
+gradients of the tied embedding across stages. The model, weights, data, optimizer and schedule come from the task.
+
+Each rank prints its process ID. Rank 0 then prints JSON lines with the end time of each step and the first losses,
+which the harness uses to check that all baselines train identically.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from torch_loop import batches_of
 from weft.data.seeding import key_int
 from weft.tasks.codelm import Block, ByteTransformer, CodeLM
 
-PIPELINES: dict[str, tuple[Any, tuple[int, ...]]] = {  # the schedule, and where each stage lives on two workers
+PIPELINES: dict[str, tuple[Any, tuple[int, ...]]] = {  # name -> (schedule, rank of each stage on two workers)
     "gpipe": (pipelining.ScheduleGPipe, (0, 1)),
     "1f1b": (pipelining.Schedule1F1B, (0, 1)),
     "looped-bfs": (pipelining.ScheduleLoopedBFS, (0, 1, 0, 1)),
@@ -39,7 +41,7 @@ PIPELINES: dict[str, tuple[Any, tuple[int, ...]]] = {  # the schedule, and where
     "zbv": (pipelining.ScheduleZBVZeroBubble, (0, 1, 1, 0)),
     "dualpipe-v": (pipelining.ScheduleDualPipeV, (0, 1, 1, 0)),
 }
-TOLD = 3  # losses
+TOLD = 3  # number of initial losses to report
 
 Step = Callable[[], float | None]
 
@@ -69,17 +71,17 @@ def main() -> None:
         if number == TOLD:
             told: list[Any] = [None] * dist.get_world_size()
             dist.all_gather_object(told, losses)
-            parts = [each for each in told if each]  # each told what it counts of the loss, or nothing
+            parts = [each for each in told if each]  # each rank reports its part of the loss, if it has one
             if dist.get_rank() == 0:
                 tell(losses=[sum(each) for each in zip(*parts, strict=True)])
         if dist.get_rank() == 0:
             tell(at=time.time(), step=number)
     dist.barrier()
-    os._exit(0)  # torch 2.13 at times aborts while it takes Gloo's threads down
+    os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
 
 
 def tell(**values: Any) -> None:
-    """In one piece: both ranks write to the same place."""
+    """Print a JSON line in a single write, because both ranks share standard output."""
     os.write(1, (json.dumps(values) + "\n").encode())
 
 
@@ -109,12 +111,12 @@ def tensor(task: CodeLM, model: ByteTransformer, batch: int, total: int) -> Step
         block.forward = types.MethodType(with_own_heads, block)  # type: ignore[method-assign]
     batches = batches_of(task, batch, 0, 1)
     cut = [p for p in model.parameters() if isinstance(p, DTensor)]
-    rest = [p for p in model.parameters() if not isinstance(p, DTensor)]  # AdamW takes no mixture of both
+    rest = [p for p in model.parameters() if not isinstance(p, DTensor)]  # AdamW cannot mix DTensors and tensors
     return training(task, model, [cut, rest], lambda: next(batches), total, 1.0 if rank == 0 else 0.0)
 
 
 def with_own_heads(self: Block, x: Tensor) -> Tensor:
-    """Block.forward, where qkv and up make this worker's part."""
+    """Run ``Block.forward`` with ``qkv`` and ``up`` producing only this rank's shard."""
     b, t, _ = x.shape
     made = self.qkv(self.norm1(x))
     width = made.shape[-1] // 3
@@ -152,7 +154,7 @@ def optimizing(task: CodeLM, groups: list[list[nn.Parameter]], total: int) -> tu
 
 
 class Stage(nn.Module):
-    """Some blocks of the model; the first with the embedding, the last with the head."""
+    """A pipeline stage. The first stage also holds the embedding, and the last holds the head."""
 
     def __init__(self, model: ByteTransformer, blocks: range) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""The search of bench/tune.py by Ray Tune, with reused actors, over a plain PyTorch loop of the task `digits`. It saves no checkpoints.
+"""Ray Tune baseline for bench/tune.py: a plain PyTorch loop on `digits`, with reused actors and no checkpoints.
 
 python tune_peer.py TRIALS FOLDER
 """

@@ -1,4 +1,4 @@
-"""A small network tells tumours apart, on scikit-learn's Wisconsin table."""
+"""Tumor classification with a small network on scikit-learn's Wisconsin breast cancer data."""
 
 import argparse
 

@@ -1,4 +1,4 @@
-"""A small convolutional network reads scikit-learn's handwritten digits."""
+"""A small convolutional network that classifies scikit-learn's handwritten digits."""
 
 import argparse
 

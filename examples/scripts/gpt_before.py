@@ -1,4 +1,4 @@
-"""A small GPT learns Python's help texts, byte by byte: no DataLoader, gradient accumulation, mixed precision."""
+"""A small byte-level GPT on Python's help texts, with gradient accumulation, mixed precision and no DataLoader."""
 
 import argparse
 from pydoc_data.topics import topics

@@ -1,4 +1,4 @@
-"""Data that is larger than memory, for ``Task.data()``: files of records."""
+"""File-backed datasets for ``Task.data()``, for data that does not fit in memory."""
 
 from weft.data.shards import Shards
 

@@ -1,8 +1,7 @@
-"""File formats of shards. One bounded pass counts a file's records and cuts it into parts of about equal bytes; afterwards
-any part is read by itself, so that memory follows the size of a part and never that of a file.
+"""File formats for ``Shards``.
 
-``cuts`` of a file are where its parts begin, and the end (bytes; for Parquet row groups); ``counts`` their records. What
-had to be found out to read it (``content``, ``table``) is kept beside them, for the workers and for a resume.
+A scan counts the records of a file and splits it into parts of about equal size. Each part can then be read on its own,
+so memory use depends on the size of a part and not on the size of the file.
 """
 
 from __future__ import annotations
@@ -43,7 +42,12 @@ from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One file as it was when its records were counted. (A default is left out of what is saved: ``Index.digest``.)"""
+    """The parts of one file, and its size and modification time when it was scanned.
+
+    ``cuts`` holds the start of each part and the end of the last, as byte offsets (row groups or batches for Parquet).
+    ``counts`` holds the number of records in each part. Defaults are not serialized, so they do not affect
+    ``Index.digest``.
+    """
 
     path: str
     size: int
@@ -58,34 +62,37 @@ class Scan(msgspec.Struct, frozen=True):
     schema: dict[str, Any]
     cuts: list[int]
     counts: list[int]
-    content: Content | None = None  # how to get at the text to which ``cuts`` refer
-    table: dict[str, Any] = {}  # what else ``read`` needs to know of this file, JSON-able
+    content: Content | None = None  # how to decode the file into the text that ``cuts`` refers to
+    table: dict[str, Any] = {}  # other JSON-serializable details that ``read`` needs
 
 
 class Block(Protocol):
-    """One part in memory."""
+    """One part of a file, loaded into memory."""
 
     def take(self, rows: Indices) -> Columns: ...
 
 
 class Format(ABC):
-    """How one kind of file is counted, cut and read. Files come open; all errors are DataErrors that name the file."""
+    """Base class for scanning and reading one kind of file.
+
+    The caller opens the files. Invalid content raises a ``DataError`` that names the file.
+    """
 
     name: ClassVar[str]
 
     @abstractmethod
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        """Parts of about ``part_bytes``; no record (or row group) may be longer than ``most`` bytes."""
+        """Split the file into parts of about ``part_bytes``. No record may be longer than ``most`` bytes."""
 
     @abstractmethod
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block: ...
 
     def plain(self, file: BinaryIO, entry: FileIndex) -> BinaryIO:
-        """What ``read`` reads: the file, or a temporary one with what was packed in it."""
+        """Return the file to pass to ``read``: ``file`` itself, or a decompressed and decoded temporary copy."""
         return file if entry.content is None else plain(file, entry.path, entry.content)
 
     def options(self, given: Mapping[str, str]) -> Format:
-        """This format with what the user says of the files (``weft.data.tables.layout.TableOptions``). ConfigError if it has no use for it."""
+        """Return this format with the ``given`` table options applied, or raise ConfigError if one does not apply."""
         if given:
             raise ConfigError(
                 f"Shards: {next(iter(given))}= is of text files and tables, and these are {self.name}: leave it out."
@@ -93,7 +100,7 @@ class Format(ABC):
         return self
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
-        """The schema of both files, or a DataError that says where they differ."""
+        """Return the common schema of two files, or raise a DataError that describes how they differ."""
         for what in one:
             if one[what] != other[what]:
                 raise DataError(
@@ -105,7 +112,7 @@ class Format(ABC):
 
 @dataclass(frozen=True)
 class Rows:
-    """An array, or arrays by column, in memory."""
+    """A block backed by an array, or by one array per column."""
 
     columns: Columns
 
@@ -117,7 +124,7 @@ class Rows:
 
 @dataclass(frozen=True)
 class Npy(Format):
-    """A record is a row of the array: all but its first axis."""
+    """NumPy ``.npy`` files. Each record is a slice along the first axis."""
 
     name = "npy"
 
@@ -157,10 +164,21 @@ class Npy(Format):
 
 @dataclass(frozen=True)
 class Windows(Format):
-    """A record is a window of ``size`` bytes; one begins every ``stride`` bytes, and only whole ones count.
+    """A format that reads a file as fixed-size windows of bytes. An incomplete last window is dropped.
 
-    ``end``: from a file's size to where its windows must end, for those who keep its tail for other purposes. With an
-    ``encoding``, or "auto", the file must be text, and the bytes are those of its UTF-8.
+    Args:
+        size: Length of a window in bytes.
+        stride: Distance in bytes between the starts of consecutive windows, from 1 to ``size``.
+        end: Function that maps the size of a file to the offset at which its windows must end. Use it to reserve the
+            tail of each file for validation.
+        encoding: ``"raw"`` reads the bytes unchanged. With an encoding name or ``"auto"``, the file must be text, and
+            the windows hold its UTF-8 bytes.
+
+    Raises:
+        ConfigError: If ``stride`` is not between 1 and ``size``.
+
+    Example:
+        >>> corpus = Shards("books/*.txt", format=Windows(size=129, stride=128))
     """
 
     name = "windows"
@@ -201,7 +219,10 @@ class Windows(Format):
 
 @dataclass(frozen=True)
 class Lines(Format):
-    """A record is a line of text, without its end. Without a word on its ``encoding`` it is UTF-8, or UTF-16 with a mark."""
+    """Text files in which each line, without its line ending, is a record.
+
+    By default, the encoding is UTF-8 unless the first bytes indicate UTF-16 or UTF-32.
+    """
 
     name = "lines"
     encoding: str = AUTO
@@ -226,7 +247,7 @@ class Lines(Format):
         return Scan({}, cuts, counts, content.unless_plain())
 
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
-        """How many records the part has, whose lines are all read once."""
+        """Validate the lines of one part, and return its number of records."""
         if not is_valid(data):
             raise not_utf8(path, data, lines_before(text, part.begin) + 1)
         return part.lines
@@ -244,14 +265,14 @@ class Lines(Format):
 
 @dataclass(frozen=True)
 class JsonLines(Lines):
-    """Lines that are each a JSON value: blank ones are no records, and a bad one is found before the training begins."""
+    """JSON Lines files. Blank lines are skipped, and invalid JSON is reported before training starts."""
 
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
         super().check(data, part, text, path)
         try:
             if not has_too_deep_line(data):
                 return len(JSON_LINES.decode_lines(data))
-        except (msgspec.DecodeError, RecursionError):  # a value may span lines
+        except (msgspec.DecodeError, RecursionError):  # check line by line to locate the error
             pass
         count, before = 0, lines_before(text, part.begin)
         for number, line in enumerate(data.split(b"\n"), before + 1):
@@ -265,7 +286,7 @@ class JsonLines(Lines):
         if is_too_deep(line):
             raise DataError(f"{path}, line {number}: {TOO_DEEP}. Flatten the record, or remove the line.")
         try:
-            json.loads(line)  # takes NaN, which others write too
+            json.loads(line)  # unlike msgspec, json accepts NaN, which many programs write
         except ValueError as error:
             why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else str(error)
             cure = "Mend the line."
@@ -284,7 +305,7 @@ class TextLines:
     data: bytes
     bounds: Indices  # (lines, 2)
     path: str
-    first: int  # records of the file before this part
+    first: int  # number of records in the file before this part
 
     def take(self, rows: Indices) -> Columns:
         out = np.empty(len(rows), object)
@@ -298,14 +319,14 @@ class TextLines:
         return out
 
 
-# -- what pyarrow reads
+# -- formats read with pyarrow
 
 
 class _Table(Format):
-    """Records are rows with columns by name; numbers come as arrays of their type, all else as Python objects.
+    """Base class for formats with named columns. Numeric columns become typed arrays, and others Python objects.
 
-    The schema has a type for each column, with a ? if values are missing where the type knows no such thing (it becomes
-    double), or else REASON and why the column cannot be used.
+    The schema maps each column to its type. A trailing ``?`` marks an integer or boolean column with missing values,
+    which is read as float64. An unusable column has ``REASON`` followed by an error message instead of a type.
     """
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
@@ -329,9 +350,10 @@ class _Table(Format):
 
 @dataclass(frozen=True)
 class Csv(_Table):
-    """Tables in text files and spreadsheets. ``weft.data.tables.layout`` finds out how they are written; ``stated`` says what it cannot.
+    """Delimited text files and spreadsheets.
 
-    A column's type is that of all its values; ``types`` says it instead: Csv(types={"id": "string"}).
+    The layout is detected by ``weft.data.tables.layout``, and ``stated`` overrides it. The type of a column is inferred
+    from all its values unless ``types`` specifies it, as in ``Csv(types={"id": "string"})``.
     """
 
     name = "csv"
@@ -372,7 +394,7 @@ class Csv(_Table):
         return Scan(schema, cuts, counts, content.unless_plain(), kept)
 
     def join_types(self, name: str, one: str, other: str, paths: tuple[str, str]) -> str:
-        if "null" in (one, other):  # no value there by which to tell
+        if "null" in (one, other):  # an empty column is compatible with any type
             return one if other == "null" else other
         if {one, other} == {"int64", "double"}:
             return "double"
@@ -389,9 +411,10 @@ class Csv(_Table):
 
 @dataclass(frozen=True)
 class Parquet(_Table):
-    """A part is a row group, unless one is too large once decoded.
+    """Parquet files. Each row group is a part, unless one is too large once decoded.
 
-    The rows are then rewritten to a temporary file in smaller batches, because a row group has no random access.
+    In that case the rows are rewritten to a temporary file in smaller batches, because a row group has no random
+    access.
     """
 
     name = "parquet"
@@ -447,14 +470,14 @@ class Parquet(_Table):
 WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 12}
 #: Encodings that store a repeated string or prefix once, so the metadata does not bound the decoded size.
 SHARED_STRINGS = {"PLAIN_DICTIONARY", "RLE_DICTIONARY", "DELTA_BYTE_ARRAY"}
-SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # per batch while strings are measured: at first, and at most
+SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch when measuring strings
 
 
 def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
-    """Return the rows and decoded bytes of consecutive stretches of a row group.
+    """Return the number of rows and decoded bytes for consecutive chunks of a row group.
 
-    Parquet states only the encoded size, which can be thousands of times smaller. The size of numbers follows from
-    their count, but dictionary-encoded strings have to be read.
+    Parquet stores only the encoded size, which can be thousands of times smaller. The size of numeric columns follows
+    from their length, but dictionary-encoded strings have to be read.
     """
     group, known, strings = parquet.metadata.row_group(index), 0, list[str]()
     for k in range(group.num_columns):
@@ -501,7 +524,7 @@ def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
 
 
 class ArrowRows:
-    """Rows of an Arrow table; a column becomes an array, or Python objects, when it is asked for."""
+    """A block backed by an Arrow table. Each column is converted when it is accessed."""
 
     def __init__(self, table: Any, schema: Mapping[str, str], path: str, first: int) -> None:
         self.table, self.schema, self.path, self.first = table, schema, path, first
@@ -522,7 +545,7 @@ class ArrowRows:
         column = column.take(arrow().array(rows))
         try:
             out[:] = column.to_pylist()
-        except ValueError:  # Python's times know no nanoseconds
+        except ValueError:  # Python's datetime does not support nanoseconds
             out[:] = list(column.to_numpy())
         return out
 
@@ -552,7 +575,7 @@ def _knows_no_missing(kind: Any) -> bool:
 
 
 def arrow() -> Any:
-    import pyarrow  # late: it takes a tenth of a second, and most runs need none
+    import pyarrow  # imported lazily: it takes 0.1 s, and most runs do not need it
 
     return pyarrow
 
@@ -570,7 +593,7 @@ def _parquet(file: BinaryIO) -> Any:
     arrow()
     from pyarrow import parquet
 
-    # otherwise a column of a whole row group is read at once
+    # Without buffering, pyarrow reads a column of an entire row group at once.
     return parquet.ParquetFile(file, buffer_size=CHUNK, pre_buffer=False)
 
 
@@ -586,11 +609,11 @@ class _parquet_errors:
             raise DataError(f"{self.where} is damaged, or no Parquet: {error}. Write it again.") from error
 
 
-# -- of equal size
+# -- helpers
 
 
 def _equal_parts(records: int, largest: int) -> list[int]:
-    """Sizes that add up to ``records``, none over ``largest``, no two differing by more than 1."""
+    """Return sizes that sum to ``records``, are at most ``largest``, and differ by at most 1."""
     parts = -(-records // largest)
     return [records * (k + 1) // parts - records * k // parts for k in range(parts)]
 

@@ -1,7 +1,8 @@
-"""How many examples of each global batch a worker takes, by its measured speed: those who wait for nobody waste nothing.
+"""Load balancing: local batch sizes that follow each worker's measured speed.
 
-A worker's seconds between two exchanges are taken as t = a + b n, of n examples; the best shares make the slowest worker
-as quick as can be. Pure: all ranks see the same times, and so come to the same shares at the same step.
+A worker's time between two exchanges is modeled as t = a + b * n for n examples. The best split of the global batch
+minimizes the time of the slowest worker. The logic is deterministic and all ranks see the same timings, so they switch
+to the same local batch sizes at the same step.
 """
 
 from __future__ import annotations
@@ -12,26 +13,26 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-HALF = 8  # steps in each of the two stretches by whose medians shares are judged
-GAIN = 0.05  # a change must promise at least this part of the slowest worker's time
-MAX_FIXED = 0.5  # a is at most this part of t: see `learn_fixed`
-TELLING = 0.25  # a change of n by this part shows how t depends on n
+HALF = 8  # steps in each half of the measurement window
+GAIN = 0.05  # minimum predicted reduction of the slowest worker's time, as a fraction
+MAX_FIXED = 0.5  # upper bound on a / t; see `learn_fixed`
+TELLING = 0.25  # minimum relative change in n that is used to estimate a
 
 
 class Decision(NamedTuple):
-    shares: tuple[int, ...]  # examples by rank, from the next step on
+    shares: tuple[int, ...]  # local batch size of each rank, from the next step on
     reason: str
 
 
 class Workers(NamedTuple):
-    """What is believed of each rank: ``fixed[r] + per_example[r] * n`` seconds for n examples."""
+    """A timing model in which rank r takes ``fixed[r] + per_example[r] * n`` seconds for n examples."""
 
     fixed: Sequence[float]
     per_example: Sequence[float]
 
     @classmethod
     def seen(cls, shares: Sequence[int], seconds: Sequence[float], fixed: Sequence[float]) -> Workers:
-        """From ``seconds`` at ``shares``, where ``fixed`` is what an earlier change of shares taught."""
+        """Fit the model to ``seconds`` measured at local batch sizes ``shares``, given estimated ``fixed`` costs."""
         a = [min(f, MAX_FIXED * t) for f, t in zip(fixed, seconds, strict=True)]
         return cls(a, [(t - f) / n for t, f, n in zip(seconds, a, shares, strict=True)])
 
@@ -44,10 +45,10 @@ def equal_shares(batch: int, world: int) -> tuple[int, ...]:
 
 
 def best_shares(workers: Workers, batch: int, least: int = 1) -> tuple[int, ...]:
-    """Sum to ``batch``, at least ``least`` each, and no others have a quicker slowest worker.
+    """Return the local batch sizes that minimize the slowest worker's time.
 
-    One example after the other goes to whoever would be done with it first: exact, as times grow with n. Needs
-    ``batch`` >= ``least`` times the number of ranks. O(batch log ranks).
+    The sizes sum to ``batch`` and are at least ``least`` each. Each example goes to the worker that would finish it
+    first, which is optimal because time grows with n. Runs in O(batch log ranks).
     """
     world = len(workers.fixed)
     if batch < least * world:
@@ -67,9 +68,10 @@ def best_shares(workers: Workers, batch: int, least: int = 1) -> tuple[int, ...]
 def decide(
     shares: Sequence[int], older: Sequence[float], newer: Sequence[float], fixed: Sequence[float], least: int = 1
 ) -> Decision | None:
-    """New shares, or None if no change would pay. ``older`` and ``newer``: seconds by rank in two stretches at ``shares``.
+    """Return new local batch sizes, or None if the predicted gain is too small.
 
-    What both together propose must promise to pay by each: noise proposes too, but seldom twice the same.
+    ``older`` and ``newer`` are each rank's seconds per step in two consecutive windows. The proposal is based on their
+    mean, but must gain at least ``GAIN`` in each window separately, which filters out noise.
     """
     seconds = [(a + b) / 2 for a, b in zip(older, newer, strict=True)]
     both, *each = (Workers.seen(shares, s, fixed) for s in (seconds, older, newer))
@@ -96,10 +98,11 @@ def learn_fixed(
     before: tuple[Sequence[int], Sequence[float]],
     after: tuple[Sequence[int], Sequence[float]],
 ) -> list[float]:
-    """a of each rank, from its (shares, seconds) before and after a change; where that changed little, what was known.
+    """Estimate each rank's fixed cost a from its (local batch size, seconds) before and after a rebalancing.
 
-    Wherever all ranks take equally long the shares stay, whatever a is: an error in a makes steps to the best shares too
-    short or too long, and never moves the goal. With a of at most half of t a step is at most twice too long.
+    A rank whose local batch barely changed keeps its previous estimate. An error in a affects the size of each
+    adjustment but not the fixed point, at which all ranks take equally long. With a capped at t / 2, an adjustment is
+    at most twice as large as it should be.
     """
     learned = list(fixed)
     for r, (n0, t0, n1, t1) in enumerate(zip(*before, *after, strict=True)):
@@ -110,18 +113,21 @@ def learn_fixed(
 
 
 class Balancer:
-    """Shares that follow the measured times. All ranks call ``observe`` with the same numbers after each step."""
+    """A load balancer that adapts local batch sizes to measured step times.
+
+    All ranks must call ``observe`` with the same values after each step.
+    """
 
     def __init__(self, batch: int, world: int, least: int = 1) -> None:
         self.shares = equal_shares(batch, world)
         self.least = min(least, *self.shares)
         self._fixed = [0.0] * world
-        self._before: tuple[Sequence[int], Sequence[float]] | None = None  # shares and seconds before the last change
-        self._window: list[Sequence[float]] = []  # seconds by rank, a row a step
-        self._warm = False  # the first step at new shapes is slow, and is not counted
+        self._before: tuple[Sequence[int], Sequence[float]] | None = None  # sizes and times before the last change
+        self._window: list[Sequence[float]] = []  # one row per step, with the seconds of each rank
+        self._warm = False  # the first step with new shapes is slow, so it is ignored
 
     def observe(self, seconds: Sequence[float]) -> Decision | None:
-        """After a step of a whole global batch, each rank's seconds in it. The shares of the next one if they change."""
+        """Record each rank's seconds for a full global batch. Return a decision if the local batch sizes change."""
         if not self._warm:
             self._warm = True
             return None
@@ -142,7 +148,7 @@ class Balancer:
         return decision
 
     def state_dict(self) -> dict[str, Any]:
-        """Small, JSON-able, the same on every rank."""
+        """Return the JSON-serializable state, which is the same on every rank."""
         return {
             "shares": list(self.shares),
             "fixed": self._fixed,
@@ -152,7 +158,7 @@ class Balancer:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on with recorded shares; those of another world say nothing about this one, and equal ones stay."""
+        """Restore the state, unless it was saved with a different world size or global batch size."""
         if len(state["shares"]) != len(self.shares) or sum(state["shares"]) != sum(self.shares):
             return
         self.shares = tuple(state["shares"])

@@ -1,8 +1,8 @@
-"""Who owns which example: pure functions (n, shards, seed, labels or keys) -> one owner per example.
+"""Partitioners: deterministic rules that assign each example to a shard.
 
-Shards are read off that array of owners, so they are disjoint and cover 0..n-1 by construction. Every shard holds at
-least one example. O(n log n) at most, but for a Python loop over the distinct labels or keys. Which skews are worth
-having: Li et al. 2022, "Federated Learning on Non-IID Data Silos".
+Shards are derived from an array with one owner per example, so they are disjoint and cover the dataset. Every shard
+holds at least one example. The cost is O(n log n), plus a Python loop over the distinct labels or keys. The kinds of
+skew follow Li et al. 2022, "Federated Learning on Non-IID Data Silos".
 """
 
 from __future__ import annotations
@@ -24,32 +24,33 @@ from weft.settings.options import Option, construct, describe
 
 Indices = npt.NDArray[np.int64]
 
-MAX_ALPHA = 1e9  # far past "even"; near the largest float the draw itself overflows
+MAX_ALPHA = 1e9  # effectively uniform; sampling overflows near the largest float
 
 
 @dataclass(frozen=True)
 class Partitioner(ABC):
-    """A rule that gives each example one owner. Its fields are its options, checked when it is built."""
+    """Base class for partitioners. The dataclass fields are the options, and are validated on construction."""
 
     name: ClassVar[str]
     needs_labels: ClassVar[bool] = False
     needs_keys: ClassVar[bool] = False
-    #: False: no example has an owner for longer than an epoch, and ``split`` is refused.
+    #: If False, examples are reassigned every epoch, and ``split`` raises ConfigError.
     fixed: ClassVar[bool] = True
 
     def split(
         self, n: int, shards: int, seed: int, labels: npt.ArrayLike | None = None, keys: npt.ArrayLike | None = None
     ) -> list[Indices]:
-        """The examples of each shard, ascending; arguments and errors as for ``owners``."""
+        """Return the sorted example indices of each shard. See ``owners`` for arguments and errors."""
         owner = self.owners(n, shards, seed, labels, keys)
         return members(np.arange(n), owner)
 
     def owners(
         self, n: int, shards: int, seed: int, labels: npt.ArrayLike | None = None, keys: npt.ArrayLike | None = None
     ) -> Indices:
-        """The shard of each example, (n,). ``labels`` and ``keys``: one per example, numbers or strings.
+        """Return the shard of each example, with shape (n,).
 
-        Raises DataError when the data cannot be cut so, ConfigError when the rule knows no owners (``fixed``).
+        ``labels`` and ``keys`` hold one number or string per example. Raises DataError if the data cannot be
+        partitioned this way, and ConfigError if the partitioner has no ``fixed`` shards.
         """
         check_shards(n, shards)
         groups = np.zeros(n, np.int64)
@@ -61,7 +62,7 @@ class Partitioner(ABC):
 
     @abstractmethod
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
-        """``groups`` (n,): each example's label or key as a code 0..K-1, all 0 if neither is needed."""
+        """Return the shard of each example. ``groups`` (n,) holds label or key codes in 0..K-1, or zeros if unused."""
 
     def _codes(self, n: int, values: npt.ArrayLike | None, what: str) -> Indices:
         if values is None:
@@ -83,14 +84,14 @@ class Partitioner(ABC):
             )
 
     def __str__(self) -> str:
-        """The form that ``parse`` reads: "dirichlet:alpha=0.3,min_size=1"."""
+        """Return the form that ``parse`` accepts, such as ``"dirichlet:alpha=0.3,min_size=1"``."""
         options = ",".join(f"{field.name}={getattr(self, field.name)}" for field in dataclasses.fields(self))
         return f"{self.name}:{options}" if options else self.name
 
 
 @dataclass(frozen=True)
 class Shuffle(Partitioner):
-    """No fixed owners: all examples are dealt anew every epoch, equally to all."""
+    """No fixed shards: the examples are reshuffled and split evenly every epoch."""
 
     name = "shuffle"
     fixed = False
@@ -104,7 +105,7 @@ class Shuffle(Partitioner):
 
 @dataclass(frozen=True)
 class Random(Partitioner):
-    """Equal shards of examples drawn at random (IID)."""
+    """Equal-sized shards of randomly chosen examples (IID)."""
 
     name = "random"
 
@@ -114,20 +115,20 @@ class Random(Partitioner):
 
 @dataclass(frozen=True)
 class Stratified(Partitioner):
-    """Equal shards, each with its part of every label; sizes and counts per label differ by at most one."""
+    """Equal-sized shards with the same label distribution. Sizes and per-label counts differ by at most one."""
 
     name = "stratified"
     needs_labels = True
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         owner = np.empty_like(groups)
-        owner[np.concatenate(_shuffled_members(groups, rng))] = np.arange(len(groups)) % shards  # dealt like cards
+        owner[np.concatenate(_shuffled_members(groups, rng))] = np.arange(len(groups)) % shards  # round-robin
         return owner
 
 
 @dataclass(frozen=True)
 class Contiguous(Partitioner):
-    """Equal shards of neighbouring examples, in the order of the data set."""
+    """Equal-sized shards of consecutive examples, in dataset order."""
 
     name = "contiguous"
 
@@ -137,10 +138,10 @@ class Contiguous(Partitioner):
 
 @dataclass(frozen=True)
 class ByKey(Partitioner):
-    """All examples with one key (a user, a hospital) on one shard, sizes balanced greedily.
+    """Shards that keep all examples with the same key, such as a user or a hospital, together.
 
-    Keys go to the lightest shard, largest key first: the largest shard is at most 4/3 of the best possible
-    (Graham 1969).
+    Keys are assigned to the smallest shard in order of decreasing size, so the largest shard is at most 4/3 of the
+    optimum (Graham 1969).
     """
 
     name = "by-key"
@@ -155,7 +156,7 @@ class ByKey(Partitioner):
             )
         loads = [(0, shard) for shard in range(shards)]  # a heap
         shard_of_key = np.empty(len(sizes), np.int64)
-        keys = rng.permutation(len(sizes))  # keys of one size in random order
+        keys = rng.permutation(len(sizes))  # break ties between equal-sized keys at random
         for key in keys[np.argsort(-sizes[keys], kind="stable")].tolist():
             load, shard = loads[0]
             shard_of_key[key] = shard
@@ -165,12 +166,14 @@ class ByKey(Partitioner):
 
 @dataclass(frozen=True)
 class Dirichlet(Partitioner):
-    """Label skew: each label is cut over the shards in proportions drawn from Dirichlet(alpha).
+    """Label skew: each label is split across the shards in proportions sampled from Dirichlet(alpha).
 
-    Small alpha: a label sits on few shards; large alpha: as stratified. (Yurochkin et al. 2019. Hsu et al. 2019 draw
-    the labels of each client instead, with replacement, which does not use every example exactly once.) Where others
-    draw again until no shard is too small, which need not end, shards under ``min_size`` here take random examples
-    from the largest.
+    A small alpha concentrates each label on a few shards, and a large alpha approaches a stratified split. This follows
+    Yurochkin et al. 2019. Hsu et al. 2019 instead sample each client's labels with replacement, which does not use
+    every example exactly once.
+
+    Shards smaller than ``min_size`` take random examples from the largest shards. The common alternative, resampling
+    until no shard is too small, may never terminate.
     """
 
     name = "dirichlet"
@@ -192,9 +195,9 @@ class Dirichlet(Partitioner):
 
 @dataclass(frozen=True)
 class Quantity(Partitioner):
-    """Quantity skew: random examples, shard sizes in proportions drawn from Dirichlet(alpha) (Li et al. 2022).
+    """Quantity skew: random examples, with shard sizes in proportions sampled from Dirichlet(alpha).
 
-    Shards under ``min_size`` take random examples from the largest.
+    Shards smaller than ``min_size`` take random examples from the largest shards. See Li et al. 2022.
     """
 
     name = "quantity"
@@ -206,15 +209,15 @@ class Quantity(Partitioner):
         self._require("min_size", _is_count(self.min_size), "a whole number >= 1")
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
-        # Label skew where all examples have one label.
+        # This is label skew with a single label.
         return Dirichlet(self.alpha, self.min_size)._owners(groups, shards, rng)
 
 
 @dataclass(frozen=True)
 class PowerLaw(Partitioner):
-    """Quantity skew: random examples, shard k (from 1) in proportion to k ** -exponent; the first is the largest.
+    """Quantity skew: random examples, with the size of shard k = 1, 2, ... proportional to k ** -exponent.
 
-    Shards under ``min_size`` take random examples from the largest.
+    Shards smaller than ``min_size`` take random examples from the largest shards.
     """
 
     name = "power-law"
@@ -234,11 +237,11 @@ class PowerLaw(Partitioner):
 
 @dataclass(frozen=True)
 class Pathological(Partitioner):
-    """Label skew: at most ``labels`` distinct labels on any shard (McMahan et al. 2017, "pathological non-IID").
+    """Label skew: each shard has at most ``labels`` distinct labels.
 
-    The examples, sorted by label, are cut into shards x labels pieces, and each shard gets ``labels`` of them at random
-    (two may be of one label). McMahan's pieces are equal and may straddle two labels; ours never do, so the bound is
-    exact and sizes differ: labels are cut finest where pieces would be largest.
+    This is the "pathological non-IID" split of McMahan et al. 2017. The examples are sorted by label and split into
+    shards * labels pieces. Each shard gets ``labels`` random pieces, which may have the same label. In the paper,
+    pieces have equal sizes and may span two labels. Here they never do, so the bound is exact but the sizes vary.
     """
 
     name = "pathological"
@@ -255,7 +258,7 @@ class Pathological(Partitioner):
                 f"{len(sizes)} labels do not fit on {shards} shards with at most labels={self.labels} each: "
                 f"use labels={-(-len(sizes) // shards)} or {-(-len(sizes) // self.labels)} shards."
             )
-        num_pieces = np.ones_like(sizes)  # of each label
+        num_pieces = np.ones_like(sizes)  # per label
         for _ in range(min(shards * self.labels, len(groups)) - len(sizes)):
             num_pieces[np.argmax(sizes / num_pieces)] += 1
         shard_of_piece = rng.permutation(num_pieces.sum()) % shards
@@ -279,21 +282,21 @@ class Listed(NamedTuple):
 
 
 def partitioners() -> list[Listed]:
-    """Every partitioner that ``parse`` knows, the default first: its name, one line of what it does, its options."""
+    """Return the name, summary and options of every partitioner, with the default first."""
     return [Listed(name, (kind.__doc__ or "").partition("\n")[0], describe(kind)) for name, kind in ALL.items()]
 
 
 def parse(text: str) -> Partitioner:
-    """ "random", "dirichlet:0.3" or "dirichlet:alpha=0.3,min_size=5" -> Partitioner; ``str`` is the inverse.
+    """Parse a partitioner such as ``"random"``, ``"dirichlet:0.3"`` or ``"dirichlet:alpha=0.3,min_size=5"``.
 
-    Raises UnknownName for a name or option that does not exist, ConfigError for a value that cannot be.
+    Raises UnknownName for an unknown partitioner or option, and ConfigError for an invalid value.
     """
     name, colon, rest = text.partition(":")
     if name not in ALL:
         raise UnknownName.of("partition", name, ALL)
     kind = ALL[name]
     if not colon:
-        return kind()  # without construct, which imports pydantic
+        return kind()  # avoid construct(), which imports pydantic
     fields = [field.name for field in dataclasses.fields(kind)]
     given: dict[str, Any] = {}
     for place, item in enumerate(rest.split(",")):
@@ -312,20 +315,23 @@ def parse(text: str) -> Partitioner:
 
 
 def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike) -> Indices:
-    """Who owns each of some other examples, so that shards have of them what they have of those with an ``owner``: of each label in the same proportions,
-    to the next whole example. ``known`` and ``others``: the labels of both; of one that nobody has all have their part."""
+    """Assign additional examples, such as a validation set, to shards in the same per-label proportions as ``owner``.
+
+    ``known`` holds the labels of the examples in ``owner``, and ``others`` those of the additional examples. A label
+    that is not in ``known`` is split in proportion to the shard sizes.
+    """
     known, others = np.asarray(known), np.asarray(others)
     result, rng = np.empty(len(others), np.int64), keyed(seed, "alike")
     for label in np.unique(others):
         which = rng.permutation(np.flatnonzero(others == label))
         owners = np.sort(owner[known == label] if (known == label).any() else owner)
-        places = (np.arange(len(which)) + rng.random()) / len(which)  # evenly over them, from a random one
+        places = (np.arange(len(which)) + rng.random()) / len(which)  # systematic sampling with a random offset
         result[which] = owners[(places * len(owners)).astype(np.int64)]
     return result
 
 
 def check_shards(n: int, shards: int, min_size: int = 1) -> None:
-    """Every shard must be able to hold ``min_size`` examples."""
+    """Raise an error unless ``n`` examples can fill ``shards`` shards with at least ``min_size`` each."""
     if shards < 1:
         raise ConfigError(f"{shards} shards: there must be at least 1.")
     if n < shards * min_size:
@@ -336,7 +342,7 @@ def check_shards(n: int, shards: int, min_size: int = 1) -> None:
 
 
 def position_in_group(group: Indices) -> Indices:
-    """How many of the earlier entries are of the same group, (n,): [5, 5, 2, 5] -> [0, 1, 0, 2]."""
+    """Return the number of earlier entries in the same group, for each entry: [5, 5, 2, 5] -> [0, 1, 0, 2]."""
     order = np.argsort(group, kind="stable")
     counts = np.bincount(group)
     position = np.empty_like(group)
@@ -345,7 +351,7 @@ def position_in_group(group: Indices) -> Indices:
 
 
 def members(items: Indices, group: Indices) -> list[Indices]:
-    """``items`` by their group 0, 1, ..., order kept; none of the groups is empty."""
+    """Split ``items`` by their group 0, 1, ..., preserving their order. Every group must be non-empty."""
     return np.split(items[np.argsort(group, kind="stable")], np.cumsum(np.bincount(group))[:-1])
 
 
@@ -355,20 +361,20 @@ def _shuffled_members(groups: Indices, rng: np.random.Generator) -> list[Indices
 
 
 def _equal_cut(n: int, parts: int) -> Indices:
-    """0..parts-1, ascending, (n,), each n/parts times rounded up or down."""
+    """Assign ``n`` items to ``parts`` consecutive runs of nearly equal length, and return the run of each item."""
     return np.arange(n) * parts // n
 
 
 def _proportional_cut(n: int, shares: npt.NDArray[np.float64]) -> Indices:
-    """0..len(shares)-1, ascending, (n,): each n * share times, rounded so that they add up to n."""
+    """Assign ``n`` items to consecutive runs in proportion to ``shares``, and return the run of each item."""
     cuts = np.rint(np.cumsum(shares[:-1]) * n)
     return np.searchsorted(cuts, np.arange(n), side="right")
 
 
 def _top_up(owner: Indices, shards: int, min_size: int, rng: np.random.Generator) -> Indices:
-    """Move random examples, one at a time from what is then the largest shard, until none has under ``min_size``."""
+    """Move random examples out of the currently largest shard until every shard has at least ``min_size``."""
     missing = np.maximum(min_size - np.bincount(owner, minlength=shards), 0)
-    # All at once: number each shard's examples at random from 0; the highest numbers are those that would be taken.
+    # Vectorized: number each shard's examples in random order, then take those with the highest numbers.
     order = rng.permutation(len(owner))
     height = position_in_group(owner[order])
     taken = order[np.argsort(-height, kind="stable")[: missing.sum()]]

@@ -1,8 +1,8 @@
-"""Which examples a rank draws at each step, so that over an epoch every example is drawn exactly once, by one rank.
+"""Resumable distributed sampler that yields every example exactly once per epoch, on exactly one rank.
 
-An epoch is one order of all examples; global batch t is order[t*B:(t+1)*B], and a rank draws what it owns of it. The
-order follows from (seed, epoch) and how many examples were drawn under which world, so that a few numbers are the whole
-cursor. O(n log n) once an epoch, O(B) a step.
+An epoch is a permutation of all examples. Global batch t is ``order[t*B:(t+1)*B]``, and each rank takes its part of it.
+The order depends only on the seed, the epoch and how many examples were consumed at each world size, so the state is a
+few integers. The cost is O(n log n) per epoch and O(B) per step.
 """
 
 from __future__ import annotations
@@ -22,22 +22,23 @@ from weft.errors import ConfigError
 class Draw(NamedTuple):
     """One rank's part of a global batch."""
 
-    indices: Indices  # (own,), may be empty
-    total: int  # examples that all ranks draw in this step
+    indices: Indices  # this rank's examples; may be empty
+    total: int  # size of the global batch
     epoch: int
-    last: bool  # this step ends the epoch
+    last: bool  # True for the last step of the epoch
 
 
 class Sampler:
-    """Draws for one rank. All ranks build it with the same arguments, ``rank`` apart, and call ``next`` in step.
+    """The sampler of one rank.
 
-    ``batch`` is the global batch of all ranks; the last of an epoch may be smaller, none crosses into the next epoch.
+    All ranks must use the same arguments, except for ``rank``, and call ``next`` in lockstep. ``batch`` is the global
+    batch size. The last batch of an epoch may be smaller.
 
-    Under ``Shuffle`` the global batches do not depend on the world: each is cut into ``world`` parts whose sizes differ
-    by at most one, or as ``cut`` says. Under a fixed partition a rank draws its own shard only, and the shards are merged so that each is
-    drawn from in proportion to its size and all end together; a rank may then draw nothing in a small batch.
+    With ``Shuffle``, the global batches do not depend on the world size. Each is split evenly, or as set by ``cut``.
+    With a fixed partition, each rank samples only from its own shard. The shards are interleaved in proportion to their
+    sizes so that they end together, which can leave a rank with an empty local batch.
 
-    Raises DataError when there are more ranks than examples or the partition cannot be made.
+    Raises DataError if there are more ranks than examples, or if the data cannot be partitioned.
     """
 
     def __init__(
@@ -60,20 +61,20 @@ class Sampler:
         self.partitioner = partitioner
         self._labels, self._keys = labels, keys
         self._owner = self._owners(world)
-        self._bounds: Sequence[int] = range(world + 1)  # in proportion: where a rank's part of a global batch begins
+        self._bounds: Sequence[int] = range(world + 1)  # relative start of each rank's part of a global batch
         self.epoch = 0
-        self._past: list[tuple[int, int]] = []  # (world, examples drawn under it), earlier in this epoch
-        self._drawn = 0  # under this world, after what is past
-        self._order: Indices | None = None  # of what is left after what is past; made when first drawn from
+        self._past: list[tuple[int, int]] = []  # (world size, examples consumed) for earlier segments of this epoch
+        self._drawn = 0  # examples consumed in the current segment
+        self._order: Indices | None = None  # order of the current segment, computed lazily
 
     @property
     def steps_per_epoch(self) -> int:
-        """Global batches in an epoch that is drawn with this batch size throughout."""
+        """The number of global batches in an epoch at the current batch size."""
         return -(-self.num_examples // self.batch)
 
     @property
     def epoch_position(self) -> float:
-        """Epochs drawn so far: 1.25 is a quarter into the second."""
+        """The fractional number of epochs consumed so far."""
         return self.epoch + (sum(drawn for _, drawn in self._past) + self._drawn) / self.num_examples
 
     def next(self) -> Draw:
@@ -95,8 +96,10 @@ class Sampler:
         return int(own[opposite(int(np.searchsorted(own, index)), 0, len(own))])
 
     def cut(self, shares: Sequence[int]) -> None:
-        """From the next draw on rank r takes ``shares[r]`` of a global batch (of a smaller one in proportion), in rank
-        order. Which examples the batch holds stays the same. Not part of ``state_dict``.
+        """Set the local batch size of each rank, starting with the next batch.
+
+        A smaller final batch is split in the same proportions. The contents of the global batches do not change, and
+        the sizes are not saved in ``state_dict``.
         """
         if self._owner is not None:
             raise ConfigError(
@@ -106,9 +109,9 @@ class Sampler:
         self._bounds = bounds_of(shares, self.world, self.batch)
 
     def state_dict(self) -> dict[str, Any]:
-        """The cursor: small, JSON-able, the same on every rank.
+        """Return the JSON-serializable position, which is the same on every rank.
 
-        ``segments``: [world, number of examples drawn under it], in turn, of the current epoch.
+        ``segments`` lists [world size, examples consumed] for each segment of the current epoch.
         """
         current = [(self.world, self._drawn)] if self._drawn else []
         return {
@@ -120,10 +123,10 @@ class Sampler:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on where ``state`` was taken, by any rank. World and batch may be others than then: under a fixed
-        partition the new world's owners take over what is left of the epoch.
+        """Resume from a state saved by any rank.
 
-        Raises ConfigError when num_examples, seed or partition are not those of ``state``.
+        The world size and batch size may differ from the saved ones. With a fixed partition, the rest of the epoch is
+        repartitioned for the new world size. Raises ConfigError if the dataset size, seed or partition has changed.
         """
         mine = self.state_dict()
         for what in ("num_examples", "seed", "partition"):
@@ -152,7 +155,7 @@ class Sampler:
         return self.partitioner.owners(self.num_examples, world, self.seed, self._labels, self._keys)
 
     def _arrange(self) -> Indices:
-        """The epoch's order from the start of the current segment on."""
+        """Return the order of the epoch's examples from the start of the current segment."""
         left = keyed(self.seed, "epoch", self.epoch).permutation(self.num_examples)
         for world, drawn in self._past:
             unseen = np.ones(self.num_examples, np.bool_)
@@ -168,25 +171,23 @@ def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:
 
 
 def part_of(count: int, bounds: Sequence[int], rank: int) -> tuple[int, int]:
-    """Where the rank's part of ``count`` examples begins and ends, in proportion to ``bounds``."""
+    """Return the start and end of ``rank``'s part of ``count`` examples, in proportion to ``bounds``."""
     return count * bounds[rank] // bounds[-1], count * bounds[rank + 1] // bounds[-1]
 
 
 def opposite(index: int, start: int, size: int) -> int:
-    """Return the index half a turn away in a ring of ``size`` from ``start``. Adjacent examples may be near copies."""
+    """Return the index halfway around a ring of ``size`` from ``start``, as neighbors may be near-duplicates."""
     return start + (index - start + size // 2) % size
 
 
 def _merge(examples: Indices, owner: Indices | None) -> Indices:
-    """Reorder so that any stretch holds of every shard its share: example j of a shard of m comes at (j + 1/2) / m.
+    """Interleave the shards in proportion to their sizes, preserving the order within each shard.
 
-    Within a shard the order stays. No prefix holds more than 1/2 + shards/2 * share examples too many or too few of a
-    shard.
+    Example j of a shard of size m is placed at (j + 1/2) / m. In any prefix, a shard's count deviates from its
+    proportional count by at most 1/2 + shards/2 * f, where f is the shard's fraction of the data.
     """
     if owner is None:
         return examples
     shard = owner[examples]
     place = (position_in_group(shard) + 0.5) / np.bincount(shard)[shard]
-    return examples[
-        np.lexsort((shard, place))
-    ]  # equal fractions are equal floats, and the lower shard then comes first
+    return examples[np.lexsort((shard, place))]  # equal fractions give equal floats, so ties go to the lower shard

@@ -1,6 +1,7 @@
-"""Randomness by key: (seed, purpose, epoch, ...) -> generator, so no random state is carried, saved or shared.
+"""Keyed random number generation, which avoids saving or sharing random state.
 
-Equal keys give equal numbers on every machine and in every process; different keys give independent ones.
+The same key, such as (seed, purpose, epoch), gives the same numbers in every process and on every machine. Different
+keys give independent streams.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ import numpy.typing as npt
 
 
 def keyed(seed: int, *key: str | SupportsIndex) -> np.random.Generator:
-    """A fresh generator for one purpose: ``keyed(seed, "epoch", 3).permutation(n)``. About 20 us."""
+    """Return a new generator for a key, as in ``keyed(seed, "epoch", 3).permutation(n)``. Takes about 20 us."""
     entropy = int.from_bytes(_digest(seed, key), "little")
     return np.random.Generator(np.random.Philox(np.random.SeedSequence(entropy)))
 
 
 def key_int(seed: int, *key: str | SupportsIndex) -> int:
-    """63 bits for generators that are not numpy's: ``torch.manual_seed(key_int(seed, "step", step, rank))``. 3 us."""
+    """Return a 63-bit seed for a key, as in ``torch.manual_seed(key_int(seed, "step", step, rank))``. Takes 3 us."""
     return int.from_bytes(_digest(seed, key)[:8], "little") >> 1
 
 
 def _digest(seed: int, key: tuple[str | SupportsIndex, ...]) -> bytes:
-    # As JSON "1" differs from 1 and ("a", "b") from ("ab",); Python's own hash() differs from process to process.
+    # JSON distinguishes "1" from 1 and ("a", "b") from ("ab",). Python's hash() varies between processes.
     text = json.dumps([index(seed), *(part if isinstance(part, str) else index(part) for part in key)])
     return blake2b(text.encode(), digest_size=16).digest()
 
@@ -34,9 +35,10 @@ def _digest(seed: int, key: tuple[str | SupportsIndex, ...]) -> bytes:
 def shuffled(
     items: npt.NDArray[np.int64], owner: npt.NDArray[np.int64], seed: int, *key: str | SupportsIndex
 ) -> npt.NDArray[np.int64]:
-    """Items by owner, ascending, those of each in an order of their own, which is the same whoever else there is. All at once: 0.1 ms for a thousand.
+    """Sort ``items`` by owner, and shuffle the items of each owner independently of the other owners.
 
-    Sorted by a number for each, mixed from key, owner and item as SplitMix64 does (Steele et al. 2014)."""
+    The sort key is a SplitMix64 hash (Steele et al. 2014) of the key, owner and item. 1,000 items take 0.1 ms.
+    """
     start = np.full(1, key_int(seed, *key), np.uint64)
     numbers = _mixed(_mixed(start + _GOLDEN * owner.astype(np.uint64)) + _GOLDEN * items.astype(np.uint64))
     return items[np.lexsort((numbers, owner))]

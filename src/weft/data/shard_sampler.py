@@ -1,8 +1,8 @@
-"""Which records of a sharded set a rank draws at each step, so that over an epoch every record is drawn exactly once.
+"""Resumable distributed sampler for ``Shards`` that yields every record exactly once per epoch.
 
-A rank owns whole shards and draws their parts in an order of its own, GROUP parts shuffled together. Which records come
-follows from (seed, epoch) and how many were drawn under which world: as with ``sampler``, a few numbers are the whole
-cursor, and no rank asks another. O(parts) an epoch, O(batch) a step; never O(records) but for the group at hand.
+Each rank owns entire shards and reads their parts in random order, shuffling the records of ``GROUP`` parts at a time.
+As in ``sampler``, the state is a few integers and the ranks do not communicate. The cost is O(parts) per epoch and
+O(batch) per step. Record indices are materialized only for the current group.
 """
 
 from __future__ import annotations
@@ -22,20 +22,23 @@ from weft.errors import ConfigError, DataError
 
 
 class Group(NamedTuple):
-    """Parts that are shuffled together, and how many of their records are drawn already."""
+    """Parts that are shuffled together, and the number of their records that have been consumed."""
 
     parts: tuple[int, ...]
     drawn: int
 
 
 class ShardSampler:
-    """Draws for one rank; all ranks build it with the same arguments, ``rank`` apart, and call ``next`` in step.
+    """The sampler of one rank for a sharded dataset.
 
-    Each step ranks together draw ``batch`` records, each in proportion to what it owns: all end together, and a rank may
-    draw nothing. Owners stay the same from epoch to epoch. In another world what is left of the epoch is dealt anew: a
-    group begun, and what is untouched of a shard, each go to one rank.
+    All ranks must use the same arguments, except for ``rank``, and call ``next`` in lockstep. Each global batch is
+    split in proportion to the number of records that each rank owns. All ranks therefore finish together, but a local
+    batch may be empty.
 
-    Raises DataError when there are more ranks than shards.
+    Ownership is the same in every epoch. If the world size changes, the rest of the epoch is reassigned: each partly
+    consumed group, and the unread parts of each shard, go to a single rank.
+
+    Raises DataError if there are more ranks than shards.
     """
 
     def __init__(self, index: Index, batch: int, rank: int, world: int, seed: int) -> None:
@@ -46,10 +49,10 @@ class ShardSampler:
         self.batch, self.rank, self.world, self.seed = batch, rank, world, seed
         self._shards, self._sizes = index.shards(), index.part_sizes()
         check_enough(index, world)
-        self._first = np.cumsum([0, *self._sizes])  # number of each part's first record
+        self._first = np.cumsum([0, *self._sizes])  # index of each part's first record
         self.num_examples = int(self._first[-1])
         self._digest = index.digest()
-        self._drawn = self._own_drawn = 0  # under this world, after what is past: by all ranks, by this one
+        self._drawn = self._own_drawn = 0  # records consumed in the current segment, by all ranks and by this one
         self._begin(0, [])
 
     @property
@@ -79,11 +82,11 @@ class ShardSampler:
         raise ConfigError("of a sharded set each rank draws its own shards, whose sizes set its share.")
 
     def owned(self) -> list[int]:
-        """Records of each rank in a full epoch."""
+        """Return the number of records that each rank reads in a full epoch."""
         return [sum(size for size, _ in hand) for hand in dealt(self._pieces([], self._shards), self.world)]
 
     def state_dict(self) -> dict[str, Any]:
-        """The cursor, as that of ``Sampler``; ``partition`` tells the data and how it is cut."""
+        """Return the position in the format of ``Sampler.state_dict``. ``partition`` holds the digest of the index."""
         current = [(self.world, self._drawn)] if self._drawn else []
         return {
             "num_examples": self.num_examples,
@@ -94,7 +97,7 @@ class ShardSampler:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on where ``state`` was taken, by any rank; world and batch may be others than then."""
+        """Resume from a state saved by any rank. The world size and batch size may differ from the saved ones."""
         mine = self.state_dict()
         for what in ("num_examples", "seed", "partition"):
             if state.get(what) != mine[what]:
@@ -106,13 +109,13 @@ class ShardSampler:
 
     def _begin(self, epoch: int, segments: list[tuple[int, int]]) -> None:
         self.epoch, self._past, self._drawn = epoch, segments, 0
-        self._groups: list[Group] | None = None  # own, of what is left after what is past; made when first drawn from
+        self._groups: list[Group] | None = None  # this rank's groups in the current segment, computed lazily
         if segments and segments[-1][0] == self.world:
             *self._past, (_, self._drawn) = segments
 
     def _arrange(self) -> None:
-        """The order of the current segment, by going through those before it."""
-        self._place = keyed(self.seed, "parts", self.epoch).permutation(len(self._sizes))  # of each part in the epoch
+        """Compute the order of the current segment by replaying the earlier segments."""
+        self._place = keyed(self.seed, "parts", self.epoch).permutation(len(self._sizes))  # position of each part
         begun: list[Group] = []
         fresh: Sequence[Sequence[int]] = self._shards
         for world, drawn in self._past:
@@ -126,12 +129,12 @@ class ShardSampler:
         self._skip(self._own_drawn)
 
     def _pieces(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]]) -> list[tuple[int, Group]]:
-        """What goes to one rank each, with its size: groups begun, and what is untouched of a shard."""
+        """Return the units to assign to ranks, with their sizes: partly consumed groups and each shard's unread parts."""
         pieces = [*begun, *(Group(tuple(parts), 0) for parts in fresh)]
         return [(self._remaining(piece), piece) for piece in pieces]
 
     def _hands(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]], world: int) -> list[list[Group]]:
-        """The groups of each rank, in order: those begun, then its parts, mixed over its shards."""
+        """Return each rank's groups in reading order: partly consumed groups, then groups of its shuffled parts."""
         hands: list[list[Group]] = []
         for hand in dealt(self._pieces(begun, fresh), world):
             parts = sorted(
@@ -143,7 +146,7 @@ class ShardSampler:
         return hands
 
     def _rest(self, hands: Sequence[Sequence[Group]], drawn: int) -> tuple[list[Group], list[list[int]]]:
-        """What is left after ``drawn`` joint draws: groups begun, and the untouched parts of each shard."""
+        """Return the partly consumed groups and each shard's unread parts after all ranks consume ``drawn`` records."""
         begun: list[Group] = []
         untouched: set[int] = set()
         counts = seats([sum(map(self._remaining, groups)) for groups in hands], drawn)
@@ -162,7 +165,7 @@ class ShardSampler:
         return sum(self._sizes[part] for part in group.parts) - group.drawn
 
     def _take(self, count: int) -> Indices:
-        """The next ``count`` records of this rank."""
+        """Return the indices of this rank's next ``count`` records."""
         taken = [self._order[self._at : self._at + count]]
         self._at += len(taken[0])
         while (missing := count - sum(map(len, taken))) > 0:
@@ -190,7 +193,7 @@ class ShardSampler:
 
 
 def check_enough(index: Index, world: int) -> None:
-    """Every rank must own a shard."""
+    """Raise DataError if there are fewer shards than ranks."""
     shards = len(index.shards())
     if shards >= world:
         return
@@ -203,7 +206,10 @@ def check_enough(index: Index, world: int) -> None:
 
 
 def dealt(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[int, Group]]]:
-    """Each rank's pieces: the largest first, to whom has least (Graham 1969: at most 4/3 of the best largest load)."""
+    """Assign the pieces to ranks, largest first and each to the least loaded rank.
+
+    The maximum load is at most 4/3 of the optimum (Graham 1969).
+    """
     hands: list[list[tuple[int, Group]]] = [[] for _ in range(world)]
     loads = [(0, rank) for rank in range(world)]  # a heap
     for piece in sorted(pieces, key=lambda piece: -piece[0]):
@@ -214,10 +220,13 @@ def dealt(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[in
 
 
 def seats(sizes: Sequence[int], drawn: int) -> list[int]:
-    """How many of the first ``drawn`` joint draws are each rank's, when record j of a rank of m comes at (j + 1/2) / m,
-    ties to the lower rank: Webster's method (Sainte-Lague), where more draws never take a seat away."""
+    """Return how many of the first ``drawn`` records of the interleaved order belong to each rank.
+
+    Record j of a rank with m records is placed at (j + 1/2) / m, and ties go to the lower rank. This is Webster's
+    (Sainte-Lague) method, so a rank's count never decreases as ``drawn`` grows.
+    """
     n, world = sum(sizes), len(sizes)
-    # Those at or before t = (drawn - world/2) / n are floor(t m + 1/2): never too many, and at most `world` too few.
+    # A rank has floor(t m + 1/2) records up to t = (drawn - world/2) / n. The sum falls short by 0 to `world`.
     counts = [max(0, ((2 * drawn - world) * m + n) // (2 * n)) for m in sizes] if n else [0] * world
     missing = drawn - sum(counts)
     if not missing:

@@ -1,7 +1,8 @@
-"""A training set in many files that need not fit into memory: counted once, dealt to workers by shard, read part by part.
+"""Datasets that are streamed from files, and need not fit in memory.
 
-A record has a number, and the order in which numbers are drawn (``shard_sampler``) keeps close what lies close: a reader
-that holds GROUP parts reads every part once an epoch. So the shuffle needs no state beside the place in that order.
+The files are scanned once, assigned to workers by shard, and read part by part. ``shard_sampler`` orders the record
+indices so that a reader that caches ``GROUP`` parts reads each part once per epoch. The only shuffle state is the
+position in that order.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from weft.data.tables.files import open_file, packed_name
 from weft.data.tables.layout import TableOptions
 from weft.errors import ConfigError, DataError
 
-GROUP = 16  # parts that are shuffled together, and in memory together
+GROUP = 16  # number of parts that are held in memory and shuffled together
 MB = 1 << 20
 
 
 class Index(msgspec.Struct, frozen=True):
-    """What was counted, and how it is cut: JSON-able, made once and carried to every worker, who opens only what it reads."""
+    """The JSON-serializable result of scanning the files.
+
+    It is built once and sent to every worker, so each worker opens only the files that it reads.
+    """
 
     schema: dict[str, Any]
     split: int
@@ -43,7 +47,7 @@ class Index(msgspec.Struct, frozen=True):
         return sum(sum(file.counts) for file in self.files)
 
     def shards(self) -> list[list[int]]:
-        """The parts of each shard, by number; parts are numbered through all files."""
+        """Return the part indices of each shard. Parts are numbered consecutively across all files."""
         shards, first = [], 0
         for file in self.files:
             parts = len(file.counts)
@@ -56,30 +60,43 @@ class Index(msgspec.Struct, frozen=True):
         return [count for file in self.files for count in file.counts]
 
     def digest(self) -> str:
-        """A hash of everything that the order of records depends on."""
+        """Return a hash of everything that the order of the records depends on."""
         return blake2b(msgspec.json.encode(self), digest_size=8).hexdigest()
 
 
 class Shards:
-    """Files of records as a data set of a task: ``data()`` may return it for training and for what is held out.
+    """A dataset that streams records from files. ``Task.data()`` can return it as the training or validation set.
 
-        Shards("corpus/*.npy")
-        Shards("clicks-*.parquet", batch_transform=lambda columns: (features(columns), columns["clicked"]))
+    A record is a row of an array, a dict of column values, or a line of text. Without a transform or a custom
+    ``collate``, a batch is a tensor or a dict of tensors, and text is returned in lists. Only the columns that are
+    accessed are converted.
 
-    ``paths``: a file, a glob, or several. ``format``: by the suffix (.npy, .csv, .parquet; .txt and .jsonl: lines), or
-    one of weft.data.formats. Each file is one shard, and a shard is read by one worker; ``split`` cuts every file into so
-    many shards. ``buffer_mb``: bytes of files that one worker holds and shuffles (text, CSV and Parquet take several
-    times as much once decoded).
+    The options from ``encoding`` onward are detected by default. If a file is ambiguous or invalid, scanning it raises
+    a ``DataError`` that names the option to set or the line to fix.
 
-    A record is a row of the array; a dict of column values; a line. ``transform(record)`` makes it an example, which the
-    task's ``collate`` (torch's by default) joins to batches. ``batch_transform(records)`` is the faster way: it gets
-    many at once (an array; a dict of arrays; an object array of str) and returns the batch. With neither, and no
-    ``collate``, the batch is that array or dict as tensors, and text as lists. Only the columns that these use are converted.
+    Args:
+        paths: A file, a glob, or an iterable of them.
+        format: A format from ``weft.data.formats``. By default, it is chosen by the suffix, such as ``.npy``, ``.csv``,
+            ``.parquet``, ``.txt`` or ``.jsonl``.
+        transform: Function that turns one record into an example. The task's ``collate`` batches the examples.
+        batch_transform: Function that turns many records into a batch, which is faster than ``transform``. It receives
+            an array, a dict of arrays, or an object array of strings.
+        split: Number of shards per file. Each shard is read by one worker.
+        buffer_mb: Megabytes of file data that each worker holds and shuffles. Text, CSV and Parquet data take several
+            times as much memory once decoded.
+        encoding: Text encoding, such as ``"cp1252"``.
+        separator: Column separator, such as ``";"`` or ``"tab"``.
+        decimal: Decimal separator, ``"."`` or ``","``.
+        header: Line number of the header, starting at 1, or ``"no"``.
+        footer: Number of lines to skip at the end of each file.
+        sheet: Name of the sheet to read from a spreadsheet.
 
-    ``encoding`` (cp1252), ``separator``, ``decimal`` (a point or a comma), ``header`` (its line, or "no"), ``footer`` (lines
-    below the data) and ``sheet`` settle what text files and tables leave open; the message that asks for one names it.
+    Raises:
+        ConfigError: If an argument is invalid, or if both transforms are given.
 
-    Raises ConfigError for arguments that cannot be; DataError, when the files are looked at, for what is in them.
+    Example:
+        >>> corpus = Shards("corpus/*.npy")
+        >>> clicks = Shards("clicks-*.parquet", batch_transform=lambda columns: (features(columns), columns["clicked"]))
     """
 
     def __init__(
@@ -121,10 +138,17 @@ class Shards:
             {"sheet": sheet} if sheet else {}
         )
         stated = TableOptions(**self._said)
-        self._said = {name: getattr(stated, name) for name in self._said}  # tab as \\t, windows-1252 as cp1252
+        self._said = {name: getattr(stated, name) for name in self._said}  # normalized, e.g. windows-1252 to cp1252
 
     def files(self) -> list[str]:
-        """The files of ``paths``, absolute, sorted within each glob. Raises DataError for a path or glob without any."""
+        """Expand ``paths`` into a list of files.
+
+        Returns:
+            The absolute paths, sorted within each glob.
+
+        Raises:
+            DataError: If a glob matches no file, or if a file is listed twice.
+        """
         found: list[str] = []
         for path in self.paths:
             is_glob = glob.has_magic(path) and not os.path.exists(path)
@@ -140,7 +164,18 @@ class Shards:
         return found
 
     def scan(self) -> Index:
-        """Count every file's records: a look at the header where it tells, else one pass in bounded memory."""
+        """Count the records of every file, from its header if possible and otherwise in one pass with bounded memory.
+
+        Returns:
+            An index of the files and their parts.
+
+        Raises:
+            DataError: If a file is unreadable or invalid, the schemas differ, or there are no records.
+            ConfigError: If an option does not apply to the files.
+
+        Example:
+            >>> num_records = Shards("corpus/*.npy").scan().num_records
+        """
         paths = self.files()
         format = self._format(paths)
         most = max(1, self.buffer_bytes // GROUP)
@@ -149,7 +184,7 @@ class Shards:
         for path in paths:
             with open_shard(path) as file:
                 stat = os.fstat(file.fileno())
-                # twice as many parts as shards, so that there are enough wherever records end
+                # Aim for two parts per shard, so that there are enough wherever the record boundaries fall.
                 part_bytes = max(1, min(most, stat.st_size // (2 * self.split)))
                 scan = format.scan(file, path, part_bytes, most)
             schema = scan.schema if schema is None else format.join(schema, scan.schema, (entries[0].path, path))
@@ -163,8 +198,18 @@ class Shards:
         return index
 
     def same(self, known: Index) -> Index:
-        """``known`` again, if the files are still those: nothing is counted anew. Raises DataError naming what changed, and
-        ConfigError if they are to be cut in another way."""
+        """Check that an index from an earlier ``scan`` is still valid, without scanning again.
+
+        Args:
+            known: The index that the run started with.
+
+        Returns:
+            ``known``, unchanged.
+
+        Raises:
+            DataError: If a file was added, removed or modified.
+            ConfigError: If ``split``, ``buffer_mb`` or a table option has changed.
+        """
         for what, old, new in (
             ("split", known.split, self.split),
             ("buffer_mb", known.buffer_bytes / MB, self.buffer_bytes / MB),
@@ -223,16 +268,18 @@ class Shards:
 
 
 class Reader:
-    """The records of ``Shards`` by number, with at most GROUP parts in memory: made for an order that keeps close what
-    lies close. Opens a file only while it reads a part of it, and sees that the file is still the one counted."""
+    """Access to the records of ``Shards`` by index, with an LRU cache of ``GROUP`` parts.
+
+    Each time it loads a part, it opens the file and checks that it has not changed since the scan.
+    """
 
     def __init__(self, shards: Shards, index: Index) -> None:
         self.shards, self.index = shards, index
         self.format = shards._format([file.path for file in index.files])
-        self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) number of each part's first record
-        self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # and of each file's first part
-        self._blocks: OrderedDict[int, Block] = OrderedDict()  # newest last
-        self._unpacked: dict[tuple[int, str], BinaryIO] = {}  # by process, as forked ones would share a file's position
+        self._first = np.cumsum([0, *index.part_sizes()])  # (parts + 1,) index of each part's first record
+        self._file_first = np.cumsum([0, *(len(file.counts) for file in index.files)])  # each file's first part
+        self._blocks: OrderedDict[int, Block] = OrderedDict()  # most recently used last
+        self._unpacked: dict[tuple[int, str], BinaryIO] = {}  # keyed by PID, because forks would share the file offset
 
     def __len__(self) -> int:
         return int(self._first[-1])
@@ -243,23 +290,23 @@ class Reader:
         return self.__getitems__([number])[0]
 
     def __getitems__(self, numbers: Sequence[int]) -> list[Any]:
-        """Examples: records after ``transform``."""
+        """Return the records at the given indices, with ``transform`` applied."""
         records = each(self.records(np.asarray(numbers, np.int64)))
         transform = self.shards.transform
         return records if transform is None else [transform(record) for record in records]
 
     def records(self, numbers: Indices) -> Columns:
-        """Records (k,) in the order asked for, as the format gives them: an array, or a dict of arrays."""
+        """Return the untransformed records in the requested order, as an array or a dict of arrays."""
         part = np.searchsorted(self._first, numbers, side="right") - 1
         distinct, begin = np.unique(part, return_index=True)
         pieces: list[tuple[Indices, Columns]] = []
-        for one in distinct[np.argsort(begin)].tolist():  # as they first occur: what is needed no more goes first
+        for one in distinct[np.argsort(begin)].tolist():  # in order of first use, so finished parts are evicted first
             places = np.flatnonzero(part == one)
             pieces.append((places, self._block(one).take(numbers[places] - self._first[one])))
         return assemble(pieces, len(numbers))
 
     def missing(self, numbers: Indices) -> str:
-        """The first of these records without a value that its example is made of, in words; "": none is without."""
+        """Describe a record among ``numbers`` that has NaN in a column that is used, or return "" if there is none."""
         records, shards = self.records(numbers), self.shards
         if not isinstance(records, Lazy):
             return ""
@@ -300,7 +347,7 @@ open_shard = open_file
 
 
 def check_there(paths: str) -> None:
-    """DataError for a file that is not there, or a glob that matches none: before anything is started that takes time."""
+    """Raise DataError if a file is missing or a glob matches nothing, so that a run can fail before it starts."""
     for path in Shards(paths).files():
         if not os.path.exists(path):
             open_file(path)
@@ -317,9 +364,9 @@ def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:
 
 
 def assemble(pieces: Sequence[tuple[Indices, Columns]], total: int) -> Columns:
-    """Put the pieces' records at their places of one array, or of one array per column."""
+    """Scatter each piece's records to their positions in one array, or in one array per column."""
     if len(pieces) == 1:
-        return pieces[0][1]  # its places are 0, 1, ...
+        return pieces[0][1]  # already in order
     like = pieces[0][1]
     if isinstance(like, dict):
         return Lazy(like, lambda name: assemble([(places, piece[name]) for places, piece in pieces], total), total)
@@ -330,7 +377,7 @@ def assemble(pieces: Sequence[tuple[Indices, Columns]], total: int) -> Columns:
 
 
 def each(columns: Columns) -> list[Any]:
-    """Records one by one."""
+    """Split a batch of records into a list of single records."""
     if isinstance(columns, Lazy):
         return [_record(columns, k) for k in range(columns.num_records)]
     if isinstance(columns, dict):
@@ -339,7 +386,7 @@ def each(columns: Columns) -> list[Any]:
 
 
 def read_by(file: FileIndex, option: str) -> str:
-    """What was found out or said of a file when its records were counted; "" where nothing is kept of it."""
+    """Return the value of a table option that was used to scan ``file``, or "" if it was not recorded."""
     if option in ("separator", "decimal"):
         return str(file.table.get(option, {"separator": ",", "decimal": "."}[option]))
     if option == "encoding":

@@ -1,4 +1,4 @@
-"""Held-out examples that are also trained on: on these, metrics tell what was learned by heart."""
+"""Detection of validation examples that also occur in the training set, where metrics measure memorization."""
 
 from __future__ import annotations
 
@@ -9,13 +9,17 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-LEAST_NUMBERS = 8  # in an example: fewer may well be the same by chance
-MOST_BYTES = 64 << 20  # of either dataset that are looked at: half a second at most
+LEAST_NUMBERS = 8  # minimum elements per example; smaller inputs may be equal by chance
+MOST_BYTES = 64 << 20  # maximum bytes compared per dataset, which takes up to 0.5 s
 
 
 def leaked(train: Any, test: Any) -> int:
-    """How many of the ``test`` examples have the very inputs of a training one, number by number; of a large dataset examples from all over it
-    are looked at, so it may be more. 0 where equal inputs mean little (words, categories, constants), or a dataset is none of tensors."""
+    """Count the ``test`` examples whose inputs exactly match those of a training example.
+
+    Large datasets are subsampled, so the count is a lower bound. Constant inputs are ignored. Returns 0 unless both
+    datasets are ``TensorDataset`` with floating-point inputs, because equal tokens or categories do not indicate a
+    leak.
+    """
     inputs = [dataset.tensors[0] for dataset in (train, test) if type(dataset) is TensorDataset]
     if len(inputs) < 2 or any(not t.is_floating_point() or t[0].numel() < LEAST_NUMBERS for t in inputs):
         return 0
@@ -26,7 +30,7 @@ def leaked(train: Any, test: Any) -> int:
 
 
 def rows(examples: Tensor) -> Iterator[bytes | None]:
-    """Each one's bytes; None: its numbers are all the same."""
+    """Yield the bytes of each example, or None if all its elements are equal."""
     numbers = examples.detach().cpu().flatten(1).float().numpy()
     constant = (numbers == numbers[:, :1]).all(1)
     for row, says_nothing in zip(np.ascontiguousarray(numbers), constant, strict=True):

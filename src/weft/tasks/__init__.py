@@ -1,5 +1,8 @@
-"""The shipped tasks by name, on data that every machine has (real, or generated and said to be so), or on the user's own.
-This table imports none of them, and not torch."""
+"""Registry of the built-in tasks.
+
+The tasks use generated data, data that is installed with Python or scikit-learn, or the user's files. Importing this
+module imports neither the tasks nor torch.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any, NamedTuple
 
 
 class Shipped(NamedTuple):
-    """``target``: "module:Class"; ``summary``: one line for people; ``file``: its option that names a file of the user's."""
+    """A built-in task: its "module:Class" path, a one-line summary, and the option that takes a data file, if any."""
 
     target: str
     summary: str
@@ -65,7 +68,7 @@ TASKS: dict[str, Shipped] = {
 
 
 def check_file(task: str, options: Mapping[str, Any]) -> None:
-    """DataError if a shipped task is given a file that is not there: told before anything is started that takes time."""
+    """Raise DataError if a built-in task's data file is missing, so that the run fails before any slow setup."""
     file = str(options.get(TASKS[task].file, "none")) if task in TASKS else "none"
     if file != "none":
         from weft.data.shards import check_there

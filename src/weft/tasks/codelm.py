@@ -1,7 +1,7 @@
-"""A byte-level language model on the source text of Python's own standard library, judged on packages it never saw.
+"""Byte-level language modeling on the source of Python's standard library, validated on unseen packages.
 
-The transformer is GPT-2's (Radford et al. 2019): pre-norm blocks, the output head tied to the embedding, positions learned or
-rotary. ``small`` takes about 0.3 s of one core for a step of 8 x 128 bytes.
+The model follows GPT-2 (Radford et al. 2019), with pre-norm blocks and an output head tied to the embedding. Position
+embeddings are learned or rotary. At size ``small``, a step on 8 x 128 bytes takes about 0.3 s on one core.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from weft.task import Defaults, Task
 
 VOCABULARY = 256
 
-#: Folders that hold no source a person wrote to be used: tests; `encodings`, a tenth of all bytes, is tables generated
-#: from Unicode's; `pydoc_data` is the language reference as one string. Both are so unlike the rest that the held-out
-#: loss would say mostly on which side of the split they fell.
+#: Excluded folders. Besides tests, these are `encodings` (generated tables, a tenth of all bytes) and `pydoc_data` (the
+#: language reference as one string). Both differ so much from the rest that the validation loss would mostly reflect
+#: which side of the split they are on.
 LEFT_OUT = {"test", "tests", "idle_test", "encodings", "pydoc_data", "__pycache__"}
-#: A dump of the build's settings, different on every machine.
+#: A dump of the build settings, which differs between machines.
 BUILD_SETTINGS = "_sysconfigdata"
 
 ADAM_BETAS = (0.9, 0.95)
-WARMUP = 20  # one step in so many
+WARMUP = 20  # warm up for 1/20 of the steps
 
 
 class Shape(NamedTuple):
@@ -51,7 +51,7 @@ SHAPES = {
     "small": Shape(256, 4, 4, 128),  # 3.3M
     "medium": Shape(512, 8, 8, 128),  # 25M
     "large": Shape(896, 12, 16, 128),  # 116M
-    "wire": Shape(504, 2, 7, 16),  # 6.3M: 25 MB of float32 gradients, and few bytes of text to compute them from
+    "wire": Shape(504, 2, 7, 16),  # 6.3M: 25 MB of float32 gradients with little compute
 }
 
 
@@ -59,10 +59,10 @@ SHAPES = {
 
 
 def read_packages(root: Path) -> dict[str, bytes]:
-    """Source text by top-level module or package, in order of name; within a package, files in order of path."""
+    """Return the concatenated source of each top-level module or package, sorted by name and then by path."""
     files: list[tuple[str, ...]] = []
     for folder, inside, names in os.walk(root):
-        # site-packages, lib-dynload and config-3.11-x86_64 hold what cannot be imported by that name
+        # Skip folders that are not importable, such as site-packages, lib-dynload and config-3.11-x86_64.
         inside[:] = [name for name in inside if name.isidentifier() and name not in LEFT_OUT]
         place = Path(folder).relative_to(root).parts
         files += [(*place, name) for name in names if name.endswith(".py") and not name.startswith(BUILD_SETTINGS)]
@@ -73,22 +73,24 @@ def read_packages(root: Path) -> dict[str, bytes]:
 
 
 def is_held_out(package: str) -> bool:
-    """One package in ten by a hash of its name alone: the same on every machine and version of Python."""
+    """Return True for the validation packages: one in ten, chosen by a hash of the name so that it is portable."""
     return key_int(0, "codelm", "held-out", package) % 10 == 0
 
 
 class Corpus(NamedTuple):
-    """One side of the split. Windows (N, seq_len + 1) uint8 of one package each; neighbours share a byte, so that every
-    byte but a package's first is predicted once."""
+    """The training or validation text, as uint8 windows of shape (N, seq_len + 1).
+
+    Each window comes from one package. Consecutive windows overlap by one byte, so no byte is a target twice.
+    """
 
     windows: Tensor
-    owners: list[str]  # (N,) each window's package
-    counts: np.ndarray[Any, np.dtype[np.int64]]  # (256,) how often each byte occurs
+    owners: list[str]  # (N,) package of each window
+    counts: np.ndarray[Any, np.dtype[np.int64]]  # (256,) occurrences of each byte value
 
 
 @functools.lru_cache(maxsize=1)
 def read_corpus(root: Path, seq_len: int) -> tuple[Corpus, Corpus]:
-    """(train, held-out); about 10 MB in 0.1 s, kept in memory."""
+    """Return the training and validation corpora. Reading the 10 MB of text takes about 0.1 s."""
     texts = read_packages(root)
     train = {name: text for name, text in texts.items() if not is_held_out(name)}
     test = {name: text for name, text in texts.items() if is_held_out(name)}
@@ -114,7 +116,7 @@ def cut(texts: dict[str, bytes], seq_len: int, root: Path) -> Corpus:
 
 
 def entropy(counts: np.ndarray[Any, np.dtype[np.int64]]) -> float:
-    """Nats per byte of the best model that knows only how often each byte occurs in this very text."""
+    """Return the unigram entropy of the byte ``counts``, in nats per byte."""
     p = counts[counts > 0] / counts.sum()
     return float(-(p * np.log(p)).sum())
 
@@ -123,20 +125,22 @@ def entropy(counts: np.ndarray[Any, np.dtype[np.int64]]) -> float:
 
 LEARNED: Final = "learned"
 ROTARY: Final = "rotary"
-ROTARY_BASE = 10_000.0  # the longest wave is 2 pi times as many bytes
+ROTARY_BASE = 10_000.0  # the longest wavelength is about 2 pi times this many bytes
 
 
 @functools.lru_cache(maxsize=8)
 def angles(length: int, dim: int, dtype: torch.dtype, device: torch.device) -> tuple[Tensor, Tensor]:
-    """(cos, sin) of how far each pair of a head's numbers is turned at each position; (length, dim / 2) each."""
+    """Return the cosines and sines of the rotary angles, each of shape (length, dim / 2)."""
     rates = ROTARY_BASE ** (-torch.arange(0, dim, 2, dtype=torch.float64) / dim)
     turns = torch.arange(length, dtype=torch.float64)[:, None] * rates
     return turns.cos().to(device, dtype), turns.sin().to(device, dtype)
 
 
 def rotated(x: Tensor) -> Tensor:
-    """Number k of a head and number k + dim / 2 are turned as a pair, by an angle that grows with the position, so that a query and a key
-    meet at an angle that says how far apart they stand (Su et al. 2021, 2104.09864). (..., T, dim) -> the same."""
+    """Apply rotary position embeddings (Su et al. 2021, arXiv 2104.09864) to ``x`` of shape (..., T, dim).
+
+    Elements k and k + dim / 2 are rotated as a pair, by an angle proportional to the position.
+    """
     cos, sin = angles(x.shape[-2], x.shape[-1], x.dtype, x.device)
     a, b = x.chunk(2, dim=-1)
     return torch.cat((a * cos - b * sin, b * cos + a * sin), dim=-1)
@@ -152,7 +156,7 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:  # (B, T, D) -> (B, T, D)
         b, t, d = x.shape
-        # a head's query, key and value lie together, so that heads can be parted
+        # Each head's query, key and value are adjacent, so the layer can be sharded by head.
         q, k, v = self.qkv(self.norm1(x)).view(b, t, self.heads, 3, d // self.heads).permute(3, 0, 2, 1, 4)
         if self.rotary:
             q, k = rotated(q), rotated(k)
@@ -174,7 +178,7 @@ class ByteTransformer(nn.Module):
         self._initialise(layers)
 
     def _initialise(self, layers: int) -> None:
-        """As GPT-2: the 2L matrices that add to the residual stream start smaller, so that its variance stays."""
+        """Initialize as in GPT-2, scaling down the 2L residual projections to keep the residual variance constant."""
         for name, p in self.named_parameters():
             if name.endswith(("out.weight", "down.weight")):
                 nn.init.normal_(p, std=0.02 / math.sqrt(2 * layers))
@@ -185,7 +189,7 @@ class ByteTransformer(nn.Module):
 
     def forward(
         self, tokens: Tensor
-    ) -> Tensor:  # (B, T) int64 -> logits (B, T, 256), T at most seq_len if positions are learned
+    ) -> Tensor:  # (B, T) int64 -> logits (B, T, 256); learned positions require T <= seq_len
         x = self.embed(tokens)
         if self.position is not None:
             x = x + self.position.weight[: tokens.shape[1]]
@@ -200,7 +204,10 @@ class ByteTransformer(nn.Module):
 
 @dataclass
 class ByteLM(Task):
-    """All but the text. An example is a window of seq_len + 1 bytes; a batch is (windows,)."""
+    """Base class for byte-level language modeling tasks. Subclasses provide the data.
+
+    An example is a window of seq_len + 1 bytes, and a batch is ``(windows,)``.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=16, epochs=None, steps=300)
     metric_goals = {"loss": "min"}
@@ -242,12 +249,12 @@ class ByteLM(Task):
         )
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """Nats per byte. Windows are equally long: the mean over bytes is the mean over examples."""
+        """Return the loss in nats per byte. Windows have equal length, so this is also the mean over examples."""
         logits, targets = self._predict(model, batch)
         return F.cross_entropy(logits, targets)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        # fused: 3 ms for `small` and 16 for `medium` on one core, against 8 and 60 to 100 of the loop and foreach
+        # On one core, a fused step takes 3 ms for `small` and 16 ms for `medium`. Unfused, it takes 8 ms and 60-100 ms.
         return torch.optim.AdamW(params, lr=self.lr, betas=ADAM_BETAS, weight_decay=self.weight_decay, fused=True)
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> torch.optim.lr_scheduler.LRScheduler:
@@ -262,14 +269,14 @@ class ByteLM(Task):
         return torch.optim.lr_scheduler.LambdaLR(optimizer, scale)
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, tuple[float | Tensor, float]]:
-        """``loss``: nats per byte; ``accuracy``: of the next byte."""
+        """Return the totals for ``loss``, in nats per byte, and for next-byte ``accuracy``."""
         logits, targets = self._predict(model, batch)
         loss = F.cross_entropy(logits, targets, reduction="sum")
         return {"loss": (loss, len(targets)), "accuracy": ((logits.argmax(1) == targets).sum(), len(targets))}
 
     @staticmethod
     def _predict(model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """Logits (B * T, 256) and the bytes they are to predict (B * T,)."""
+        """Return the logits (B * T, 256) and the target bytes (B * T,)."""
         (windows,) = batch
         tokens = windows.long()
         logits = model(tokens[:, :-1])
@@ -278,7 +285,10 @@ class ByteLM(Task):
 
 @dataclass
 class CodeLM(ByteLM):
-    """The text is that of the running Python: runs to be compared, and all members of one run, need the same version of it."""
+    """Language modeling on the standard library of the running interpreter.
+
+    All workers of a run, and all runs that are compared, must use the same Python version.
+    """
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
         train, test = self._corpus()
@@ -290,7 +300,7 @@ class CodeLM(ByteLM):
         return {"unigram entropy of the held-out text (nats/byte)": entropy(self._corpus()[1].counts)}
 
     def client_of(self, index: int) -> str:
-        """The package that a training example is from."""
+        """Return the package that a training example comes from."""
         return self._corpus()[0].owners[index]
 
     def _corpus(self) -> tuple[Corpus, Corpus]:

@@ -1,8 +1,8 @@
-"""Regression on 442 patients (Efron et al. 2004, "Least Angle Regression"): how far diabetes went within a year, from
-ten figures at its beginning, as scikit-learn ships them in its wheel.
+"""Regression of one-year diabetes progression from ten baseline features of 442 patients.
 
-A table so small is soon seen through: least squares explains about half of the variance, and a network no more. The
-linear model has a closed form, so that what is trained can be checked.
+The data is from Efron et al. 2004, "Least Angle Regression", and ships with scikit-learn. Least squares explains about
+half of the variance, and a neural network does no better. The linear model has a closed-form solution to check training
+against.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.regression import mean_squares, squares
 
-TEST_EVERY = 5  # patients, in file order, which says nothing about them
+TEST_EVERY = 5  # every fifth patient is used for validation; the file order is arbitrary
 Model = Literal["linear", "mlp"]
 
 
 def read_diabetes() -> tuple[Tensor, Tensor]:
-    """Figures (442, 10) and targets (442,) float64, as measured; TaskError without scikit-learn.
+    """Return the unscaled float64 features (442, 10) and targets (442,). Raises TaskError without scikit-learn.
 
-    Reads the files in scikit-learn's folder: importing scikit-learn would cost most of a second.
+    The files are read directly, because importing scikit-learn takes almost a second.
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
@@ -39,7 +39,7 @@ def read_diabetes() -> tuple[Tensor, Tensor]:
     paths = [folder / f"diabetes_{part}.csv.gz" for part in ("data_raw", "target")]
     if all(path.is_file() for path in paths):
         x, y = (np.loadtxt(path) for path in paths)
-    else:  # another layout of scikit-learn
+    else:  # this version of scikit-learn stores the files elsewhere
         from sklearn.datasets import load_diabetes
 
         x, y = load_diabetes(return_X_y=True, scaled=False)
@@ -47,21 +47,21 @@ def read_diabetes() -> tuple[Tensor, Tensor]:
 
 
 def split(x: Tensor, y: Tensor) -> tuple[TensorDataset, TensorDataset]:
-    """(train, test), always the same: every fifth patient is held out; all columns standardised by the others."""
+    """Return a fixed (train, validation) split, standardized with the statistics of the training set."""
     held_out = torch.arange(len(x)) % TEST_EVERY == TEST_EVERY - 1
     x, y = ((t - t[~held_out].mean(0)) / t[~held_out].std(0, correction=0) for t in (x, y))
     return TensorDataset(x[~held_out], y[~held_out]), TensorDataset(x[held_out], y[held_out])
 
 
 def least_squares(x: Tensor, y: Tensor) -> Tensor:
-    """The linear model with the smallest squared error: (D + 1,), the bias last."""
+    """Return the least-squares weights, with shape (D + 1,) and the bias last."""
     with_bias = torch.column_stack([x, torch.ones(len(x), dtype=x.dtype)])
     solution: Tensor = torch.linalg.lstsq(with_bias, y[:, None]).solution[:, 0]
     return solution
 
 
 class Diabetes(Task):
-    """Targets are standardised: a mean squared error of 1 is that of predicting the mean."""
+    """Diabetes regression. Targets are standardized, so predicting the mean gives a mean squared error of about 1."""
 
     defaults: ClassVar[Defaults] = Defaults(batch=32, epochs=60)
     metric_goals = {"r2": "max", "mse": "min"}

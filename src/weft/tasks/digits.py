@@ -1,7 +1,7 @@
-"""Scanned handwritten digits (8 x 8 grey values; Alpaydin & Kaynak 1998), as scikit-learn ships them in its wheel.
+"""Classification of scikit-learn's 8 x 8 grayscale handwritten digits (Alpaydin & Kaynak 1998).
 
-The models have neither BatchNorm nor dropout: n workers train them exactly as one does. About 0.98 of the held-out
-digits are read rightly after the default 15 epochs, a second of one core.
+The models use neither BatchNorm nor dropout, so training on several workers matches a single process. The default 15
+epochs take about a second on one core and reach a validation accuracy of about 0.98.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from weft.errors import TaskError
 from weft.settings.options import check_not_negative, check_positive
 from weft.task import Defaults, Task
 
-TEST_EVERY = 5  # of the examples of a label, in file order, one in five is held out
+TEST_EVERY = 5  # every fifth example of each label is used for validation
 BRIGHTEST = 16
 
 
 def read_digits() -> tuple[Tensor, Tensor]:
-    """Images (1797, 1, 8, 8) float32 in [0, 1] and labels (1797,) int64; TaskError without scikit-learn.
+    """Return float32 images (1797, 1, 8, 8) in [0, 1] and int64 labels (1797,). Raises TaskError without scikit-learn.
 
-    Reads the file in scikit-learn's folder: importing scikit-learn would cost most of a second.
+    The file is read directly, because importing scikit-learn takes almost a second.
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
@@ -38,7 +38,7 @@ def read_digits() -> tuple[Tensor, Tensor]:
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", dtype=np.float32)
         images, labels = table[:, :-1], table[:, -1]
-    else:  # another layout of scikit-learn
+    else:  # this version of scikit-learn stores the file elsewhere
         from sklearn.datasets import load_digits
 
         images, labels = load_digits(return_X_y=True)
@@ -47,15 +47,15 @@ def read_digits() -> tuple[Tensor, Tensor]:
 
 
 def split(x: Tensor, y: Tensor) -> tuple[TensorDataset, TensorDataset]:
-    """(train, test), stratified and always the same: every fifth example of each label is held out."""
+    """Return a fixed, stratified (train, validation) split that holds out every fifth example of each label."""
     one_hot = F.one_hot(y)
-    place = (one_hot.cumsum(0) * one_hot).sum(1)  # (N,) how many of this label so far, itself counted
+    place = (one_hot.cumsum(0) * one_hot).sum(1)  # (N,) position of each example within its label, from 1
     held_out = place % TEST_EVERY == 0
     return TensorDataset(x[~held_out], y[~held_out]), TensorDataset(x[held_out], y[held_out])
 
 
 class _Classifier(Task):
-    """All but the model, which turns images (B, 1, 8, 8) into logits (B, 10)."""
+    """Base class for the digits tasks. Subclasses provide a model from images (B, 1, 8, 8) to logits (B, 10)."""
 
     defaults: ClassVar[Defaults] = Defaults(batch=64, epochs=15)
 
@@ -87,7 +87,7 @@ class _Classifier(Task):
 
 @dataclass
 class Digits(_Classifier):
-    """Two convolutions, each pooled, and a linear head."""
+    """Digit classification with two convolution and pooling layers and a linear head."""
 
     width: int = field(default=16, metadata={"doc": "channels of the first convolution; the second has twice as many"})
     lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})
@@ -114,7 +114,7 @@ class Digits(_Classifier):
 
 @dataclass
 class DigitsMLP(_Classifier):
-    """Two hidden layers."""
+    """Digit classification with an MLP that has two hidden layers."""
 
     hidden: int = field(default=64, metadata={"doc": "width of the two hidden layers"})
     lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})

@@ -1,8 +1,8 @@
-"""Sixteen sensors each see one patch of a photograph, and learn the whole of it (china.jpg, which scikit-learn ships; by danielbuechele
-on Flickr, CC BY 2.0).
+"""A neural field that learns a photograph from 16 sensors, each of which sees one patch.
 
-The model is a function of the place: from two coordinates to three colours (Tancik et al. 2020, arXiv 2006.10739). Examples lie patch by patch, so that with 16 workers and
-``--partition contiguous`` each sees one. What each has learnt of the others' patches it has from them.
+The model maps pixel coordinates to RGB values (Tancik et al. 2020, arXiv 2006.10739). Examples are ordered by patch, so
+with 16 workers and ``--partition contiguous``, each worker learns the other patches only through communication. The
+photograph is scikit-learn's china.jpg (by danielbuechele on Flickr, CC BY 2.0).
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from weft.task import Defaults, Task
 
 PHOTOGRAPH = "china.jpg"
 HEIGHT, WIDTH = 64, 96
-PATCHES = 4  # along each side
+PATCHES = 4  # per side
 FREQUENCIES = 64
 
 
 def read_photograph() -> Tensor:
-    """(HEIGHT, WIDTH, 3) in [0, 1]."""
+    """Return the downscaled photograph, with shape (HEIGHT, WIDTH, 3) and values in [0, 1]."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None or importlib.util.find_spec("PIL") is None:
         raise TaskError(
@@ -45,13 +45,13 @@ def read_photograph() -> Tensor:
 
 
 def places() -> Tensor:
-    """(HEIGHT, WIDTH, 2), each from -1 to 1."""
+    """Return the pixel coordinates, with shape (HEIGHT, WIDTH, 2) and values in [-1, 1]."""
     rows, columns = torch.linspace(-1, 1, HEIGHT), torch.linspace(-1, 1, WIDTH)
     return torch.stack(torch.meshgrid(rows, columns, indexing="ij"), dim=-1)
 
 
 def by_patch(image: Tensor) -> Tensor:
-    """(PATCHES ** 2, pixels of a patch, channels)."""
+    """Reshape an image to (PATCHES ** 2, pixels per patch, channels)."""
     height, width, channels = HEIGHT // PATCHES, WIDTH // PATCHES, image.shape[-1]
     cut = image.view(PATCHES, height, PATCHES, width, channels).transpose(1, 2)
     return cut.reshape(PATCHES**2, height * width, channels)
@@ -75,7 +75,7 @@ class Waves(nn.Module):
 
 @dataclass
 class Field(Task):
-    """``psnr``: how near the picture is to the photograph, in decibels."""
+    """Image regression. The ``psnr`` metric is the peak signal-to-noise ratio in decibels."""
 
     defaults: ClassVar[Defaults] = Defaults(batch=1024, epochs=150)
     metric_goals: ClassVar[dict[str, Literal["min", "max"]]] = {"psnr": "max"}
@@ -94,7 +94,7 @@ class Field(Task):
         return nn.Sequential(*layers, nn.Linear(h, 3), nn.Sigmoid())
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """One pixel in four is held out."""
+        """Return the training and validation pixels. Every fourth pixel is used for validation."""
         xy, colours = by_patch(places()), by_patch(read_photograph())
         held_out = torch.arange(xy.shape[1]) % 4 == 0
         return (
@@ -103,7 +103,7 @@ class Field(Task):
         )
 
     def client_of(self, index: int) -> int:
-        """Whose patch a pixel of the training set is of."""
+        """Return the patch that a training pixel belongs to."""
         return index // (HEIGHT * WIDTH * 3 // 4 // PATCHES**2)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:

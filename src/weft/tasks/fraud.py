@@ -1,26 +1,28 @@
-"""Card fraud, *generated*: a stream of transactions by card and merchant, 1 in 100 fraudulent, judged by average precision.
+"""Card fraud detection on a generated stream of transactions with a 1% fraud rate, scored by average precision.
 
-No real card data may be shipped, so the stream is drawn from the model below. It has what makes fraud hard to train on,
-alone or distributed: rare positives, many ids of which most are rare, and positives that come in bursts, so that workers
-who each hold a stretch of time see very different ones.
+Real card data cannot be distributed, so the stream is generated. It reproduces what makes fraud hard to learn: rare
+positives, many rarely seen IDs, and bursts of fraud, which give workers that hold different time ranges very different
+data.
 
-**The stream.** Cards have a home region (their bank's), an activity, a usual amount and a usual hour; merchants a region,
-a category, a popularity and a usual amount. Most transactions are single purchases near home; some are sprees: several in
-a few hours, half of them far from home, half of them at unusual amounts. Most sprees are holidays, not thieves.
+**Transactions.** Each card has a home region (its bank), an activity level, a typical amount and a typical hour. Each
+merchant has a region, a category, a popularity and a typical amount. Most transactions are single purchases near home.
+The rest are sprees of several purchases within hours, half of them far from home and half with unusual amounts. Most
+sprees are legitimate.
 
-**What makes a transaction fraudulent.** Its log-odds are a sum: the merchant's category and how badly it guards its
-terminals, how careless the card's holder is, how far the amount is above and the hour off what the card is used to, how
-many transactions the card had in the last day, more so when far from home; and, by far the largest term, whether the
-merchant is *compromised at that time*. Campaigns compromise merchants of a few categories for some days, badly guarded
-ones first. The label is one draw with that probability: even who knew all of this could rank the transactions no better,
-on average, than by the probability itself. Its average precision on the held-out part is the ``ceiling`` among the notes;
-that of a scorer who knows nothing is the base rate.
+**Labels.** The log-odds of fraud are a sum of terms for the merchant's category and security, the cardholder's
+carelessness, unusual amounts and hours, and the card's transactions in the last day. The largest term applies while the
+merchant is compromised by a campaign. A campaign targets a few categories for several days and favors poorly secured
+merchants. Labels are sampled from the resulting probability, so no model can rank better in expectation. ``notes``
+reports the average precision of that probability as the ceiling, and the base rate as that of random guessing.
 
-**What the model sees**: the two ids and eight figures (``figures``), each known at the time of the transaction: seven from
-this card's past, and how many frauds at this merchant were reported by then, which takes a day (the delay is an idea of
-Le Borgne et al. 2022, "Reproducible Machine Learning for Credit Card Fraud Detection"). Not seen: categories, regions,
-habits, campaigns. The held-out part is the last fifth *in time*, with campaigns of its own; figures are standardised by the
-training part. Among held-out transactions too, earlier labels reach later ones by that count alone, as they would in use.
+**Features.** The model sees the card and merchant IDs and eight features (see ``figures``) that are known at
+transaction time. Seven describe the transaction and the card's history. The eighth counts the frauds reported at the
+merchant, with a one-day delay (Le Borgne et al. 2022, "Reproducible Machine Learning for Credit Card Fraud Detection").
+Categories, regions, habits and campaigns are hidden.
+
+**Validation.** The last fifth of the stream is the validation set, and has its own campaigns. Features are standardized
+with training statistics. As in production, earlier validation labels affect later examples only through the count of
+reported frauds.
 """
 
 from __future__ import annotations
@@ -48,56 +50,56 @@ Floats = npt.NDArray[np.float64]
 Ints = npt.NDArray[np.int64]
 
 BASE_RATE = 0.01
-HELD_OUT = 0.2  # of the transactions, the last ones
+HELD_OUT = 0.2  # final fraction of the stream that is used for validation
 DAYS, REGIONS, CATEGORIES = 90, 8, 12
-PER_CARD, PER_MERCHANT = 60, 400  # transactions, on average
-REPORTED_AFTER, REPORTS = 24, 7 * 24  # hours until a fraud is known, and for how long it then counts
-SPREE = 5  # transactions in one
-SPREES = 0.1  # of all transactions are part of one
-FAR = 0.05  # of single purchases are made in another region than the card's
-CAMPAIGNS = 8  # one in each eighth of the stream, at a random time in it
+PER_CARD, PER_MERCHANT = 60, 400  # average number of transactions
+REPORTED_AFTER, REPORTS = 24, 7 * 24  # hours until a fraud is reported, and hours for which the report counts
+SPREE = 5  # transactions per spree
+SPREES = 0.1  # fraction of transactions that belong to a spree
+FAR = 0.05  # fraction of single purchases made outside the card's region
+CAMPAIGNS = 8  # one at a random time in each eighth of the stream
 
 # -- the stream
 
 
 class Stream(NamedTuple):
-    """Transactions in order of time, each column (N,)."""
+    """Transactions in chronological order, with one array of length N per column."""
 
-    hour: Floats  # since the beginning
+    hour: Floats  # since the start of the stream
     card: Ints
     merchant: Ints
-    region: Ints  # the card's: its bank
-    figures: Floats  # (N, 8), not standardised
-    campaign: npt.NDArray[np.bool_]  # the merchant is compromised at this time
-    probability: Floats  # of fraud, all things known
-    fraud: Ints  # 0 or 1: the label
+    region: Ints  # the card's home region, which identifies its bank
+    figures: Floats  # (N, 8) features, not standardized
+    campaign: npt.NDArray[np.bool_]  # whether the merchant is compromised at this time
+    probability: Floats  # true probability of fraud
+    fraud: Ints  # the label, 0 or 1
 
 
 @functools.lru_cache(maxsize=1)
 def generate(num: int, seed: int) -> Stream:
-    """``num`` transactions; equal arguments give equal streams. 120,000 take about 0.2 s."""
+    """Generate ``num`` transactions deterministically from ``seed``. 120,000 take about 0.2 s."""
     rng = keyed(seed, "fraud", num)
     num_cards, num_merchants = max(1, num // PER_CARD), max(REGIONS * CATEGORIES, num // PER_MERCHANT)
 
     card_region = rng.integers(REGIONS, size=num_cards)
     activity = rng.lognormal(0, 0.7, num_cards)
-    usual_amount = rng.normal(3.3, 0.5, num_cards)  # log
+    usual_amount = rng.normal(3.3, 0.5, num_cards)  # log scale
     usual_hour = rng.normal(14, 3, num_cards)
     careless = rng.normal(0, 1, num_cards)
 
     shop_region, category = np.divmod(rng.permutation(num_merchants) % (REGIONS * CATEGORIES), CATEGORIES)
     popularity = rng.lognormal(0, 1, num_merchants)
-    price = rng.normal(0, 0.6, CATEGORIES)[category] + rng.normal(0, 0.3, num_merchants)  # log, beside the card's
+    price = rng.normal(0, 0.6, CATEGORIES)[category] + rng.normal(0, 0.3, num_merchants)  # added to the log amount
     unguarded = rng.normal(0, 1, num_merchants)
 
-    # who buys when: single purchases, then sprees that start like one
+    # Sample single purchases, then extend some of them into sprees.
     num_sprees = round(SPREES * num / SPREE)
     num_begun = num - num_sprees * (SPREE - 1)
     card = rng.choice(num_cards, num_begun, p=activity / activity.sum())
     of_day = (usual_hour[card] + rng.normal(0, 3.5, num_begun)) % 24
     hour = 24 * rng.integers(DAYS, size=num_begun) + of_day
     far = rng.random(num_begun) < FAR
-    excess = rng.normal(0, 0.5, num_begun)  # of the log amount
+    excess = rng.normal(0, 0.5, num_begun)  # added to the log amount
 
     again = np.repeat(np.arange(num_sprees), SPREE - 1)
     later = rng.exponential(1.5, (num_sprees, SPREE - 1)).cumsum(1).ravel()
@@ -118,7 +120,7 @@ def generate(num: int, seed: int) -> Stream:
         merchant[here] = rng.choice(shops, len(here), p=popularity[shops] / popularity[shops].sum())
     amount = usual_amount[card] + price[merchant] + excess
 
-    # who is compromised when
+    # Sample the campaigns that compromise merchants.
     compromised = np.zeros(num, np.bool_)
     length = 24 * DAYS / CAMPAIGNS
     for k in range(CAMPAIGNS):
@@ -149,27 +151,30 @@ def generate(num: int, seed: int) -> Stream:
 def figures(
     hour: Floats, card: Ints, amount: Floats, far: npt.NDArray[np.bool_], recent: Floats, reports: Floats
 ) -> Floats:
-    """What is known at the time of each transaction, (N, 8)."""
+    """Return the (N, 8) features, using only what is known at the time of each transaction."""
     angle = hour * math.pi / 12
     east, north = np.cos(angle), np.sin(angle)
     columns = [
-        amount,  # log
-        amount - earlier_mean(amount, card),  # the jump in amount
-        east,  # the time of day as a point on a circle
+        amount,  # log scale
+        amount - earlier_mean(amount, card),  # deviation from the card's earlier amounts
+        east,  # time of day as a point on the unit circle
         north,
-        east * earlier_mean(east, card) + north * earlier_mean(north, card),  # how usual the hour is for the card
-        far,  # in another region than the card's
-        np.log1p(recent),  # velocity: transactions of the card in the 24 hours before
-        np.log1p(reports),  # frauds at this merchant in a week, known by now
+        east * earlier_mean(east, card) + north * earlier_mean(north, card),  # how typical the hour is for the card
+        far,  # outside the card's home region
+        np.log1p(recent),  # velocity: the card's transactions in the previous 24 hours
+        np.log1p(reports),  # frauds reported at this merchant in the previous week
     ]
     return np.column_stack(columns).astype(np.float64)
 
 
 def earlier_mean(values: Floats, card: Ints) -> Floats:
-    """The mean over the card's earlier transactions, drawn towards that of all earlier ones as if it stood for one, (N,)."""
+    """Return the mean of ``values`` over each card's earlier transactions, with shape (N,).
+
+    The mean is smoothed by counting the running mean over all cards as one extra observation.
+    """
     overall = (values.cumsum() - values) / np.maximum(1, np.arange(len(values)))
     order, start = by_group(card)
-    before = values[order].cumsum() - values[order]  # over all cards up to here: take off those before this card
+    before = values[order].cumsum() - values[order]  # cumulative over all cards; earlier cards are subtracted below
     total = np.empty_like(values)
     total[order] = before - before[start]
     count = np.empty_like(values)
@@ -178,12 +183,9 @@ def earlier_mean(values: Floats, card: Ints) -> Floats:
 
 
 def count_before(group: Ints, hour: Floats, oldest: float, newest: float, counted: npt.NDArray[Any]) -> Floats:
-    """How much of ``counted`` the same card or merchant had ``oldest`` to ``newest`` hours before each transaction, (N,).
-
-    From ``oldest``, itself counted, to ``newest``, not counted.
-    """
+    """Sum ``counted`` over each transaction's group in the time window [hour - oldest, hour - newest)."""
     order, _ = by_group(group)
-    # each group on a stretch of its own, so that one search serves all
+    # Shift each group to a disjoint time range, so that one search handles all groups.
     place = group[order] * (hour.max() + 2 * oldest) + hour[order]
     total = np.append(0, counted[order].cumsum())
     result = np.empty_like(hour)
@@ -192,13 +194,13 @@ def count_before(group: Ints, hour: Floats, oldest: float, newest: float, counte
 
 
 def by_group(group: Ints) -> tuple[Ints, Ints]:
-    """(order, start): positions by card or merchant, then time; for each place of that order, the first of its group."""
+    """Return the indices sorted by group and then time, and the start of the group at each sorted position."""
     order = np.argsort(group, kind="stable")
     return order, np.searchsorted(group[order], group[order])
 
 
 def offset_for(log_odds: Floats, rate: float) -> float:
-    """The number to add so that the probabilities have this mean; by bisection."""
+    """Find, by bisection, the offset to ``log_odds`` that makes the mean probability equal to ``rate``."""
     low, high = -50.0, 50.0
     for _ in range(60):
         middle = (low + high) / 2
@@ -209,16 +211,15 @@ def offset_for(log_odds: Floats, rate: float) -> float:
     return low
 
 
-# -- average precision, of sums that add up
+# -- average precision from histograms, which can be summed across workers
 
 BINS, SPAN = 16_384, 16.0  # a bin is 1/512 of a logit wide
 
 
 def score_histogram(logits: Tensor, labels: Tensor) -> Tensor:
-    """(2, BINS) counts of negatives and positives by score, to be added up over batches and workers.
+    """Return (2, BINS) histograms of the scores of negatives and positives, to sum over batches and workers.
 
-    Logits in (-SPAN, SPAN) go into equal bins, others into the outermost; those of one bin will count as tied. A NaN
-    ranks last.
+    Logits are clamped to [-SPAN, SPAN] and binned uniformly. Scores in the same bin count as ties, and NaN ranks last.
     """
     scaled = (logits.double().nan_to_num(nan=-SPAN) + SPAN) * (BINS / (2 * SPAN))
     place = scaled.clamp(0, BINS - 1).long() + BINS * labels.long()
@@ -226,8 +227,10 @@ def score_histogram(logits: Tensor, labels: Tensor) -> Tensor:
 
 
 def average_precision(histogram: Tensor) -> float:
-    """Sum over thresholds of precision times the recall gained there, as scikit-learn's average_precision_score; NaN
-    without positives. ``histogram`` (2, bins): negatives and positives, scores ascending."""
+    """Return the average precision as defined by scikit-learn, or NaN if there are no positives.
+
+    ``histogram`` has shape (2, bins) and counts negatives and positives by ascending score.
+    """
     negatives, positives = histogram.double().flip(1)
     found, flagged = positives.cumsum(0), (negatives + positives).cumsum(0)
     precision = found / flagged.clamp(min=1)
@@ -236,13 +239,13 @@ def average_precision(histogram: Tensor) -> float:
 
 # -- task
 
-#: Adagrad's first step is as long as its rate, however small the gradient, and rare ids soon know their few examples by
-#: heart: held-out average precision then falls in the third epoch. With squared gradients counted from here it still rises.
+#: Initial value of Adagrad's accumulator. At 0, the first step has size lr however small the gradient is, so rare IDs
+#: overfit and validation average precision drops in the third epoch.
 HELD_BACK = 1e-4
 
 
 class FraudNet(nn.Module):
-    """Embeddings of card and merchant beside the figures, then one hidden layer."""
+    """An MLP with one hidden layer over the card embedding, the merchant embedding and the features."""
 
     def __init__(self, num_cards: int, num_merchants: int, num_features: int, dim: int, hidden: int, sparse: bool):
         super().__init__()
@@ -250,9 +253,9 @@ class FraudNet(nn.Module):
         self.merchant = nn.Embedding(num_merchants, dim, sparse=sparse)
         self.hidden = nn.Linear(2 * dim + num_features, hidden)
         self.out = nn.Linear(hidden, 1)
-        for table in (self.card, self.merchant):  # an id that is rare in training should say little
+        for table in (self.card, self.merchant):  # rarely seen IDs should have little effect
             nn.init.normal_(table.weight, std=0.01)
-        # Lin et al. 2017 (focal loss): start from the base rate, or the first steps only learn that positives are rare
+        # Start at the base rate (Lin et al. 2017), or the first steps only learn that positives are rare.
         nn.init.constant_(self.out.bias, math.log(BASE_RATE / (1 - BASE_RATE)))
 
     def forward(self, card: Tensor, merchant: Tensor, features: Tensor) -> Tensor:  # (B,), (B,), (B, 8) -> logits (B,)
@@ -263,8 +266,11 @@ class FraudNet(nn.Module):
 
 @dataclass
 class Fraud(Task):
-    """Generated data: see the module. With ``sparse`` only the rows of the embeddings that a batch touches get a gradient
-    and travel. Adagrad (Duchi et al. 2011) moves only those rows in either case, so that both give the same model."""
+    """Fraud detection on the generated data that the module docstring describes.
+
+    With ``sparse``, only the embedding rows that a batch uses have gradients and are sent. Adagrad (Duchi et al. 2011)
+    updates only those rows in either case, so both settings give the same model.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=256, epochs=3)
     metric_goals = {"average_precision": "max"}
@@ -293,16 +299,16 @@ class Fraud(Task):
         return FraudNet(*sizes, self.dim, self.hidden, self.sparse)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Examples: (card, merchant, figures (8,), fraud), in order of time."""
+        """Return datasets of (card, merchant, features (8,), label) in chronological order."""
         s, cut = self.stream(), self._cut
         mean, deviation = s.figures[:cut].mean(0), s.figures[:cut].std(0)
-        deviation[deviation == 0] = 1  # in a short stream nothing may have been reported
+        deviation[deviation == 0] = 1  # a short stream may have no fraud reports
         x = torch.from_numpy((s.figures - mean) / deviation).float()
         columns = torch.from_numpy(s.card), torch.from_numpy(s.merchant), x, torch.from_numpy(s.fraud)
         return TensorDataset(*(c[:cut] for c in columns)), TensorDataset(*(c[cut:] for c in columns))
 
     def client_of(self, index: int) -> int:
-        """The bank that issued the card: one for each region."""
+        """Return the bank that issued the card. Each region has one bank."""
         return int(self.stream().region[index])
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:

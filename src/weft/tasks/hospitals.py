@@ -1,10 +1,13 @@
-"""Is this tumour malignant? Five hospitals, none of which may give its records away (Wisconsin breast cancer; Street et al. 1993, from scikit-learn's wheel).
+"""Tumor classification across five hospitals that cannot share their records.
 
-The 569 records are real, the hospitals are not: each label is dealt to them in proportions of its own (``SITES``), so that they differ in size and in
-how many of their patients are ill. A fifth of the records is held out, dealt alike. The model is logistic regression on 30 figures of a cell's nuclei,
-standardised by the mean and deviation of all training records, which are sums, and would be joined as such.
+The 569 records are the Wisconsin breast cancer data (Street et al. 1993) from scikit-learn. The hospitals are
+simulated: each label is split among them in the proportions of ``SITES``, so they differ in size and prevalence. A
+fifth of each hospital's records is used for validation.
 
-``-t site=2`` is one hospital alone; examples/hospitals.py compares each alone with all together, federated and pooled.
+The model is logistic regression on 30 features of cell nuclei. The features are standardized with statistics of all
+training records, which real hospitals could compute by sharing only sums.
+
+``-t site=2`` trains on a single hospital. examples/hospitals.py compares single-site, federated and pooled training.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from weft.task import Defaults, Task
 SITES = np.array([[0.40, 0.05, 0.35, 0.15, 0.05], [0.30, 0.30, 0.04, 0.06, 0.30]])
 NUM_SITES = SITES.shape[1]
 HELD_OUT = 0.2
-BINS, SPAN = 2048, 16.0  # of scores, for the area under the curve
+BINS, SPAN = 2048, 16.0  # score histogram for the AUC
 
 
 class Records(NamedTuple):
@@ -41,7 +44,7 @@ class Records(NamedTuple):
 
 @functools.cache
 def read_records() -> Records:
-    """Reads the file in scikit-learn's folder: importing it would cost most of a second."""
+    """Read the dataset file directly, because importing scikit-learn takes almost a second."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
         raise TaskError('the records are in scikit-learn, which is not installed: pip install "weft[tasks]".')
@@ -49,14 +52,14 @@ def read_records() -> Records:
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", skiprows=1)
         return Records(table[:, :-1], 1 - table[:, -1].astype(np.int64))
-    from sklearn.datasets import load_breast_cancer  # another layout of scikit-learn
+    from sklearn.datasets import load_breast_cancer  # this version stores the file elsewhere
 
     figures, benign = load_breast_cancer(return_X_y=True)
     return Records(figures, 1 - benign.astype(np.int64))
 
 
 def deal(malignant: np.ndarray[Any, np.dtype[np.int64]], number: int) -> tuple[np.ndarray[Any, Any], ...]:
-    """(site, held out) of each record; ``number``: another one deals anew."""
+    """Return each record's hospital and a mask of the validation records, using ``number`` as the seed."""
     rng = keyed(number, "hospitals")
     site, held_out = np.empty(len(malignant), np.int64), np.zeros(len(malignant), np.bool_)
     for shares, label in zip(SITES, (1, 0), strict=True):
@@ -87,7 +90,7 @@ class Hospitals(Task):
         return nn.Linear(30, 1)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Examples: figures (30,), malignant (1 or 0)."""
+        """Return datasets of (features (30,), label), where the label is 1 for malignant and 0 for benign."""
         figures, malignant = read_records()
         site, held_out = deal(malignant, self.deal)
         train = ~held_out if self.site < 0 else ~held_out & (site == self.site)
@@ -128,7 +131,10 @@ class Hospitals(Task):
 
 
 def area(scores: Tensor) -> float:
-    """Under the receiver's curve: how often an ill patient has the higher score. ``scores`` (2, bins): of the healthy and the ill, ascending; NaN if one is missing."""
+    """Return the area under the ROC curve, or NaN if a class is absent.
+
+    ``scores`` has shape (2, bins) and counts benign and malignant cases by ascending score.
+    """
     healthy, ill = scores.double()
     below = healthy.cumsum(0) - healthy / 2
     return float((ill * below).sum() / (ill.sum() * healthy.sum()))

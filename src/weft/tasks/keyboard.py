@@ -1,11 +1,10 @@
-"""What will they type next? A keyboard suggests three words, and learns from people whose texts stay with them.
+"""Next-word prediction for a keyboard that suggests three words and keeps each user's text private.
 
-Real text that every machine has stands in for them: the documentation strings in the files of Python's standard library. A top-level package or module is a person, with
-words and habits of its own. Of each one's strings a fifth is held out. The metric is how often the next word is among the three suggested; only words of
-the vocabulary are asked for.
+The text is the docstrings of Python's standard library. Each top-level package or module acts as one user, and a fifth
+of its docstrings is used for validation. The metric is the top-3 hit rate on in-vocabulary words.
 
-The model looks at the two words before: a vector for each at each place, added up, and a linear layer over all words (a log-bilinear model; Mnih &
-Hinton 2007).
+The model is log-bilinear (Mnih & Hinton 2007). It sums position-specific embeddings of the two previous words and
+applies a linear layer over the vocabulary.
 """
 
 from __future__ import annotations
@@ -30,18 +29,19 @@ from weft.errors import TaskError
 from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
-LEFT_OUT = {"test", "site-packages", "dist-packages", "pydoc_data", "idlelib", "__pycache__"}  # not on every machine
+# not installed everywhere
+LEFT_OUT = {"test", "site-packages", "dist-packages", "pydoc_data", "idlelib", "__pycache__"}
 TEXTS = re.compile(rb'"""(.*?)"""', re.DOTALL)
 WORDS = re.compile(r"[a-z]+(?:'[a-z]+)?|[.!?]")
-HELD_OUT = 5  # of a person's texts, one in so many
-LEAST_WORDS = 400  # that a person has written
+HELD_OUT = 5  # one in five of a user's texts is used for validation
+LEAST_WORDS = 400  # minimum number of words per user
 CONTEXT = 2
 SUGGESTED = 3
-UNKNOWN, START = 0, 1  # a word out of the vocabulary, and where a text begins
+UNKNOWN, START = 0, 1  # token IDs for an out-of-vocabulary word and for the start of a text
 
 
 class Texts(NamedTuple):
-    """Examples of one part: the words before (N, CONTEXT), the next one (N,), and who wrote it (N,), by number."""
+    """The examples of one split: context words (N, CONTEXT), next words (N,) and user indices (N,)."""
 
     before: Tensor
     following: Tensor
@@ -49,14 +49,14 @@ class Texts(NamedTuple):
 
 
 class Corpus(NamedTuple):
-    words: list[str]  # by number
+    words: list[str]  # indexed by token ID
     people: list[str]
     train: Texts
     held_out: Texts
 
 
 def read_people(root: Path) -> dict[str, list[list[str]]]:
-    """Each one's texts, as words."""
+    """Return the tokenized docstrings of each top-level package that has at least ``LEAST_WORDS`` words."""
     people: dict[str, list[list[str]]] = {}
     for path in sorted(root.rglob("*.py")):
         inside = path.relative_to(root)
@@ -137,7 +137,7 @@ class Keyboard(Task):
         return NextWord(len(self.corpus.words), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Examples: the words before (CONTEXT,), and the next."""
+        """Return datasets of (context words (CONTEXT,), next word)."""
         first, second = (TensorDataset(part.before, part.following) for part in self.corpus[2:])
         return first, second
 
@@ -155,7 +155,7 @@ class Keyboard(Task):
         return torch.optim.SGD(params, lr=self.lr)
 
     def suggest(self, model: nn.Module, text: str) -> list[str]:
-        """The words that may come next, the likeliest first."""
+        """Return the three most likely words to follow ``text``, best first."""
         words = self.corpus.words
         place_of = {word: k for k, word in enumerate(words)}
         row = [START] * CONTEXT + [place_of.get(word, UNKNOWN) for word in WORDS.findall(text.lower())]

@@ -1,15 +1,15 @@
-"""Which functions will this file call? Implicit feedback that every machine has: a file of Python's own standard library is
-a user, a name that it calls is an item.
+"""Implicit-feedback recommendation that predicts which functions a source file calls.
 
-``open(path)``, ``os.open(path)`` and ``self.open()`` all call ``open`` (found by ``ast``); how often does not count. Of each
-file's names a fifth is held out, to be found among all that it is not yet known to call. Most called anywhere (``len``,
-``isinstance``) is the guess to beat: it finds about a fifth of them.
+Each file of Python's standard library is a user, and each name that it calls is an item. ``open(path)``,
+``os.open(path)`` and ``self.open()`` all count as ``open``, and repeated calls count once. A fifth of each file's names
+is held out and ranked among all names outside the file's training set. The popularity baseline (``len``,
+``isinstance``) finds about a fifth of them.
 
-**The model** is a matrix factorisation with a bias for each item (Koren et al. 2009), its tables embeddings with sparse
-gradients that are read by lookups alone. The bias starts at the log of how often the name is called, so that the vectors have
-only to learn what differs from that. **The loss** is the softmax over all names of each one called, its denominator estimated
-from names drawn uniformly, once for all of a batch (Jean et al. 2015, 1412.2007). A name that is called is pulled towards
-its file and the file towards it; both pay for their length, each time. Without that they know the training names by heart.
+The model is matrix factorization with item biases (Koren et al. 2009), stored in embeddings with sparse gradients. Each
+bias starts at the item's log frequency, so the vectors only have to learn deviations from it.
+
+The loss is a sampled softmax with uniform negatives that are shared across the batch (Jean et al. 2015, arXiv
+1412.2007). An L2 penalty on the file and name vectors of each example prevents memorization.
 """
 
 from __future__ import annotations
@@ -37,27 +37,27 @@ from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 from weft.tasks.sparse import Rule, check_rule, make_optimizer
 
-#: Folders that are passed over: `test` and `pydoc_data` are not on every machine; the hundred files of `encodings` are
-#: generated and call the same few names: whoever knows one knows all, and recall would be some 0.07 higher for it.
+#: Excluded folders. `test` and `pydoc_data` are not installed everywhere. The hundred generated files in `encodings`
+#: call the same few names, which would inflate recall by about 0.07.
 LEFT_OUT = {"test", "encodings", "pydoc_data", "__pycache__"}
-LEAST_FILES = 5  # that call a name
-LEAST_NAMES = 5  # that a file calls, each called by as many files
-HELD_OUT = 0.2  # of a file's names
+LEAST_FILES = 5  # minimum number of files that must call a name
+LEAST_NAMES = 5  # minimum number of such names that a file must call
+HELD_OUT = 0.2  # fraction of each file's names that is used for validation
 TOP = 10
 
 LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.02, "sgd": 40.0}
 
-# -- who calls what
+# -- data
 
 
 @functools.cache
 def standard_library() -> Path:
-    """Asking takes 0.1 ms and more, and every step asks."""
+    """Return the standard library's path. It is cached because every step needs it, and a lookup takes 0.1 ms."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def read_calls(root: Path) -> dict[str, set[str]]:
-    """Names called, by file, in order of path; files that this Python cannot parse are passed over."""
+    """Return the names that each file calls, sorted by path. Files that cannot be parsed are skipped."""
     calls: dict[str, set[str]] = {}
     for folder, inside, names in os.walk(root):
         inside[:] = [name for name in inside if name.isidentifier() and name not in LEFT_OUT]
@@ -65,14 +65,14 @@ def read_calls(root: Path) -> dict[str, set[str]]:
             try:
                 calls[path.relative_to(root).as_posix()] = called(path.read_bytes())
             except (SyntaxError, ValueError):
-                continue  # lib2to3's tests are in Python 2 and in no encoding
+                continue  # lib2to3's tests contain Python 2 code and invalid encodings
     return dict(sorted(calls.items()))
 
 
 def called(source: bytes) -> set[str]:
-    """``a.b.c(d())`` calls c and d."""
+    """Return the names that ``source`` calls. For example, ``a.b.c(d())`` calls ``c`` and ``d``."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # invalid escapes and the like
+        warnings.simplefilter("ignore")  # such as invalid escape sequences
         tree = ast.parse(source)
     functions = [node.func for node in ast.walk(tree) if isinstance(node, ast.Call)]
     return {f.id for f in functions if isinstance(f, ast.Name)} | {
@@ -81,17 +81,17 @@ def called(source: bytes) -> set[str]:
 
 
 class Table(NamedTuple):
-    """U files, I names; what a file calls is either ``known`` or ``held`` out."""
+    """The interactions of U files with I names, split into training (``known``) and validation (``held``) masks."""
 
     files: list[str]
     names: list[str]
     known: Tensor  # (U, I) bool
     held: Tensor  # (U, I) bool
-    pairs: Tensor  # (N, 2) int64: file and name, of all that is known
+    pairs: Tensor  # (N, 2) int64: the (file, name) pairs in ``known``
 
 
 def split(calls: Mapping[str, set[str]]) -> Table:
-    """Names called in enough files, files that call enough of these. Which are held out a file's own names decide, and its path."""
+    """Drop rare names and files with few calls, then hold out a fifth of each file's names, seeded by its path."""
     files_of = Counter(name for names in calls.values() for name in names)
     names = sorted(name for name, num in files_of.items() if num >= LEAST_FILES)
     column = {name: k for k, name in enumerate(names)}
@@ -108,7 +108,7 @@ def split(calls: Mapping[str, set[str]]) -> Table:
 
 @functools.lru_cache(maxsize=1)
 def read_table(root: Path) -> Table:
-    """About 600 files and 760 names in 2 to 3 s, nearly all of it parsing."""
+    """Build the table of about 600 files and 760 names. This takes 2-3 s, almost all of it for parsing."""
     table = split(read_calls(root))
     if not table.files:
         raise TaskError(
@@ -120,12 +120,12 @@ def read_table(root: Path) -> Table:
 
 # -- model
 
-START = 0.1  # standard deviation of the vectors' numbers
+START = 0.1  # standard deviation of the initial embeddings
 
 
 class Factors(nn.Module):
     def __init__(self, num_files: int, popularity: Tensor, dim: int) -> None:
-        """``popularity`` (I,): what each name's bias is at first."""
+        """Create the embeddings. ``popularity`` (I,) holds the initial bias of each name."""
         super().__init__()
         num_names = len(popularity)
         self.file = nn.Embedding.from_pretrained(START * torch.randn(num_files, dim), freeze=False, sparse=True)
@@ -133,7 +133,10 @@ class Factors(nn.Module):
         self.bias = nn.Embedding.from_pretrained(popularity[:, None], freeze=False, sparse=True)
 
     def forward(self, files: Tensor, names: Tensor, others: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Each file's (B,) own name (B,), and ``others`` (C,) for all: scores (B, 1) and (B, C), squared lengths (B,)."""
+        """Score ``files`` (B,) against their own ``names`` (B,) and the shared negatives ``others`` (C,).
+
+        Returns the positive scores (B, 1), the negative scores (B, C) and each pair's summed squared norms (B,).
+        """
         file, name = self.file(files), self.name(names)
         own: Tensor = (file * name).sum(1, keepdim=True) + self.bias(names)
         lengths: Tensor = file.square().sum(1) + name.square().sum(1)
@@ -149,10 +152,10 @@ class Factors(nn.Module):
 
 @dataclass
 class Recommend(Task):
-    """An example is a file and a name that it calls; the training loss holds the price of lengths too.
+    """Recommendation of called names. A training example is a (file, name) pair, and its loss includes the L2 penalty.
 
-    Held-out examples are whole files, the loss the mean nats of a file's held-out names among all that it is not known to
-    call; ``recall@10`` is the share of them among the ten that score highest, as a mean over files.
+    A validation example is an entire file. Its loss is the mean cross-entropy of its held-out names among all names
+    outside its training set. ``recall@10`` is the fraction of held-out names in the top ten, averaged over files.
     """
 
     defaults: ClassVar[Defaults] = Defaults(batch=256, epochs=15)
@@ -185,13 +188,13 @@ class Recommend(Task):
         return Factors(len(known), known.sum(0).add(1).log(), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Training examples: (file, name); held-out ones: (file, known (I,) bool, held (I,) bool)."""
+        """Return training examples (file, name) and validation examples (file, known (I,) bool, held (I,) bool)."""
         table = self.table()
         held_out = TensorDataset(torch.arange(len(table.files)), table.known, table.held)
         return TensorDataset(*table.pairs.unbind(1)), held_out
 
     def client_of(self, index: int) -> int:
-        """The file that a training example is from."""
+        """Return the file that a training example comes from."""
         return int(self.table().pairs[index, 0])
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
@@ -201,7 +204,7 @@ class Recommend(Task):
         others = torch.randint(total, (drawn,)) if self.negatives else torch.arange(total)
         others = others.to(names.device)
         own, false, lengths = model(files, names, others)
-        # each that was drawn stands for total / drawn of all; the name itself stands in the denominator already
+        # Each negative represents total / drawn names. Mask the positive, which is already in the denominator.
         false = (false + math.log(total / drawn)).masked_fill(others == names[:, None], -math.inf)
         nats = torch.cat([own, false], 1).logsumexp(1) - own.squeeze(1)
         loss: Tensor = (nats + self.decay * lengths).mean()
@@ -238,7 +241,7 @@ class Recommend(Task):
 
 
 def recall(scores: Tensor, held: Tensor) -> Tensor:
-    """(B,): the share of each row's ``held`` (B, I) among the TOP that score highest."""
+    """Return the fraction of each row's ``held`` items (B, I) that are among its ``TOP`` highest scores."""
     best = scores.topk(min(TOP, scores.shape[1]), dim=1).indices
     found: Tensor = held.gather(1, best).sum(1).double() / held.sum(1)
     return found

@@ -1,4 +1,4 @@
-"""Errors of a regression as sums that add up over batches and workers, and what they are measured by."""
+"""Regression metrics computed from sums that can be accumulated over batches and workers."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from torch import Tensor
 
 
 def squares(predicted: Tensor, target: Tensor) -> dict[str, tuple[Tensor, float]]:
-    """Sums and counts for ``Task.evaluate``, over all values of two tensors of one shape."""
+    """Return the sums and counts for ``Task.evaluate``, over all elements of two tensors of the same shape."""
     predicted, target = predicted.double(), target.double()
     n = target.numel()
     return {
@@ -17,7 +17,7 @@ def squares(predicted: Tensor, target: Tensor) -> dict[str, tuple[Tensor, float]
 
 
 def mean_squares(totals: dict[str, tuple[Tensor, float]]) -> tuple[Tensor, Tensor]:
-    """(mean squared error, variance of the targets about their own mean): 1 - their ratio is R2."""
+    """Return the mean squared error and the variance of the targets. R2 is 1 minus their ratio."""
     error, target, squared = (
         total / count for total, count in (totals[k] for k in ("loss", "target", "squared_target"))
     )

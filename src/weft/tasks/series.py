@@ -1,8 +1,8 @@
-"""Forecasting: a GRU (Cho et al. 2014), or several, one upon the other, reads a window of a series and says what comes next.
+"""Time series forecasting with a stacked GRU (Cho et al. 2014).
 
-By default the series is that of Mackey & Glass (1977, a model of blood cell production; chaotic at a delay of 17), which
-is computed here and labelled as generated; with ``data=FILE`` it is a column of a table of the user's own. The held-out part is
-the last fifth in time; its windows share no value with the training part, and what is standardised, is by the latter.
+The default data is a generated Mackey-Glass series (Mackey & Glass 1977), which is chaotic at a delay of 17. With
+``data=FILE``, the series is a column of the user's table. The last fifth is used for validation and shares no values
+with the training windows. Both splits are standardized with training statistics.
 """
 
 from __future__ import annotations
@@ -29,24 +29,25 @@ from weft.tasks.regression import mean_squares, squares
 from weft.tasks.series_data.missing_values import Missing, check_missing
 from weft.tasks.series_data.time_series import read_series
 
-HELD_OUT = 0.2  # of the series, its end
-LENGTH = 5000  # of the generated series, in units of time, one value each
+HELD_OUT = 0.2  # final fraction of the series that is used for validation
+LENGTH = 5000  # length of the generated series, at one value per unit of time
 DELAY = 17
-SETTLE = 500  # values dropped at the start: from the constant past onto the attractor
+SETTLE = 500  # initial values that are dropped while the series converges to the attractor
 
-# -- the generated series
+# -- generated series
 
 
 def rate(x: float, delayed: float) -> float:
-    """Mackey & Glass's equation: dx/dt from x(t) and x(t - tau)."""
+    """Return dx/dt of the Mackey-Glass equation, given x(t) and x(t - tau)."""
     return 0.2 * delayed / (1 + delayed**10) - 0.1 * x
 
 
 def mackey_glass(length: int, *, delay: int = DELAY, substeps: int = 10, past: float = 1.2) -> list[float]:
-    """x(0), x(1), ... x(length - 1), where x(t) = ``past`` for t <= 0; by RK4 with ``substeps`` steps per unit of time.
+    """Return x(0), ..., x(length - 1) of the Mackey-Glass series, where x(t) = ``past`` for t <= 0.
 
-    The step divides the delay, so that x(t - tau) is a value kept, but for half steps: these take the cubic through two
-    kept values and their slopes (Hermite), whose error is of RK4's order.
+    The equation is integrated by RK4 with ``substeps`` steps per unit of time. The step divides the delay, so x(t -
+    tau) is a stored value at full steps. Half steps use cubic Hermite interpolation, whose error has the same order as
+    RK4.
     """
     h, lag = 1 / substeps, delay * substeps
     x = [past] * (lag + 1)  # x[lag + n] is x(n h)
@@ -54,7 +55,7 @@ def mackey_glass(length: int, *, delay: int = DELAY, substeps: int = 10, past: f
     slope[-1] = rate(past, past)
     for n in range((length - 1) * substeps):
         x0, d0, d1 = x[-1], x[n], x[n + 1]
-        # at time 0 the slope jumps: of the stretch that ends there, it is the past's
+        # The slope is discontinuous at t = 0. The interval that ends there uses the slope of the constant past.
         end_slope = slope[n + 1] if n != lag - 1 else 0.0
         half = (d0 + d1) / 2 + h / 8 * (slope[n] - end_slope)
         k1 = slope[-1]
@@ -71,7 +72,7 @@ def generated() -> Tensor:
     return torch.tensor(mackey_glass(SETTLE + LENGTH)[SETTLE:], dtype=torch.float64)
 
 
-# -- the user's series
+# -- series from a file
 
 
 def read_column(
@@ -81,15 +82,16 @@ def read_column(
     missing: Missing = "refuse",
     na_values: str = AUTO,
 ) -> Tensor:
-    """One column of a table in a file, (T,) float64; DataError or UnknownName with file, line and column.
+    """Read one column of a table as a float64 tensor of shape (T,).
 
-    ``column`` is its name, or else its number from 0; it may be empty if there is only one.
+    ``column`` is a name or a zero-based index, and may be empty if the table has one column. Raises DataError for
+    invalid data and UnknownName for an unknown column.
     """
     return torch.cat(read_stretches(path, column, stated, missing, na_values))
 
 
 def read_stretches(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
-    """``read_column`` in stretches without a gap in time."""
+    """Read a column like ``read_column``, but split it into segments at gaps in time."""
     found = read_series(str(path), stated, lambda table: _position(table, column), missing, na_values)
     return list(map(torch.from_numpy, found))
 
@@ -130,7 +132,7 @@ def _position(table: TableFormat, column: str) -> int:
 
 
 def _letters(name: str) -> str:
-    """load_mw is Load MW."""
+    """Normalize a column name, so that ``load_mw`` matches ``Load MW``."""
     return re.sub(r"[\W_]+", "", name.casefold())
 
 
@@ -138,7 +140,7 @@ def _letters(name: str) -> str:
 
 
 class Forecaster(nn.Module):
-    """The top GRU's last state, mapped to how far the next values are from the last one seen."""
+    """A stacked GRU whose final state predicts the next values as offsets from the last input value."""
 
     def __init__(self, hidden: int, ahead: int, layers: int = 1) -> None:
         super().__init__()
@@ -154,8 +156,11 @@ class Forecaster(nn.Module):
 
 
 class Series(Task):
-    """An example is a window of ``window`` values and the ``ahead`` that follow. ``nrmse`` is the root mean squared error
-    over the standard deviation of what was to be predicted: 1 is predicting the mean."""
+    """Time series forecasting. An example is ``window`` input values followed by ``ahead`` targets.
+
+    ``nrmse`` is the root mean squared error divided by the standard deviation of the targets, so predicting their mean
+    scores 1.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=64, epochs=10)
     metric_goals = {"nrmse": "min"}
@@ -190,7 +195,7 @@ class Series(Task):
             raise ConfigError(f"column={column!r} is of a file, and none is given: add data=FILE.csv, or leave it out.")
         check_missing(missing)
         self.stated = TableOptions(encoding, separator, decimal, header, footer, sheet)
-        self.missing, self.na_values = missing, str(na_values)  # in Python it may be a number
+        self.missing, self.na_values = missing, str(na_values)  # Python callers may pass a number
         if data == "none" and (self.stated != TableOptions() or missing != "refuse" or na_values != AUTO):
             raise ConfigError(
                 "encoding, separator, decimal, header, footer, sheet, missing and na_values are of a file, and none is given: add data=FILE."
@@ -207,7 +212,7 @@ class Series(Task):
         return TensorDataset(train), TensorDataset(test)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """Mean over the values predicted, of which all examples have as many: the mean over examples."""
+        """Return the mean squared error. All examples have ``ahead`` targets, so it is also the mean over examples."""
         return F.mse_loss(*self._predict(model, batch))
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -233,12 +238,12 @@ class Series(Task):
         return notes
 
     def _predict(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """(predicted, target), each (B, ahead)."""
+        """Return the predictions and the targets, each of shape (B, ahead)."""
         seen, following = batch[0].split([self.window, self.ahead], 1)
         return model(seen), following
 
     def _windows(self, stretches: list[Tensor]) -> Tensor:
-        """(N, window + ahead) float32; none crosses a gap in time."""
+        """Return the float32 windows (N, window + ahead) that do not cross a gap in time."""
         width = self.window + self.ahead
         windows = [some.unfold(0, width, 1).float() for some in stretches if len(some) >= width]
         return windows[0] if len(windows) == 1 else torch.cat(windows)
@@ -249,7 +254,7 @@ class Series(Task):
         return read_stretches(self.path, self.column, self.stated, self.missing, self.na_values)
 
     def _split(self) -> tuple[list[Tensor], list[Tensor]]:
-        """(train, test), each in stretches of the series, standardised by the former."""
+        """Return the training and validation segments, standardized with training statistics."""
         name = self.path or "the generated series"
         stretches = self._stretches()
         series = torch.cat(stretches)
@@ -275,7 +280,7 @@ class Series(Task):
 
 
 def _cut(stretches: list[Tensor], at: int) -> tuple[list[Tensor], list[Tensor]]:
-    """What stands before that value of all, and what from there on."""
+    """Split the segments into those before and after position ``at`` of the concatenated series."""
     before, after = list[Tensor](), list[Tensor]()
     for some in stretches:
         before.append(some[:at])

@@ -1,6 +1,6 @@
-"""Optimizers for embeddings with sparse gradients: a step reads and moves the rows that a batch touched, and no others.
+"""Optimizers for embeddings with sparse gradients, which update only the rows that a batch uses.
 
-None of these has momentum or weight decay, which would move all rows.
+They use neither SGD momentum nor weight decay, because those would update every row.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from torch import nn
 
 from weft.errors import UnknownName
 
-#: Adagrad (Duchi et al. 2011) keeps one number beside each parameter, Adam (torch's SparseAdam) two, SGD none.
+#: Adagrad (Duchi et al. 2011) keeps one state value per parameter, Adam (torch's SparseAdam) two, and SGD none.
 Rule = Literal["adagrad", "adam", "sgd"]
 
 

@@ -1,9 +1,12 @@
-"""Synthetic(alpha, beta) of the FedProx paper (Li et al. 2020, arXiv 1812.06127, section 5.1): clients of which each labels examples by a model of its own.
+"""The Synthetic(alpha, beta) benchmark of the FedProx paper (Li et al. 2020, arXiv 1812.06127, section 5.1).
 
-Client k has W_k and b_k around u_k ~ N(0, alpha), and examples x ~ N(v_k, diag(j^-1.2)) with v_k around B_k ~ N(0, beta); a label is the largest of
-W_k x + b_k. So ``beta`` is how much clients' examples differ in level; ``alpha`` moves all scores of an example alike, and changes no label. At 0 and 0 the models still differ.
-Sizes follow a power law.
-A tenth of each client's examples is held out. Logistic regression, as there.
+Client k has its own W_k and b_k, with entries centered on u_k ~ N(0, alpha). Its examples are x ~ N(v_k, diag(j^-1.2)),
+with v_k centered on B_k ~ N(0, beta), and their labels are argmax(W_k x + b_k). ``beta`` therefore controls the feature
+shift between clients. ``alpha`` shifts all scores of an example equally, so it changes no label. The clients' models
+differ even when both are 0.
+
+Client sizes follow a power law, and a tenth of each client's examples is used for validation. As in the paper, the
+model is logistic regression.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ from weft.settings.options import check_positive
 from weft.task import Defaults, Task
 
 FEATURES, LABELS = 60, 10
-LEAST = 50  # examples of a client, by the power law
-HELD_OUT = 10  # every so many
+LEAST = 50  # minimum examples per client under the power law
+HELD_OUT = 10  # every tenth example is used for validation
 
 
 @dataclass
@@ -58,13 +61,13 @@ class Synthetic(Task):
         return nn.Linear(FEATURES, LABELS)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Examples: figures (60,), a label from 0 to 9."""
+        """Return datasets of (features (60,), label), with labels from 0 to 9."""
         rng = keyed(self.number, "synthetic")
         sizes = np.full(self.num_clients, self.examples)
         if not self.examples:
             sizes = rng.lognormal(4, 2, self.num_clients).astype(np.int64) + LEAST
         owner = np.repeat(np.arange(self.num_clients), sizes)
-        deviation = np.arange(1, FEATURES + 1) ** -0.6  # of variances j^-1.2
+        deviation = np.arange(1, FEATURES + 1) ** -0.6  # the variances are j^-1.2
         x = (rng.standard_normal((len(owner), FEATURES)) * deviation).astype(np.float32)
         y = np.empty(len(owner), np.int64)
         common = rng.standard_normal((LABELS, FEATURES + 1))
@@ -77,7 +80,7 @@ class Synthetic(Task):
                 x[begin:end] += centre + rng.standard_normal(FEATURES)
             y[begin:end] = (x[begin:end] @ weights[:, 1:].T + weights[:, 0]).argmax(1)
         place = np.arange(len(owner)) - np.repeat(ends - sizes, sizes)
-        held_out = place % HELD_OUT == 1  # of who has few, too
+        held_out = place % HELD_OUT == 1  # start at the second example, so that small clients have one too
         self.owners, self.held_out_owners = owner[~held_out], owner[held_out]
         first, second = (TensorDataset(torch.from_numpy(x[w]), torch.from_numpy(y[w])) for w in (~held_out, held_out))
         return first, second

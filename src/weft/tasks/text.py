@@ -1,6 +1,6 @@
-"""The byte-level language model of ``codelm`` on the user's own files, which need not fit into memory.
+"""The byte-level language model of ``codelm``, trained on the user's files, which need not fit in memory.
 
-The end of every file is held out, so that the model is judged on text that it never saw.
+The end of each file is used for validation.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ from weft.errors import DataError
 from weft.task import Defaults
 from weft.tasks.codelm import LEARNED, VOCABULARY, ByteLM, entropy
 
-HELD_OUT = 10  # of each file the last one part in so many
-HELD_OUT_MAX = 16 << 20  # bytes of all files together: reading more would tell nothing new
-SPLIT = 64  # workers that one file can serve
+HELD_OUT = 10  # the last tenth of each file is used for validation
+HELD_OUT_MAX = 16 << 20  # maximum validation bytes across all files
+SPLIT = 64  # shards per file, and so the maximum number of workers for one file
 
 
 class Text(ByteLM):
-    """Files of any size are read as bytes, whatever their encoding; what is packed is unpacked, and UTF-16 becomes UTF-8. Windows
-    overlap by one byte, so that every byte but the first is predicted; what at the end of a file does not fill a window is
-    left out."""
+    """Byte-level language modeling on text files of any size.
+
+    Compressed files are decompressed, and UTF-16 is converted to UTF-8. Windows overlap by one byte, so every byte
+    except the first is a target. An incomplete window at the end of a file is dropped.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=32, epochs=None, steps=1000)
 
@@ -74,7 +76,7 @@ class Text(ByteLM):
         return {"unigram entropy of the held-out text (nats/byte)": entropy(counts)}
 
     def _test_windows(self, files: list[str], share: int) -> Tensor:
-        """At most ``test_windows`` of them, (N, seq_len + 1), spread evenly over the held-out text."""
+        """Return up to ``test_windows`` windows (N, seq_len + 1), spaced evenly over the validation text."""
         begins, sizes = [], []
         for path in files:
             with self._opened(path) as (_, nbytes):
@@ -102,17 +104,17 @@ class Text(ByteLM):
 
     @contextmanager
     def _opened(self, path: str) -> Iterator[tuple[BinaryIO, int]]:
-        """(its text, the number of its bytes). Whether it is text at all, is seen when the training windows are counted."""
+        """Yield the decoded file and its size in bytes. Binary files are rejected later, when ``Shards`` scans them."""
         with open_file(path) as file:
             text = plain(file, path, identify(file, path, encoding=self.encoding, cure=""))
             yield text, os.fstat(text.fileno()).st_size
 
     @staticmethod
     def _predict(model: Any, batch: Any) -> tuple[Tensor, Tensor]:
-        # training batches come as one array, held-out ones as TensorDataset gives them
+        # Training batches are a single tensor, but validation batches come from a TensorDataset as a sequence.
         return ByteLM._predict(model, [batch] if isinstance(batch, Tensor) else batch)
 
 
 def held_out(nbytes: int, share: int) -> int:
-    """Bytes at the end of a file that are not trained on."""
+    """Return the number of bytes at the end of a file that are reserved for validation."""
     return min(nbytes // HELD_OUT, share)

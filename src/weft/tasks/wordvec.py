@@ -1,14 +1,13 @@
-"""Word vectors from the source text of Python's own standard library, or from a text file of one's own, by skip-gram with
-negative sampling (Mikolov et al. 2013, 1310.4546).
+"""Word vectors trained by skip-gram with negative sampling (Mikolov et al. 2013, arXiv 1310.4546).
 
-A word's vector learns to tell the words that stand near it from words drawn at random. Both tables are embeddings with
-sparse gradients that are read by lookups alone: of a million rows, a step touches those of its words.
+The text is the source of Python's standard library or the user's file. Both embedding tables have sparse gradients, so
+a step updates only the rows of the words in its batch.
 
-**Words** are names and words as they are written (letters of any script with their accents and vowel signs): ``os.path`` is two, ``Error``
-is not ``error``. Of the standard library whole packages are held out, as in ``codelm``; of a file, its last tenth.
+Tokens are case-sensitive words and identifiers in any script, so ``os.path`` is two tokens. Validation uses entire
+packages of the standard library, as in ``codelm``, or the last tenth of the user's file.
 
-Where this departs from word2vec: which words are passed over and how far each looks is drawn once, and not anew for each
-epoch; the rate does not fall, for Adagrad's steps do by themselves.
+Unlike in word2vec, subsampling and window sizes are sampled once rather than every epoch. The learning rate is
+constant, because Adagrad's steps already shrink.
 """
 
 from __future__ import annotations
@@ -45,10 +44,10 @@ Ints = npt.NDArray[np.int64]
 
 WORD = re.compile(r"\b[^\W\d]\w*")
 JOINERS = "\u200c\u200d"
-NO_WIDTH = "\u200b"  # a space, as Thai has it between words
-LEAST = 5  # a word that is rarer in the training part gets no vector and is passed over
-HELD_OUT = 10  # of a file the last one part in so many
-FLATTENED = 0.75  # negatives come by the words' counts to this power: between as often as they occur and all alike
+NO_WIDTH = "\u200b"  # zero-width space, which separates words in Thai
+LEAST = 5  # minimum count in the training text for a word to enter the vocabulary
+HELD_OUT = 10  # the last tenth of a file is used for validation
+FLATTENED = 0.75  # negatives are sampled in proportion to count ** FLATTENED
 OWN = "none"
 LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.01, "sgd": 60.0}
 
@@ -56,15 +55,18 @@ LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.01, "sgd": 60.0}
 
 
 class Corpus(NamedTuple):
-    words: list[str]  # (V,) the most frequent first
-    counts: Ints  # (V,) in the training part
-    train: list[Ints]  # each document's words by number, those without one left out
+    words: list[str]  # (V,) most frequent first
+    counts: Ints  # (V,) counts in the training text
+    train: list[Ints]  # token IDs of each document, without out-of-vocabulary words
     test: list[Ints]
 
 
 @functools.lru_cache(maxsize=1)
 def read_corpus(path: Path | None, changed: int, vocabulary: int, encoding: str = AUTO) -> Corpus:
-    """The standard library's where there is no ``path``: 1.1 million words in half a second. ``changed``: when the file was, for the cache."""
+    """Tokenize the file at ``path``, or the standard library (1.1 million words, 0.5 s) if it is None.
+
+    ``changed`` is the file's modification time, and serves only to invalidate the cache.
+    """
     train, test = _documents(path, encoding)
     counts: collections.Counter[str] = collections.Counter()
     for document in train:
@@ -80,7 +82,7 @@ def read_corpus(path: Path | None, changed: int, vocabulary: int, encoding: str 
 
 
 def _documents(path: Path | None, encoding: str = AUTO) -> tuple[list[list[str]], list[list[str]]]:
-    """(train, held-out): packages of the standard library, or two stretches of the file."""
+    """Return the training and validation documents: packages of the standard library, or two parts of the file."""
     if path is not None:
         words = words_of(read_text(str(path), encoding))
         cut = len(words) - len(words) // HELD_OUT
@@ -94,12 +96,13 @@ def _documents(path: Path | None, encoding: str = AUTO) -> tuple[list[list[str]]
 
 
 def words_of(text: str) -> list[str]:
-    """As WORD, in any script: signs for vowels and accents belong to the letter before them, and so do Unicode's joiners.
+    """Split text in any script into words, keeping combining marks and Unicode joiners within their word.
 
-    What only guides the printing, as a soft hyphen, is no part of a word and ends none; a space without width does end it."""
+    Formatting characters such as soft hyphens are removed, but a zero-width space ends a word.
+    """
     if text.isascii():
         return WORD.findall(text)
-    text = unicodedata.normalize("NFC", text)  # an accent may be a character of its own, as macOS writes it
+    text = unicodedata.normalize("NFC", text)  # macOS writes accents as combining characters
     unseen = {ord(c): None for c in set(text) if unicodedata.category(c) == "Cf" and c not in JOINERS + NO_WIDTH}
     text = text.translate(unseen)
     marks = "".join(c for c in set(text) if unicodedata.category(c).startswith("M")) + JOINERS
@@ -107,15 +110,16 @@ def words_of(text: str) -> list[str]:
 
 
 def last_change(path: Path) -> int:
-    """Raises DataError where there is no file to be read."""
+    """Return the file's modification time in nanoseconds. Raises DataError if the file cannot be read."""
     with open_file(str(path)) as file:
         return os.fstat(file.fileno()).st_mtime_ns
 
 
 def pairs(documents: Sequence[Ints], chance: npt.NDArray[np.float64], window: int, rng: np.random.Generator) -> Ints:
-    """(N, 2): each word that is not passed over, with each one near it. ``chance``: by word, of not being passed over.
+    """Return the (center, context) pairs of the documents, with shape (N, 2).
 
-    Words passed over leave no gap. Each looks 1 to ``window`` words far to both sides, as far as is drawn for it, so that near words count for more.
+    Each word is first kept with probability ``chance[word]``. Each remaining word then samples a window size from 1 to
+    ``window``, so closer words form more pairs.
     """
     found = [np.empty((0, 2), np.int64)]
     for words in documents:
@@ -128,30 +132,30 @@ def pairs(documents: Sequence[Ints], chance: npt.NDArray[np.float64], window: in
 
 
 def kept(counts: Ints, subsample: float) -> npt.NDArray[np.float64]:
-    """The chance of each word not to be passed over: sqrt(subsample / its share of the text), at most 1 (equation 5 there)."""
+    """Return each word's probability of surviving subsampling: min(1, sqrt(subsample / frequency)), as in equation 5."""
     return np.minimum(1, np.sqrt(subsample * counts.sum() / counts)) if subsample else np.ones(len(counts))
 
 
 class Noise:
-    """Words drawn by their counts to the power 3/4."""
+    """The noise distribution for negative sampling: unigram counts raised to the power 3/4."""
 
     def __init__(self, counts: Ints) -> None:
         weights = torch.from_numpy(counts).double() ** FLATTENED
         self.upto = weights.cumsum(0) / weights.sum()  # (V,)
 
     def draw(self, num: int, each: int, generator: torch.Generator | None = None) -> Tensor:
-        """(num, each) words by number."""
+        """Sample token IDs with shape (num, each)."""
         at = torch.rand(num, each, dtype=torch.float64, generator=generator)
         return torch.searchsorted(self.upto, at).clamp_(max=len(self.upto) - 1)
 
 
 class Prepared(NamedTuple):
-    """Rows of the tables by which the words are known, and not words."""
+    """The training and validation data, with words given as embedding rows rather than token IDs."""
 
-    row: Tensor  # (V,) int64, each word's
-    train: Tensor  # (N, 2) int32: a word and one near it
+    row: Tensor  # (V,) int64: embedding row of each word
+    train: Tensor  # (N, 2) int32: center and context word
     test: Tensor  # (M, 2) int32
-    negatives: Tensor  # (M, K) int32: drawn once, so that the held-out figures depend on nothing else
+    negatives: Tensor  # (M, K) int32: sampled once, so that validation is deterministic
     noise: Noise
     auc_of_frequency: float
 
@@ -168,7 +172,7 @@ def prepare(
     test_pairs: int,
     encoding: str = AUTO,
 ) -> Prepared:
-    """4 million pairs of the standard library take about a second."""
+    """Build the training and validation pairs. The standard library's 4 million pairs take about a second."""
     corpus = read_corpus(path, changed, vocabulary, encoding)
     num = len(corpus.words)
     if rows and rows < num:
@@ -176,7 +180,7 @@ def prepare(
             f"rows={rows} is not possible: {num} words need at least as many. Give more rows, a vocabulary of at most {rows}, or "
             "rows=0 for as many as there are words."
         )
-    # as a table filled by hashing has them: otherwise whoever held the first stretch of it would hold all that is in use
+    # Scatter the words as hashing would. Otherwise, the first shard of the table would hold all the rows in use.
     row = keyed(0, "wordvec", "rows").permutation(rows)[:num] if rows else np.arange(num)
     chance = kept(corpus.counts, subsample)
     train, test = (
@@ -210,7 +214,7 @@ def prepare(
 
 
 def won(true: Tensor, false: Tensor) -> Tensor:
-    """(B,): over how many of its negatives each example's true word wins, as a share; ties are half won. (B, 1), (B, K)."""
+    """Return the fraction of its negatives (B, K) that each positive score (B, 1) beats. A tie counts as half."""
     return ((true > false).double() + 0.5 * (true == false)).mean(1)
 
 
@@ -218,16 +222,16 @@ def won(true: Tensor, false: Tensor) -> Tensor:
 
 
 class SkipGram(nn.Module):
-    """``vector`` is what is wanted in the end; ``nearby`` is each word's as a neighbour of others."""
+    """The skip-gram model. ``vector`` holds the word vectors, and ``nearby`` holds the context vectors."""
 
     def __init__(self, rows: int, dim: int) -> None:
         super().__init__()
-        start = (torch.rand(rows, dim) - 0.5) / dim  # as word2vec: no word begins as any other's neighbour
+        start = (torch.rand(rows, dim) - 0.5) / dim  # initialized as in word2vec, with zero context vectors
         self.vector = nn.Embedding.from_pretrained(start, freeze=False, sparse=True)
         self.nearby = nn.Embedding.from_pretrained(torch.zeros(rows, dim), freeze=False, sparse=True)
 
     def forward(self, words: Tensor, others: Tensor) -> Tensor:  # (B,), (B, C) -> scores (B, C)
-        # so and not by bmm equal words score alike to the last bit, which makes ties; it is quicker, too
+        # Unlike bmm, this gives identical words bit-identical scores, so that they tie. It is also faster.
         scores: Tensor = (self.nearby(others) * self.vector(words)[:, None]).sum(2)
         return scores
 
@@ -237,9 +241,9 @@ class SkipGram(nn.Module):
 
 @dataclass
 class WordVec(Task):
-    """An example is a pair of words that stand near each other; the loss is its nats and those of its negatives, summed.
+    """Skip-gram training. An example is a (center, context) pair, and its loss sums over the pair and its negatives.
 
-    ``auc``: how often a held-out pair's second word scores higher for the first than a negative does.
+    ``auc`` is the probability that a validation pair's context word scores higher than a negative.
     """
 
     defaults: ClassVar[Defaults] = Defaults(batch=2048, epochs=1)
@@ -297,7 +301,7 @@ class WordVec(Task):
         return SkipGram(self.rows or len(self._prepared().row), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Examples: (word, one near it), both as rows; held-out ones bring their negatives."""
+        """Return datasets of (center, context) embedding rows. Validation examples also include fixed negatives."""
         prepared = self._prepared()
         return TensorDataset(prepared.train), TensorDataset(prepared.test, prepared.negatives)
 
@@ -318,7 +322,7 @@ class WordVec(Task):
         }
 
     def neighbours(self, model: nn.Module, word: str, k: int = 10) -> list[tuple[str, float]]:
-        """The ``k`` words whose vectors point most nearly the same way, with the cosine; UnknownName if it has no vector."""
+        """Return the ``k`` nearest words with their cosine similarity. Raises UnknownName for an unknown ``word``."""
         words = self.corpus().words
         if word not in words:
             raise UnknownName.of("word", word, words, shown=[*words[:10], f"... ({len(words)} in all)"])
@@ -334,9 +338,9 @@ class WordVec(Task):
         return read_corpus(self._path, self._changed, self.vocabulary, self.encoding)
 
     def _scores(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """The scores of the true words (B, 1) and of the negatives (B, K).
+        """Return the scores of the context words (B, 1) and of the negatives (B, K).
 
-        The negatives come from the batch if it has any; otherwise torch's generator draws them.
+        The negatives come from the batch if it has any, and are otherwise sampled with torch's global generator.
         """
         pair, *brought = batch
         words, near = pair.long().unbind(1)
@@ -363,5 +367,5 @@ class WordVec(Task):
 
 
 def nats(true: Tensor, false: Tensor) -> Tensor:
-    """Equation 4 there, negated: -log sigmoid of the true word's score, and of the negatives' with the sign turned. (B,)."""
+    """Return the negative-sampling loss of each example, with shape (B,). This is equation 4 of the paper, negated."""
     return F.softplus(-true).sum(1) + F.softplus(false).sum(1)

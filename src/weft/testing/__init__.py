@@ -1,5 +1,10 @@
-"""For those who test: faults as sentences, ``weft.run(..., faults=[kill(rank=2, step=5)])``; laws of a Link (conformance);
-hosts of their own network on one machine (hosts)."""
+"""Testing utilities: fault injection, simulated hosts, and a conformance suite for links.
+
+``hosts`` simulates a network of hosts on one machine, and ``weft.testing.conformance`` tests a custom ``Link``.
+
+Example:
+    >>> weft.run("digits", workers=4, faults=[kill(rank=2, step=5)])
+"""
 
 from weft.comm.fault_injection import (
     Fault,

@@ -1,8 +1,10 @@
-"""What any Link must do, as functions: ``for law in LAWS: law(make, world)`` raises AssertionError where it does not.
+"""Conformance tests for ``Link`` implementations.
 
-``make(world)`` gives a function that runs ``fn(link)`` on every rank and returns what became of each. ``in_threads``
-and ``in_processes`` build it from a function that makes one rank's link. In pytest:
+Each test in ``LAWS`` is called as ``law(make, world)`` and raises an error if the link violates it. ``make(world)``
+returns a function that runs ``fn(link)`` on every rank and returns their outcomes. ``in_threads`` and ``in_processes``
+build ``make`` from a function that creates one rank's link.
 
+Example:
     make = in_processes(connect=lambda rank, world, shared, deadline_s: MyLink(...), prepare=lambda world: ...)
 
     @pytest.mark.parametrize("law", LAWS)
@@ -29,13 +31,13 @@ from weft.errors import CommError, DeadlineExceeded, Mismatch, PeerLost
 from weft.machine.descriptors import wait_ready
 
 DEADLINE_S = 20.0
-SHORT_DEADLINE_S = 2.5  # on a starved machine a sign of life may be late by a part of it
-PATIENCE_S = 30.0  # beyond the deadline, until a test run is given up
+SHORT_DEADLINE_S = 2.5  # leaves room for late heartbeats on an overloaded machine
+PATIENCE_S = 30.0  # time past the link's timeout after which a rank counts as hung
 
 
 @dataclass
 class Outcome:
-    """What became of one rank: it returned ``value``, raised ``error``, was killed (``died``), or hung."""
+    """The result of one rank: its return ``value``, its ``error`` (TimeoutError if it hung), or whether it ``died``."""
 
     value: Any = None
     error: BaseException | None = None
@@ -49,14 +51,14 @@ class Outcome:
 
 
 class Run(Protocol):
-    #: Whether a rank is a process, which can be killed and stopped.
+    #: Whether ranks are processes, which tests can kill or stop.
     processes: bool
 
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]: ...
 
 
 Make = Callable[[int], Run]
-#: (rank, world, what prepare returned, deadline_s) -> that rank's link
+#: (rank, world, result of prepare, deadline_s) -> the rank's link
 Connect = Callable[[int, int, Any, float], Link]
 Prepare = Callable[[int], Any]
 
@@ -71,7 +73,10 @@ def in_threads(connect: Connect, prepare: Prepare = lambda world: None) -> Make:
 def in_processes(
     connect: Connect, prepare: Prepare = lambda world: None, clean_up: Callable[[Any], None] = lambda shared: None
 ) -> Make:
-    """Ranks are forked. ``clean_up`` runs in the parent when all have ended."""
+    """Return a ``make`` function that forks one process per rank.
+
+    The parent calls ``clean_up`` after all have exited.
+    """
 
     def make(world: int) -> Run:
         return _Processes(connect, prepare, clean_up, world)
@@ -120,7 +125,7 @@ class _Processes:
 
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
         shared = self._prepare(self._world)
-        children: dict[int, tuple[int, int]] = {}  # rank -> (pid, where its outcome can be read)
+        children: dict[int, tuple[int, int]] = {}  # rank -> (pid, read end of its result pipe)
         try:
             for rank in range(self._world):
                 children[rank] = self._fork(fn, rank, shared, deadline_s)
@@ -138,9 +143,9 @@ class _Processes:
             os.close(write_end)
             return pid, read_end
         try:
-            gc.freeze()  # what the parent left to collect may wait for threads of the parent (torch's process groups do)
-            torch.set_num_threads(1)  # the parent's pool of threads is not here
-            faulthandler.register(signal.SIGUSR1, file=2)  # one that hangs is asked where
+            gc.freeze()  # finalizing inherited objects, such as process groups, may wait for the parent's threads
+            torch.set_num_threads(1)  # the parent's thread pool does not survive the fork
+            faulthandler.register(signal.SIGUSR1, file=2)  # dump the stack on request if the rank hangs
             outcome = _outcome(fn, lambda: self._connect(rank, self._world, shared, deadline_s))
             with os.fdopen(write_end, "wb") as pipe:
                 pipe.write(pickle.dumps(outcome))
@@ -148,7 +153,7 @@ class _Processes:
             os._exit(0)
 
     def _collect(self, children: dict[int, tuple[int, int]], until: float) -> list[Outcome]:
-        """Read what the ranks write. One that is stopped counts as dead once all others have ended."""
+        """Read each rank's outcome. A stopped process counts as dead once all the others have exited."""
         pipes = {pipe: rank for rank, (_, pipe) in children.items()}
         data = dict.fromkeys(children, b"")
         while pipes and time.monotonic() < until:
@@ -185,10 +190,10 @@ def _values(outcomes: Sequence[Outcome]) -> list[Any]:
     return [outcome.get() for outcome in outcomes]
 
 
-# What is exchanged, and the truth about it
+# Test inputs and reference results
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32, torch.uint8)
-#: (shape, dtype) of each buffer of a call: none, empty, scalar, fewer elements than ranks, mixed, small, large
+#: (shape, dtype) of the buffers in each call: none, empty, scalar, fewer elements than ranks, mixed, small and large.
 CALLS: tuple[tuple[tuple[tuple[int, ...], torch.dtype], ...], ...] = (
     (),
     (((0,), torch.float32),),
@@ -210,7 +215,7 @@ _EPS = {torch.float16: 2e-3, torch.bfloat16: 2e-2, torch.float32: 1e-6, torch.fl
 
 
 def contribution(shape: tuple[int, ...], dtype: torch.dtype, rank: int, key: int = 0) -> torch.Tensor:
-    """What ``rank`` gives: any rank can compute any other's."""
+    """Return a deterministic input for ``rank``, so that every rank can compute the inputs of the others."""
     generator = torch.Generator().manual_seed(1000 * key + rank)
     if dtype.is_floating_point:
         return torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype)
@@ -218,7 +223,7 @@ def contribution(shape: tuple[int, ...], dtype: torch.dtype, rank: int, key: int
 
 
 def expected(shape: tuple[int, ...], dtype: torch.dtype, world: int, op: Op, key: int = 0) -> torch.Tensor:
-    """In one process, in float64."""
+    """Return the reference result of the reduction, computed in float64 in a single process."""
     stack = torch.stack([contribution(shape, dtype, rank, key).double() for rank in range(world)])
     return stack.sum(0) if op == "sum" else stack.amax(0)
 
@@ -228,7 +233,7 @@ def assert_reduced(
 ) -> None:
     assert (tuple(result.shape), result.dtype) == (shape, dtype)
     truth = expected(shape, dtype, world, op, key)
-    # The rounding of a sum grows with its terms, not with itself: they may cancel.
+    # The tolerance is absolute, because rounding error scales with the terms of a sum, which may cancel.
     tolerance = _EPS.get(dtype, 0.0) * world * 5 if op == "sum" else 0.0
     torch.testing.assert_close(result.double(), truth, rtol=0, atol=tolerance)
 
@@ -237,11 +242,11 @@ def _bits(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     return [bytes(t.contiguous().view(-1).view(torch.uint8).numpy()) for t in tensors]
 
 
-# The laws
+# Conformance tests
 
 
 def all_reduce_equals_one_process(make: Make, world: int) -> None:
-    """Any dtypes and sizes, in one call; to the rounding of the dtype; the same bits on every rank."""
+    """Check that all-reduce matches the reference for mixed dtypes and sizes, and is bit-identical across ranks."""
 
     def fn(link: Link) -> list[list[bytes]]:
         bits = []
@@ -259,7 +264,7 @@ def all_reduce_equals_one_process(make: Make, world: int) -> None:
 
 
 def all_reduce_in_place(make: Make, world: int) -> None:
-    """Buffers that are views, transposed, or want a gradient; what lies around them is untouched."""
+    """Check all-reduce on views, transposed tensors and tensors that require grad. Adjacent memory must not change."""
 
     def fn(link: Link) -> None:
         for rows in (5, 300):
@@ -292,7 +297,7 @@ def allocated_buffers_are_reduced(make: Make, world: int) -> None:
 
 
 def all_gather_keeps_rank_order(make: Make, world: int) -> None:
-    """Lengths in dim 0 may differ and be 0; the caller's tensor is neither changed nor returned."""
+    """Check that all-gather accepts uneven and zero lengths in dim 0, and neither modifies nor aliases its input."""
     cases: list[tuple[Callable[[int], tuple[int, ...]], torch.dtype]] = [
         (lambda rank: (rank, 3), torch.float32),
         (lambda rank: (world - rank,), torch.int64),
@@ -315,12 +320,12 @@ def all_gather_keeps_rank_order(make: Make, world: int) -> None:
     _values(make(world)(fn))
 
 
-#: Numbers of a rank's part: none, few, more than one piece of a transport's memory
+#: (numel, dtype) of each rank's part: empty, small, and larger than one chunk of a transport's buffer.
 PARTS = ((0, torch.float32), (1, torch.int64), (5, torch.bfloat16), (700_001, torch.float32), (150_001, torch.bfloat16))
 
 
 def parts_are_gathered_in_place(make: Make, world: int) -> None:
-    """Into rows, of which the caller's own part may be one."""
+    """Check that ``all_gather_into`` fills one row per rank, even if the input is a row of the output."""
 
     def fn(link: Link) -> None:
         for key, (numel, dtype) in enumerate(PARTS):
@@ -336,7 +341,7 @@ def parts_are_gathered_in_place(make: Make, world: int) -> None:
 
 
 def reduce_scatter_equals_one_process(make: Make, world: int) -> None:
-    """Each rank gets the sum of its row, to the rounding of the dtype; what was given stays; twice the same bits."""
+    """Check that reduce-scatter gives each rank the sum of its row, is deterministic, and does not modify its input."""
 
     def fn(link: Link) -> None:
         for key, (numel, dtype) in enumerate(PARTS):
@@ -354,7 +359,7 @@ def reduce_scatter_equals_one_process(make: Make, world: int) -> None:
 
 
 def neighbours_mix(make: Make, world: int) -> None:
-    """Round a ring that leads one way, and all with all: then all have the same bits."""
+    """Check ``mix`` on a directed ring, and on a complete graph, where all ranks must get bit-identical results."""
 
     def fn(link: Link) -> list[bytes]:
         shapes = [((3, 5), torch.float64), ((700_001,), torch.float32), ((0,), torch.float32), ((), torch.float64)]
@@ -390,7 +395,7 @@ def broadcast_comes_from_the_root(make: Make, world: int) -> None:
 
 
 def barrier_waits_for_all(make: Make, world: int) -> None:
-    """Nobody leaves before the last has come."""
+    """Check that no rank leaves a barrier before the last one arrives."""
 
     def fn(link: Link) -> tuple[float, float]:
         link.barrier()
@@ -404,7 +409,7 @@ def barrier_waits_for_all(make: Make, world: int) -> None:
 
 
 def many_calls_in_sequence(make: Make, world: int) -> None:
-    """Random calls, one after the other, at random moments: none takes another's data."""
+    """Check that a random sequence of collectives with random delays never mixes up data between calls."""
 
     def fn(link: Link) -> None:
         dice = torch.Generator().manual_seed(17)  # the same on all ranks
@@ -441,7 +446,7 @@ def _refuses(call: Callable[[], Any]) -> bool:
 
 
 def messages_go_one_way(make: Make, world: int) -> None:
-    """Messages of any length arrive in the order sent, even at a late receiver; collectives work between them."""
+    """Check that messages of any length arrive in order, even at a late receiver and between collectives."""
 
     def fn(link: Link) -> None:
         if link.world != 2:
@@ -482,7 +487,7 @@ def bytes_sent_are_as_predicted(make: Make, world: int) -> None:
 
 
 def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
-    """Every rank raises, and raises again at the next call; also after calls that went well."""
+    """Check that mismatched collectives raise on every rank and name the ranks, and that the next call raises too."""
     if world == 1:
         return
     odd = world - 1
@@ -516,7 +521,7 @@ def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
 
         def fn(link: Link, usual: Any = usual, other: Any = other) -> tuple[str, tuple[int, ...]]:
             try:
-                for size in (5, 6):  # who is still in the second when others have gone on hears of it there
+                for size in (5, 6):  # a rank that is still in the second call may see the mismatch there
                     link.all_reduce([torch.ones(size)])
                 (other if link.rank == odd else usual)(link)
             except Mismatch as error:
@@ -534,7 +539,7 @@ def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
 
 
 def a_killed_peer_is_named(make: Make, world: int) -> None:
-    """By every survivor, at once (long before the deadline), whether it dies before or between calls."""
+    """Check that every survivor reports a killed peer before the timeout expires."""
     run = make(world)
     if world == 1 or not run.processes:
         return
@@ -558,7 +563,7 @@ def a_killed_peer_is_named(make: Make, world: int) -> None:
 
 
 def a_frozen_peer_is_named(make: Make, world: int) -> None:
-    """By every other, at the deadline."""
+    """Check that every other rank reports a stopped peer when the timeout expires."""
     run = make(world)
     if world == 1 or not run.processes:
         return
@@ -580,13 +585,13 @@ def a_frozen_peer_is_named(make: Make, world: int) -> None:
 
 
 def a_peer_that_leaves_is_named(make: Make, world: int) -> None:
-    """A rank whose own code fails closes its link: the others hear of it."""
+    """Check that the other ranks report a peer that closes its link, as it does when its own code fails."""
     if world == 1:
         return
 
     def fn(link: Link) -> tuple[int, ...]:
         try:
-            link.barrier()  # who is still in it when others have gone on may hear of it there
+            link.barrier()  # a rank that is still in the barrier may see the loss there
             if link.rank == 0:
                 return ()
             link.all_reduce([torch.ones(10)])

@@ -1,30 +1,31 @@
-"""What a single cell of a table in text holds: a number, a date, a word, or nothing."""
+"""Classification of the cells of a text table as numbers, dates, text or missing values."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
 
-MOSTLY = 0.8  # of a column's values, that say what it holds
+MOSTLY = 0.8  # fraction of a column's values that determines its kind
 
-#: Written for a value that is not there. "-" is not among them: in accounts it is a zero.
+#: Markers for missing values. "-" is excluded because it means zero in accounting.
 MISSING = [
     *("", "NA", "N/A", "n/a", "na", "#N/A", "#NA", "#N/A N/A", "NULL", "Null", "null", "None", "<NA>", "?"),
     *("NaN", "nan", "NAN", "-NaN", "-nan", "1.#IND", "-1.#IND", "1.#QNAN", "-1.#QNAN"),
 ]
 PLAIN = re.compile(r"[+-]?(\d+([.,]\d*)?|[.,]\d+)([eE][+-]?\d+)?|[+-]?[iI]nf(inity)?")
 GROUPED = re.compile(
-    r"[+-]?(\d{1,3}([.,'\u2019 \u00a0\u202f])\d{3}(\2\d{3})*([.,]\d+)?|\d{1,2}(,\d\d)+,\d{3}(\.\d+)?)"  # 10,00,000.00: as in India
+    # Also matches Indian digit grouping (10,00,000.00).
+    r"[+-]?(\d{1,3}([.,'\u2019 \u00a0\u202f])\d{3}(\2\d{3})*([.,]\d+)?|\d{1,2}(,\d\d)+,\d{3}(\.\d+)?)"
 )
 SPACE = "[ \u00a0\u202f]?"
 MONEY = r"(?:(?:US|R|A|C|NZ|HK|S)?[$€£¥₹₩₽₺₴₫₦฿₪₱]|EUR|USD|GBP|CHF|JPY|CNY|INR|Rs\.?|zł|kr\.?)"
-#: How amounts are written, and what makes plain numbers of them, one after the other. Python and Arrow read these expressions alike.
+#: Substitutions, applied in order, that turn amounts into plain numbers. They are valid in both Python and Arrow.
 AMOUNTS = (
     (rf"^([-+(]*){SPACE}{MONEY}{SPACE}", r"\1"),  # $ 12
     (rf"{SPACE}{MONEY}([-)]*)$", r"\1"),  # 12 €
     (rf"{SPACE}%([-)]*)$", r"\1"),
-    (r"^\(([^()]+)\)$", r"-\1"),  # (12) is below zero
-    (rf"^([0-9].*[0-9]|[0-9]){SPACE}-$", r"-\1"),  # and so is 12-
+    (r"^\(([^()]+)\)$", r"-\1"),  # (12) is negative
+    (rf"^([0-9].*[0-9]|[0-9]){SPACE}-$", r"-\1"),  # 12- is negative
 )
 DATE = re.compile(
     r"\d{4}[-/.]\d{1,2}([-/.]\d{1,2})?([T ]\d{1,2}:\d\d.*)?|\d{1,2}[-/.]\d{1,2}[-/.](\d{4}|\d\d)([T ,]+\d{1,2}:\d\d.*)?"
@@ -38,7 +39,7 @@ def is_number(cell: str) -> bool:
 
 
 def plain_amount(cell: str) -> str:
-    """-12 for "(12 €)"; what is no amount stays as it is."""
+    """Convert an amount to a plain number, such as "(12 €)" to "-12". Other cells are returned unchanged."""
     if (cell[:1].isdecimal() and cell[-1:].isdecimal()) or not has_digit(cell):
         return cell
     for written, plain in AMOUNTS:
@@ -47,9 +48,9 @@ def plain_amount(cell: str) -> str:
 
 
 def rough_value(number: str, *, grouped: bool = False) -> float:
-    """The value of a cell that ``is_number`` accepts.
+    """Return the approximate value of a cell that ``is_number`` accepts.
 
-    A separator that could mark decimals or thousands, as in 1.234, is read as decimal unless ``grouped``.
+    An ambiguous separator, as in 1.234, is read as a decimal separator unless ``grouped`` is True.
     """
     *groups, last = re.split(r"[., \u00a0\u202f'\u2019]", plain_amount(number))
     if grouped and re.fullmatch(r"[+-]?[1-9]\d{0,2}", "".join(groups)) and re.fullmatch(r"\d{3}", last):
@@ -71,7 +72,7 @@ def has_digit(cell: str) -> bool:
 
 
 def kind_of_cells(cells: Iterable[str]) -> str:
-    """number, date or text, as most of them are; none: all are empty."""
+    """Return "number" or "date" if most non-missing cells are one, "" if all are missing, and otherwise "text"."""
     filled = [cell for cell in cells if cell not in MISSING]
     if not filled:
         return ""
@@ -83,11 +84,11 @@ def kind_of_cells(cells: Iterable[str]) -> str:
 
 
 def trimmed(cells: list[str]) -> list[str]:
-    """Without empty cells at the end."""
+    """Drop trailing empty cells."""
     filled = max((k + 1 for k, cell in enumerate(cells) if cell), default=0)
     return cells[:filled]
 
 
 def fit(cells: list[str], width: int) -> list[str]:
-    """So many cells: empty ones are added, or those at the end left out."""
+    """Pad with empty cells, or truncate, to ``width`` cells."""
     return (cells + [""] * width)[:width]

@@ -1,7 +1,8 @@
-"""The types of a text table's columns: each holds for the whole file, whatever stands in its first lines.
+"""Column type inference for text tables, based on every row of the file.
 
-Whole numbers are int64; with a fraction anywhere, or a missing value (NaN), double. What only looks like numbers is text:
-02139, ids as 12E3, and numbers too long to be told apart as such. A word among numbers is told when the column is used.
+Integer columns are int64, or double if any value is fractional or missing. Values that only look numeric are strings:
+02139, IDs such as 12E3, and integers that are too long to represent exactly. Stray text in a numeric column is reported
+only when the column is used.
 """
 
 from __future__ import annotations
@@ -38,25 +39,26 @@ from weft.data.tables.number_format import NotNumber, numbers
 from weft.data.tables.records import Part
 from weft.errors import DataError
 
-#: In place of a type: why the column cannot be used. Nobody need hear of a column that he does not use.
+#: Prefix of a schema entry that holds an error message instead of a type. It is raised only if the column is used.
 REASON = "!"
 MOST_THREADS = 8
-FIRST = 4  # parts that are looked at before several threads are; a small file has no more
-EXACT = 2**53  # the first whole number whose neighbour float64 cannot tell from it
+FIRST = 4  # parts that are scanned sequentially before using threads
+EXACT = 2**53  # float64 cannot distinguish consecutive integers from here on
 TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
 NUMERIC = ("int64", "double")
-#: Until a cell of the column shows a fraction or a sign: numbers as 12E3, which no program writes so (but 1.2e+04), beside whole ones. Then they are ids.
+#: Provisional type of a column of integers and values such as 12E3. Programs write floats as 1.2e+04, so these count as
+#: IDs unless a cell has a fraction or a sign.
 MAY_BE_IDS = "ids"
-ESCAPED = rb'\\"[^"%b\r\n]'  # a quote within a value as C writes it, and not as CSV does
+ESCAPED = rb'\\"[^"%b\r\n]'  # a quote escaped with a backslash, which is not valid CSV
 
 
 class Found(NamedTuple):
-    """What a column holds in one part: null, bool, int64, double, MAY_BE_IDS or string."""
+    """The type of a column within one part: null, bool, int64, double, ``MAY_BE_IDS`` or string."""
 
     kind: str
     missing: bool
     filled: int = 0
-    strange: int = 0  # values that are no numbers, among others that are
+    strange: int = 0  # number of non-numeric values
     example: str = ""
 
 
@@ -97,7 +99,7 @@ def _may_be_ids(texts: Any, decimal: str) -> bool:
 
 
 class ColumnTypes:
-    """Learns them from one part after the other."""
+    """Incremental inference of column types over the parts of a file."""
 
     def __init__(self, table: TableFormat, given: Mapping[str, str], file: BinaryIO) -> None:
         self.table, self.given, self.file = table, given, file
@@ -107,16 +109,19 @@ class ColumnTypes:
         self.strange = dict.fromkeys(self.kinds, 0)
         self.examples: dict[str, tuple[Part, str]] = {}
         self.not_utf8: dict[str, str] = {}
-        self._has_long = False  # whole numbers beyond EXACT
+        self._has_long = False  # whether any integer reaches EXACT
         self._codes = codes(table.separator)
 
     def learn(self, parts: Iterable[Part]) -> Iterator[tuple[Part, int]]:
-        """Each part, and how many records it has. Several are parsed at a time: it takes most of a scan, and needs no GIL."""
+        """Update the types from each part, and yield the part with its number of records.
+
+        Parts are parsed in threads, because parsing dominates the scan and releases the GIL.
+        """
         threads = min(MOST_THREADS, len(os.sched_getaffinity(0)))
         waiting: deque[tuple[Part, Future[tuple[int, dict[str, Found]]]]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for number, part in enumerate(parts):
-                if number < FIRST:  # they tell what to look for in the others
+                if number < FIRST:  # the first parts establish the types that the fast path expects
                     yield part, self._merge(part, *self.look_at(part))
                     continue
                 waiting.append((part, pool.submit(self.look_at, part)))
@@ -127,7 +132,7 @@ class ColumnTypes:
                 yield part, self._merge(part, *looked.result())
 
     def look_at(self, part: Part) -> tuple[int, dict[str, Found]]:
-        """(how many records it has, what each column that is not known to be text holds there)."""
+        """Return the part's number of records, and the type of each column that is not yet known to be text."""
         open_ones = {name: kind for name, kind in self.kinds.items() if kind != "string"}
         data = part.read(self.file)
         if not data.isascii():
@@ -140,7 +145,7 @@ class ColumnTypes:
         return records.num_rows, {name: classify(records[name], self.table.decimal) for name in open_ones}
 
     def _quickly(self, data: bytes, part: Part, kinds: dict[str, str]) -> tuple[int, dict[str, Found]] | None:
-        """Where all is as in the parts before; None: it is not."""
+        """Parse the part directly as the numeric types seen so far. Return None if it does not match them."""
         import pyarrow as pa
         from pyarrow import compute as pc
 
@@ -178,7 +183,7 @@ class ColumnTypes:
         return count
 
     def result(self) -> dict[str, str]:
-        """The type of each column, or why it cannot be used."""
+        """Return the type of each column, or ``REASON`` and an error message if the column is unusable."""
         return {name: self._type(name) for name in self.table.names}
 
     def _type(self, name: str) -> str:
@@ -218,7 +223,7 @@ class ColumnTypes:
 
 
 def _joined(*kinds: str) -> str:
-    """The type of a column that holds the one here and the other there."""
+    """Return the common type of a column whose parts have different types."""
     if not {*kinds} <= {*NUMERIC, MAY_BE_IDS}:
         return "string"
     return "double" if "double" in kinds else MAY_BE_IDS
@@ -235,13 +240,13 @@ def _is_utf8(column: Any) -> bool:
 
 
 def codes(separator: str) -> str:
-    """An expression that finds numbers like 02139 and 12E3."""
+    """Return a regular expression that matches cells such as 02139 and 12E3, which may be IDs."""
     separator = re.escape(separator)
     return rf'(^|["\n{separator}])([+-]?0[0-9]+|[0-9]+E[0-9]+)(["\r\n{separator}]|$)'
 
 
 def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *only: str) -> Any:
-    """Columns as text. DataError for a line with other cells than the table has."""
+    """Parse a part into an Arrow table of strings. Raises DataError for a wrong number of cells or invalid quoting."""
     parsed = _parse_text(data, part, table, file, only)
     if b'\\"' in data and (escape := re.search(ESCAPED % re.escape(table.separator).encode(), data)):
         line = lines_before(file, part.begin) + data.count(b"\n", 0, escape.start()) + 1
@@ -262,9 +267,10 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
 
 
 def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: BinaryIO) -> None:
-    """DataError where quotes join lines that are each a record, as in a file that was written without quoting.
+    """Raise DataError if stray quotes merge several lines that each look like a record.
 
-    Prose has commas too. So unless tabs separate, it takes three lines with a column of numbers.
+    This happens in files written without quoting. Multi-line prose can contain commas too, so unless the separator is a
+    tab, the check requires at least three lines and a numeric column.
     """
     width, separator = len(table.columns), table.separator.encode()
     if width < 2 or b'"' not in data or data.count(b"\n", 0, -1) < part.lines:
@@ -318,7 +324,7 @@ def line_of(data: bytes, table: TableFormat, name: str, value: str) -> int:
 
 
 class TextColumns:
-    """A part in memory, as text or numbers; each column becomes an array when it is asked for."""
+    """One part of a text table in memory. Each column is converted to an array when it is accessed."""
 
     def __init__(self, records: Any, table: TableFormat, schema: Mapping[str, str], first: int) -> None:
         self.records, self.table, self.schema, self.first = records, table, schema, first
@@ -326,7 +332,7 @@ class TextColumns:
 
     @classmethod
     def read(cls, file: BinaryIO, part: Part, table: TableFormat, schema: Mapping[str, str], first: int) -> TextColumns:
-        """``first``: records of the file before the part."""
+        """Load ``part``. ``first`` is the number of records before it in the file."""
         import pyarrow as pa
 
         data = part.read(file)
@@ -358,7 +364,7 @@ class TextColumns:
 
         texts = self.records[name].take(pa.array(rows)).to_pylist()
         out = np.empty(len(rows), object)
-        # an accent may be a character of its own, as macOS writes it: one word must not be two
+        # macOS writes accents as combining characters, so normalize them to make equal words compare equal.
         out[:] = [normalize("NFC", text.strip(" \t")) for text in texts]
         return out
 

@@ -1,4 +1,4 @@
-"""Records side by side, by column: a column is converted when somebody asks for it, so that one that nobody uses cannot fail."""
+"""Columnar record batches. Columns are converted on access, so an unused column cannot cause an error."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Any
 
 from weft.errors import UnknownName
 
-#: Records side by side: an array whose first axis counts them, or one such array per column. Text is an object array.
+#: A batch of records: an array with one row per record, or a dict of such arrays. Text uses object arrays.
 Columns = Any
 
 
 class UnknownColumn(UnknownName, KeyError):
-    def __str__(self) -> str:  # KeyError's would be in quotes
+    def __str__(self) -> str:  # KeyError would quote the message
         return self.message
 
 
 class Lazy(dict[str, Any]):
-    """A dict of columns (or of one record's values) that makes each value at its first use and keeps it.
+    """A dict of columns, or of one record's values, that computes each value on first access and caches it.
 
-    A name is found in any letter case if only one column has it.
+    Lookups fall back to a case-insensitive match if it is unique.
     """
 
     def __init__(self, names: Iterable[str], make: Callable[[str], Any], num_records: int) -> None:
@@ -29,7 +29,7 @@ class Lazy(dict[str, Any]):
 
     @property
     def used(self) -> list[str]:
-        """The columns that somebody asked for."""
+        """The columns that have been accessed."""
         return [name for name in self if name in self._made]
 
     def __getitem__(self, name: str) -> Any:
@@ -44,7 +44,7 @@ class Lazy(dict[str, Any]):
         super().__setitem__(name, value)
         self._made.add(name)
 
-    def __iter__(self) -> Iterator[str]:  # without it dict(self) and {**self} would copy what is not made yet
+    def __iter__(self) -> Iterator[str]:  # without this override, dict(self) and {**self} would copy placeholders
         return super().__iter__()
 
     def _alike(self, name: str) -> str:

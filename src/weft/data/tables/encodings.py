@@ -1,7 +1,7 @@
-"""Encodings of text that people bring. UTF-8 and what has a byte-order mark is known; all else must be said.
+"""Text encoding detection and diagnostics.
 
-Old encodings cannot be told from each other for sure, so none is guessed: where names or values are needed that are not in
-UTF-8, a DataError shows how the encodings that fit would read them, and names the option.
+UTF-8, UTF-16 and UTF-32 are recognized automatically. Legacy encodings cannot be distinguished reliably, so they are
+never guessed. Instead, a DataError shows how each plausible encoding would decode the text, and asks for ``encoding=``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from weft.errors import ConfigError, DataError
 
 AUTO = "auto"
-#: Legacy encodings in order of preference: if several decode a text alike, the first is named.
+#: Legacy encodings in order of preference. If several decode a text identically, the first is suggested.
 OLD = (
     *(
         "cp1252",
@@ -32,17 +32,17 @@ OLD = (
     ),
     *("cp874", "mac_roman", "cp850", "cp437", "cp852", "cp866", "koi8-r", "euc_jp"),
 )
-FOREIGN = "[\udc80-\udcff]"  # what Python makes of a byte that is not UTF-8
-ONLY_LAST = "ςךםןףץ"  # letters that end a word
+FOREIGN = "[\udc80-\udcff]"  # the surrogates that stand for invalid UTF-8 bytes
+ONLY_LAST = "ςךםןףץ"  # letters that occur only at the end of a word
 CJK = ("HIRAGANA", "KATAKANA", "FULLWIDTH", "IDEOGRAPHIC")
-MOST_STRANGE = 0.1  # of characters beyond ASCII
-SURELY = 10  # bytes beyond one for each character
-LOOKED_AT = 4096  # bytes of lines beyond ASCII: enough to tell encodings apart
+MOST_STRANGE = 0.1  # limit on the fraction of implausible non-ASCII characters
+SURELY = 10  # valid continuation bytes needed to be sure that text is UTF-8
+LOOKED_AT = 4096  # bytes of non-ASCII lines that are sampled to compare encodings
 MOST_SHOWN = 5
 
 
 def check_encoding(encoding: str) -> str:
-    """The name by which Python knows it."""
+    """Return Python's canonical name for ``encoding``, or raise ConfigError if it is unknown."""
     try:
         return encoding if encoding == AUTO else codecs.lookup(encoding).name
     except LookupError as error:
@@ -53,13 +53,13 @@ def check_encoding(encoding: str) -> str:
 
 
 def unless_utf8(encoding: str) -> str:
-    """Python's name of it; "" for UTF-8."""
+    """Return Python's canonical name for ``encoding``, or "" for UTF-8 and ASCII."""
     name = codecs.lookup(encoding).name
     return "" if name in ("utf-8", "utf-8-sig", "ascii") else name
 
 
 def marked_encoding(head: bytes) -> str:
-    """By the mark at the beginning; UTF-16 without one shows by the zeros beside ASCII characters. Otherwise ""."""
+    """Detect UTF-16 or UTF-32 from the byte-order mark, or UTF-16 from its zero bytes. Return "" otherwise."""
     if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return "utf-32"
     if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -71,18 +71,18 @@ def marked_encoding(head: bytes) -> str:
 
 
 def is_surely_utf8(head: bytes) -> bool:
-    """By its mark, or by so many characters that no other encoding has all of them valid by chance."""
+    """Return True if ``head`` has a UTF-8 byte-order mark, or too many valid multibyte sequences to be chance."""
     if head.startswith(codecs.BOM_UTF8):
         return True
     try:
-        text = codecs.getincrementaldecoder("utf-8")().decode(head)  # the last character may be cut
+        text = codecs.getincrementaldecoder("utf-8")().decode(head)  # the last character may be incomplete
     except UnicodeDecodeError:
         return False
     return len(head) - len(text) >= SURELY
 
 
 def is_valid(data: bytes) -> bool:
-    """Is it UTF-8?"""
+    """Return True if ``data`` is valid UTF-8."""
     try:
         data.decode()
     except UnicodeDecodeError:
@@ -91,17 +91,20 @@ def is_valid(data: bytes) -> bool:
 
 
 def decoded(data: bytes) -> str:
-    """Text in UTF-8; what is not, stays in it as it is, and ``is_utf8`` tells."""
+    """Decode UTF-8, keeping invalid bytes as surrogates that ``is_utf8`` can detect."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def is_utf8(text: str) -> bool:
-    """Whether the bytes from which ``decoded`` made ``text`` were valid UTF-8."""
+    """Return True if ``text``, as returned by ``decoded``, came from valid UTF-8."""
     return not re.search(FOREIGN, text)
 
 
 def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
-    """``data``: whole lines of the file, from ``first_line`` on. The more of them are there, the fewer encodings fit."""
+    """Build the error for invalid UTF-8, with suggested encodings.
+
+    ``data`` holds complete lines of the file, starting at ``first_line``. More lines narrow down the suggestions.
+    """
     good = re.split(FOREIGN, decoded(data), maxsplit=1)[0].encode()
     line, column = first_line + good.count(b"\n"), len(good) - good.rfind(b"\n")
     what = f"{path}, line {line}: byte {column} ({data[len(good)]:#04x}) is not UTF-8."
@@ -114,7 +117,7 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
 
 
 def readings(data: bytes) -> list[tuple[str, str]]:
-    """Encodings in which the text makes sense, each with a word as it reads it, by which they can be told apart."""
+    """Return the plausible encodings of ``data``, each with its decoding of a word that distinguishes them."""
     lines = [line for line in data[: 16 * LOOKED_AT].split(b"\n") if not line.isascii()]
     found: dict[str, str] = {}
     for encoding, text in decoded_by_all(b"\n".join(lines)[:LOOKED_AT]):
@@ -126,13 +129,13 @@ def readings(data: bytes) -> list[tuple[str, str]]:
 
 
 def decoded_by_all(data: bytes) -> Iterator[tuple[str, str]]:
-    """(encoding, the text by it), with U+FFFD for bytes that mean nothing there."""
+    """Yield (encoding, text) for each legacy encoding, with U+FFFD in place of invalid bytes."""
     for encoding in OLD:
         yield encoding, data.decode(encoding, "replace")
 
 
 def _strangeness(text: str) -> float:
-    """How much is unusual in any language, for each character beyond ASCII: 0 for ordinary text."""
+    """Return the number of implausible features per non-ASCII character, which is 0 for ordinary text."""
     strange = wide = 0
     for before, c, after in zip(" " + text, text, text[1:] + " "):
         if c < "\x80":
@@ -147,13 +150,13 @@ def _strangeness(text: str) -> float:
             strange += before.isalpha() and after.isalpha() and c not in "\u2019·"
     words = [word for word in re.findall(r"[^\W\d_]+", text) if not word.isascii() and _script(word[0]) == "LATIN"]
     num_accents = sum(c > "\x7f" for word in words for c in word)
-    if num_accents > max(3, sum(map(len, words)) / 2):  # no language has so many
+    if num_accents > max(3, sum(map(len, words)) / 2):  # no language uses this many accents
         strange += num_accents
     return strange / max(wide, 1)
 
 
 def _clash(letter: str, after: str) -> bool:
-    """No word has the one letter before the other."""
+    """Return True if the two letters are unlikely to be adjacent in a word."""
     if not letter.isalpha() or not after.isalpha():
         return False
     return letter in ONLY_LAST or (letter.islower() and after.isupper()) or _script(letter) != _script(after)

@@ -1,8 +1,7 @@
-"""What a file is by its first bytes, and its content as people and programs save it: packed, from a spreadsheet, in another
-encoding than UTF-8, with the line ends of old Macs.
+"""Detection and conversion of compressed files, spreadsheets, text encodings and classic Mac line endings.
 
-``identify`` says it in a small ``Content``, which can be kept; ``plain`` gives the text by it. A file that is plain already
-is read where it lies. Of any other a copy is written once to a temporary file, which vanishes with the process.
+``identify`` inspects the first bytes of a file and returns a serializable ``Content``. ``plain`` uses it to provide the
+file as UTF-8 text. Plain files are read in place, and all others are converted into an anonymous temporary file.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ from weft.data.tables.encodings import AUTO, check_encoding, is_surely_utf8, mar
 from weft.data.tables.foreign_tables import as_csv
 from weft.errors import ConfigError, DataError
 
-CHUNK = 1 << 20  # bytes of a file that are looked at together
-RAW = "raw"  # in place of an encoding: the bytes as they are, whatever they mean
+CHUNK = 1 << 20  # bytes read at a time
+RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
 MARK = codecs.BOM_UTF8
 
-#: How files begin that are no text, and what they are.
+#: Magic numbers of common binary formats, for error messages.
 OTHERS = {
     b"%PDF": "a PDF document",
     b"\x89PNG": "a PNG image",
@@ -49,13 +48,11 @@ OTHERS = {
     b"\x80\x05": "a Python pickle",
 }
 PACKED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
-#: Suffixes that tell nothing of what is inside.
+#: Compression suffixes, which do not indicate the format of the content.
 PACKED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
 SPREADSHEETS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 OLD_OFFICE = b"\xd0\xcf\x11\xe0"
-CONTROLS = bytes(
-    {*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"}
-)  # a NUL or two stand in exports with fields of fixed width
+CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"})  # fixed-width exports may contain a few NULs
 DAMAGED = (
     EOFError,
     OSError,
@@ -69,13 +66,13 @@ DAMAGED = (
 
 
 class Content(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How to get from a file's bytes to text in UTF-8 whose lines end with a newline."""
+    """The steps that convert a file's bytes to UTF-8 text with newline-terminated lines."""
 
-    packed: str = ""  # gzip, bz2, xz, zstd, zip; spreadsheet
-    encoding: str = ""  # a name that Python knows; none: UTF-8
-    returns: bool = False  # lines, or some of them, end with a carriage return alone
+    packed: str = ""  # gzip, bz2, xz, zstd, zip or spreadsheet
+    encoding: str = ""  # a Python codec name; empty for UTF-8
+    returns: bool = False  # whether some lines end with a bare carriage return
     sheet: str = ""
-    form: str = ""  # of a table that is neither CSV nor a spreadsheet: weft.data.tables.foreign_tables
+    form: str = ""  # a non-CSV table format; see weft.data.tables.foreign_tables
 
     @property
     def is_plain(self) -> bool:
@@ -86,7 +83,7 @@ class Content(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def open_file(path: str) -> BinaryIO:
-    """For reading; DataError with the cause and a cure if that is impossible."""
+    """Open a file for binary reading, or raise a DataError with the cause and a remedy."""
     try:
         return open(path, "rb")
     except OSError as error:
@@ -98,7 +95,7 @@ def open_file(path: str) -> BinaryIO:
 
 
 def _near(path: str) -> str:
-    """What stands beside it under almost this name."""
+    """Return a "did you mean" hint if the same folder has a file with a similar name."""
     folder, name = os.path.split(path)
     with contextlib.suppress(OSError):
         if near := difflib.get_close_matches(name, os.listdir(folder or "."), n=1):
@@ -114,10 +111,11 @@ def identify(
     sheet: str = "",
     cure: str = "Give a text file, or save it as one.",
 ) -> Content:
-    """``encoding``: as the user says, or by the file's byte-order mark, else UTF-8 (which nothing here checks).
+    """Detect the compression, encoding and line endings of a file.
 
-    Raises DataError for what holds no text, with this ``cure`` (without one it is let pass), and ConfigError for an encoding or
-    a sheet that there is not.
+    With ``encoding="auto"``, the file is assumed to be UTF-8 unless its first bytes indicate UTF-16 or UTF-32. Binary
+    content raises a DataError that ends with ``cure``, and an empty ``cure`` skips that check. An unknown encoding or
+    sheet raises ConfigError.
     """
     if encoding == RAW:
         return Content()
@@ -145,7 +143,7 @@ def identify(
 
 
 def _ends_with_returns(text: bytes) -> bool:
-    """Do lines end with a carriage return alone, if only those that were written on an old Mac? Within quotes it is a part of the value."""
+    """Return True if a significant fraction of lines end with a bare carriage return outside quotes."""
     text = re.sub(rb'"[^"]*"', b"", text) if b"\r" in text else text
     windows = text.count(b"\r\n")
     alone = text.count(b"\r") - windows - text.count(b"\r\r\n")
@@ -153,7 +151,7 @@ def _ends_with_returns(text: bytes) -> bool:
 
 
 def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
-    """The text in UTF-8: ``file`` itself if it is that already, or a temporary file."""
+    """Return the content as UTF-8 text: ``file`` itself if it needs no conversion, and otherwise a temporary file."""
     if content.is_plain:
         return file
     if content.packed == "spreadsheet":
@@ -168,13 +166,13 @@ def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
 
 
 def begin_of_text(file: BinaryIO) -> int:
-    """Where the text begins, after a byte-order mark."""
+    """Return the offset of the text after any UTF-8 byte-order mark."""
     file.seek(0)
     return len(MARK) if file.read(len(MARK)) == MARK else 0
 
 
 def read_text(path: str, encoding: str = AUTO) -> str:
-    """All of a text file that fits into memory."""
+    """Read an entire text file into memory, decompressing and decoding it as needed."""
     with open_file(path) as file:
         content = identify(file, path, encoding=encoding)
         check_no_sheet(content, path)
@@ -195,7 +193,7 @@ def check_no_sheet(content: Content, path: str) -> None:
 
 
 def shortened(text: str, most: int = 60) -> str:
-    """For messages: a line may be a file of megabytes, and not in UTF-8."""
+    """Truncate ``text`` and replace undecodable characters, for use in a message."""
     text = text[: most + 1].encode(errors="replace").decode()
     return text if len(text) <= most else f"{text[: most - 4]} ..."
 
@@ -232,13 +230,13 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
 def _zstd(file: BinaryIO) -> BinaryIO:
     import pyarrow
 
-    own = os.fdopen(os.dup(file.fileno()), "rb")  # as pyarrow closes what it has read
+    own = os.fdopen(os.dup(file.fileno()), "rb")  # pyarrow closes the file that it reads
     own.seek(0)
     return cast(BinaryIO, pyarrow.CompressedInputStream(pyarrow.PythonFile(own), "zstd"))
 
 
 def _only_member(archive: zipfile.ZipFile, path: str) -> str:
-    """macOS adds folders and hidden files of its own."""
+    """Return the name of the archive's only file, ignoring folders, hidden files and macOS metadata."""
     names = [
         name
         for name in archive.namelist()
@@ -252,7 +250,7 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
 
 
 def packed_name(path: str) -> str:
-    """The name of what is inside: clicks.csv of clicks.csv.gz, and the file in a .zip."""
+    """Return the name of a compressed file's content, such as clicks.csv for clicks.csv.gz, or the member of a ZIP."""
     stem, suffix = os.path.splitext(path)
     if suffix.lower() not in PACKED_SUFFIXES:
         return path
@@ -276,7 +274,7 @@ def _check_is_text(text: bytes, path: str, cure: str) -> None:
 
 
 def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[bytes]:
-    errors = "strict" if content.encoding else "surrogateescape"  # what is not UTF-8, is told where it is used
+    errors = "strict" if content.encoding else "surrogateescape"  # invalid UTF-8 is reported when it is used
     decoder: Any = codecs.getincrementaldecoder(content.encoding or "utf-8")(errors)
     if content.returns:
         decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
@@ -298,7 +296,7 @@ def _copy(chunks: Iterator[bytes], path: str) -> BinaryIO:
 
 
 def temporary(path: str, write: Callable[[BinaryIO], None]) -> BinaryIO:
-    """A file without a name, which vanishes with the process. ``path``: what it is made of."""
+    """Return an anonymous temporary file filled by ``write``. ``path`` names the source file in error messages."""
     out = cast(BinaryIO, tempfile.TemporaryFile())  # noqa: SIM115, the caller's
     try:
         write(out)
@@ -329,7 +327,7 @@ def _workbook(file: BinaryIO, path: str) -> Any:
 
 
 def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
-    """The one that is wanted, or the only one that holds a table (beside which notes may stand), or anything."""
+    """Return the name of the sheet to read: ``wanted``, the only sheet with a table, or the only non-empty sheet."""
     book = _workbook(file, path)
     names = list(book.sheet_names)
     if wanted:
@@ -353,7 +351,8 @@ def _sheet_as_csv(file: BinaryIO, path: str, sheet: str) -> Iterator[bytes]:
     writer = csv.writer(text, lineterminator="\n")
     for row in _workbook(file, path).get_sheet_by_name(sheet).to_python(skip_empty_area=False):
         cells = [_cell(value) for value in row]
-        writer.writerow(cells if any(cells) or len(cells) > 1 else [])  # a blank line, as spreadsheets save it
+        # match how spreadsheet programs export blank rows
+        writer.writerow(cells if any(cells) or len(cells) > 1 else [])
         if text.tell() > CHUNK:
             yield text.getvalue().encode()
             text.seek(0)

@@ -1,6 +1,7 @@
-"""Tables that are saved as neither CSV nor a spreadsheet, and are named as if they were: as CSV.
+"""Conversion to CSV of tables that are named like CSV files or spreadsheets but use another format.
 
-Banks and portals give HTML pages, or the XML of Excel 2003, the name of a spreadsheet. MySQL, Spark and others write a quote within a value as \\".
+Banks and web portals export HTML or Excel 2003 XML with a spreadsheet suffix. MySQL, Spark and others escape quotes
+with a backslash.
 """
 
 from __future__ import annotations
@@ -17,36 +18,36 @@ from typing import BinaryIO
 from weft.errors import DataError
 
 HTML, BACKSLASHES = "html", "backslashes"
-#: After a byte-order mark, comments and declarations.
+#: The first tag of an HTML or XML page, after any byte-order mark, comments and declarations.
 PAGE = re.compile(
     rb"\s*(\xef\xbb\xbf)?(\s|<!--.*?-->|<[?].*?>)*<(!doctype html|html|head|meta|style|body|div|center|table|([a-z]+:)?workbook)\b",
     re.IGNORECASE | re.DOTALL,
 )
 CHARSET = re.compile(rb"(?:charset|encoding)\s*=\s*[\"']?\s*([\w-]+)", re.IGNORECASE)
-#: A quoted value with a quote in it that neither ends it nor is written twice.
+#: A quoted value that contains a backslash-escaped quote.
 ESCAPED_QUOTE = re.compile(rb'(?:^|[,;\t|\n])"(?:[^"\\]|\\.)*?\\"[^\s,;|"]', re.DOTALL)
 VALUE = re.compile(rb'"(?:[^"\\]|\\.|"")*+"', re.DOTALL)
 AFTER_VALUE = b" ,;|\t\r\n"
 QUOTED = re.compile(rb'"[^"\\]*"|"|\\.', re.DOTALL)
-#: A cell whose formula has no value beside it. That of a text may be empty.
+#: A formula cell without a cached value. String formulas are excluded, because their value may be empty.
 UNCALCULATED = re.compile(rb'<c(?![^>]*t="str")[^>]*>\s*<f[^>]*>[^<]*</f>\s*(<v\s*/>|<v></v>|</c>)')
 SPREADSHEETML = {"row": "tr", "cell": "td"}
-ENOUGH = 4  # times the cells of any other table on a page
+ENOUGH = 4  # a page's main table must have this many times the cells of any other
 
 
 def form_of(head: bytes) -> str:
-    """By the first bytes of a text; "": it is as CSV has it."""
+    """Return ``HTML`` or ``BACKSLASHES`` based on the first bytes of a text, or "" for standard CSV."""
     if PAGE.match(head):
         return HTML
     if b'\\"' not in head or not ESCAPED_QUOTE.search(head):
         return ""
     head = head[: head.rfind(b"\n") + 1]
     is_alike = all(head[value.end()] in AFTER_VALUE for value in VALUE.finditer(head))
-    return BACKSLASHES if is_alike else ""  # else a value may end with a backslash, and the quotes are told to be wrong
+    return BACKSLASHES if is_alike else ""  # if not, a value may end in a backslash, and the parser reports it
 
 
 def stated_encoding(head: bytes) -> str:
-    """What a page says of itself, if Python knows it; else ""."""
+    """Return the charset that a page declares, or "" if it is missing or unknown."""
     found = CHARSET.search(head[:4096])
     try:
         return codecs.lookup(found[1].decode()).name if found else ""
@@ -59,7 +60,7 @@ def as_csv(chunks: Iterator[bytes], form: str, path: str) -> Iterator[bytes]:
 
 
 def _without_backslashes(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    r"""Within quotes \" becomes "", and \\ a backslash."""
+    r"""Convert backslash escapes within quotes to CSV: \" becomes "", and \\ becomes a single backslash."""
     is_quoted, rest = False, b""
 
     def plain(token: re.Match[bytes]) -> bytes:
@@ -72,22 +73,22 @@ def _without_backslashes(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
     for chunk in chunks:
         data = rest + chunk
-        whole = len(data) - (len(data) - len(data.rstrip(b"\\"))) % 2  # an escape is not cut
+        whole = len(data) - (len(data) - len(data.rstrip(b"\\"))) % 2  # do not split an escape sequence
         data, rest = data[:whole], data[whole:]
         yield QUOTED.sub(plain, data)
     yield rest
 
 
 class _Page(HTMLParser):
-    """The tables of a page, row by row. Tags may be left open where HTML allows it."""
+    """A parser that collects the tables of a page. It accepts omitted end tags where HTML allows them."""
 
     def __init__(self) -> None:
         super().__init__(convert_charrefs=True)
         self.tables: list[list[list[str]]] = []
         self.title = ""
-        self._open: list[list[list[str]]] = []  # the innermost last
-        self._below: dict[int, tuple[int, str]] = {}  # by column: for how many rows more a cell goes on, and its text
-        self._text: list[str] | None = None  # of the cell that is open
+        self._open: list[list[list[str]]] = []  # innermost last
+        self._below: dict[int, tuple[int, str]] = {}  # column -> (remaining rows, text) of a cell that spans rows
+        self._text: list[str] | None = None  # text of the open cell
         self._in_title = False
         self._width, self._height = 1, 1
 
@@ -131,7 +132,7 @@ class _Page(HTMLParser):
             self.title += data.strip()
 
     def _go_on(self) -> None:
-        """With cells of rows above that reach down to here."""
+        """Append the cells that span into the current position from earlier rows."""
         row = self._open[-1][-1]
         while len(row) in self._below:
             rows, text = self._below.pop(len(row))
@@ -179,7 +180,7 @@ def _of_page(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
 
 
 def uncalculated(file: BinaryIO) -> str:
-    """What to do with a spreadsheet some of whose formulas have no values; "": all have."""
+    """Return an explanation and a remedy if the spreadsheet has formulas without cached values, and otherwise ""."""
     if not zipfile.is_zipfile(file):
         return ""
     with zipfile.ZipFile(file) as archive:

@@ -1,7 +1,7 @@
-"""What a table in a text file is, found in its first and last lines: where names and records stand, what separates columns,
-how numbers are written. What the lines leave open is asked: each DataError names the option that settles it.
+"""Layout detection and parsing for text tables.
 
-``look`` says it; ``parse`` reads any stretch of records by it; ``numbers`` makes numbers of their text.
+``detect_format`` infers the separator, header, footer and number format from the first and last lines. If they are
+ambiguous, it raises a DataError that names the option to set. ``parse`` reads any range of records in that format.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ from weft.errors import ConfigError, DataError
 
 SEPARATORS = ",;\t|"
 NAMED = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "space": " "}
-SAMPLE = 200  # records at the beginning that tell what the columns are
-TAIL = 1 << 16  # bytes at the end among which rows of totals are looked for
+SAMPLE = 200  # leading rows used to detect the layout
+TAIL = 1 << 16  # trailing bytes searched for rows of totals
 
-COMMENT = re.compile(r"\s*(#+|%+|//+|!+)(\s+(?=\S)|\s*$)")  # before what is no record
+COMMENT = re.compile(r"\s*(#+|%+|//+|!+)(\s+(?=\S)|\s*$)")  # a comment marker at the start of a line
 TOTAL = re.compile(
     r"(grand |sub)?-?total(e|s|es|en|i)?|sums?|summe|gesamt(summe)?|insgesamt|somme|suma|soma|average|mean|mittelwert|durchschnitt|moyenne|media"
     r"|итого|всего|合计|总计|合計|総計|합계",
@@ -53,7 +53,7 @@ TOTAL = re.compile(
 
 @dataclass(frozen=True)
 class TableOptions:
-    """What a user says of a table where its lines leave it open."""
+    """User-specified options that override layout detection."""
 
     encoding: str = AUTO
     separator: str = AUTO
@@ -84,18 +84,21 @@ class TableOptions:
 
 @dataclass(frozen=True)
 class TableFormat:
-    """``columns``: a name for each position, "" for columns without name and values, which are left out."""
+    """The detected layout of a table.
+
+    ``columns`` has one name per position. Trailing columns without a name or values are named "" and are skipped.
+    """
 
     path: str
     columns: list[str]
     separator: str = ","
     decimal: str = "."
-    begin: int = 0  # byte at which the records begin
-    end: int = 0  # and end
-    doubts: dict[str, str] = field(default_factory=dict)  # columns whose numbers could be read in two ways: what to ask
+    begin: int = 0  # byte offset of the first record
+    end: int = 0  # byte offset after the last record
+    doubts: dict[str, str] = field(default_factory=dict)  # error message for each column with ambiguous numbers
     has_header: bool = True
-    num_sampled: int = SAMPLE  # records that were looked at
-    spaced: bool = False  # a space stands after each separator, also before a quote
+    num_sampled: int = SAMPLE  # number of records used for detection
+    spaced: bool = False  # whether a space follows each separator, even before a quote
 
     @property
     def names(self) -> list[str]:
@@ -103,11 +106,11 @@ class TableFormat:
 
     @property
     def is_usual(self) -> bool:
-        """As RFC 4180 has it, and all columns have names."""
+        """Whether the table uses the RFC 4180 defaults and all its columns have names."""
         return (self.separator, self.decimal, self.spaced) == (",", ".", False) and all(self.columns)
 
     def by_position(self) -> TableFormat:
-        """Its columns called "0", "1" and so on: a name may stand there twice."""
+        """Return a copy with columns named "0", "1" and so on, because the real names may contain duplicates."""
         return replace(self, columns=[str(k) for k in range(len(self.columns))])
 
 
@@ -121,7 +124,7 @@ class Row(NamedTuple):
 def open_table(
     file: BinaryIO, path: str, options: TableOptions, max_line_bytes: int = MAX_LINE_BYTES
 ) -> tuple[Content, BinaryIO, TableFormat]:
-    """(how the file is saved, its text in UTF-8, the table there)."""
+    """Return how the file is stored, its content as UTF-8 text, and the layout of its table."""
     content = identify(file, path, encoding=options.encoding, sheet=options.sheet)
     text = plain(file, path, content)
     from_sheet = content.packed == "spreadsheet"
@@ -137,7 +140,7 @@ def open_table(
 def detect_format(
     file: BinaryIO, path: str, options: TableOptions, *, from_sheet: bool = False, max_line_bytes: int = MAX_LINE_BYTES
 ) -> TableFormat:
-    """``from_sheet``: the text was made by us of a spreadsheet's cells, so that its signs are known."""
+    """Detect the layout of a table. ``from_sheet`` marks text converted from a spreadsheet, with known separators."""
     rows = _first_rows(file, path, max_line_bytes)
     rows, separator = _stated_separator(rows, options)
     if from_sheet:
@@ -160,7 +163,7 @@ def detect_format(
         _check_row_names(cells[first:], rows[first], width, path)
     body = [fit(c, width) for c in cells[first:] if len(trimmed(c)) <= width]
     kinds = _kinds(body, width)
-    last = max((k for k in range(width) if any(c[k] for c in body)), default=-1)  # then separators at line ends
+    last = max((k for k in range(width) if any(c[k] for c in body)), default=-1)  # later ones are trailing separators
     taken = set(names)
     numbered = [f"unnamed {k}" if str(k) in taken else str(k) for k in range(last + 1)] + [""] * (width - last - 1)
     columns = [name or number for name, number in zip(names or numbered, numbered)]
@@ -169,7 +172,7 @@ def detect_format(
         decimal, unclear = find_decimal(cells[first:], lines[first:], kinds, separator, path)
         doubts = {columns[k]: why for k, why in unclear.items()}
     begin = _after_blank(file, rows[first - 1].end if first else rows[0].begin, separator)
-    upper = body[: max(2, len(body) * 2 // 3)]  # in a short table totals and notes are among the sample
+    upper = body[: max(2, len(body) * 2 // 3)]  # in a short table, the sample includes totals and notes
     end = _end(file, path, begin, separator, _kinds(upper, width), options.footer)
     return TableFormat(
         path, columns, separator, decimal, begin, end, doubts, bool(names), len(body), _is_spaced(rows, separator)
@@ -196,8 +199,11 @@ def split(text: str, separator: str) -> list[str]:
 
 
 def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
-    """The cells of all rows, without the # that numpy and others write before titles and names; they may part these by spaces alone. Where the
-    records have a value below it, # is a name."""
+    """Split the rows into cells, stripping the comment markers that NumPy and others put before titles and headers.
+
+    A commented header may be separated by spaces instead of ``separator``. A ``#`` above a column of values is kept as
+    that column's name.
+    """
     cells = [split(row.text, separator) for row in rows]
     width = _width([row for row in cells if any(row)] or cells)
     signs = [COMMENT.match(row.text) for row in rows]
@@ -212,7 +218,11 @@ def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
 
 
 def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, path: str) -> list[str]:
-    """``names``, or none where there are more words than columns: a name with a space in it is two here, and all after it would belong to others."""
+    """Return ``names`` if the header of a space-separated table has at most one word per column.
+
+    Otherwise a name contains a space, which would shift the later names. In that case, raise DataError, or return no
+    names if ``header`` was set explicitly.
+    """
     if len(cells) <= len(names):
         return names
     if header != AUTO:
@@ -224,7 +234,7 @@ def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, pa
 
 
 def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
-    """Where a record goes over several lines, a quoted value does."""
+    """Raise DataError if a row spans several lines without a properly quoted value that does."""
     for row in rows:
         if (
             "\n" in row.text.rstrip("\r\n")
@@ -241,7 +251,7 @@ def wrong_quotes(path: str, first: int, last: int) -> DataError:
 
 
 def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
-    """Records, without blank ones, up to SAMPLE."""
+    """Return up to ``SAMPLE`` non-blank rows from the start of the file."""
     begin = begin_of_text(file)
     file.seek(begin)
     data, size = b"", CHUNK
@@ -249,7 +259,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
         data += more
         if data.count(b"\n") > 1 or len(data) > 2 * max_line_bytes:
             break
-        size = len(data)  # a row longer than what was read
+        size = len(data)  # the row is incomplete, so double the amount read
     whole = begin + len(data) == os.fstat(file.fileno()).st_size
     rows: list[Row] = []
     start, line, first_line = 0, 1, 1
@@ -264,7 +274,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
                 break
         if stop - start > max_line_bytes:
             raise line_too_long(f"{path}, line {first_line}", max_line_bytes)
-        if at < 0 and rows and not whole:  # cut by the end of what was read
+        if at < 0 and rows and not whole:  # the row continues past the data that was read
             break
         text = decoded(data[start:stop])
         if text.strip():
@@ -276,7 +286,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
 
 
 def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row], str]:
-    """Excel writes and reads a first line that says sep=;"""
+    """Strip an Excel-style ``sep=;`` first line, and return the remaining rows and the separator."""
     stated = re.fullmatch(r'"?sep=(.)"?', rows[0].text.strip("\r\n"))
     if stated and len(rows) > 1:
         return rows[1:], stated[1] if options.separator == AUTO else options.separator
@@ -287,7 +297,7 @@ def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row]
 
 
 def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) -> tuple[str, str]:
-    """(separator, decimal sign or AUTO)."""
+    """Return the column separator and the decimal separator, which may still be ``AUTO``."""
     if separator != AUTO:
         return separator, decimal
     candidates = [s for s in SEPARATORS if s != decimal]
@@ -302,7 +312,7 @@ def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) 
 
 
 def _score(rows: list[Row], separator: str) -> float:
-    """How alike the rows are cut, and how few of the cells would have to be cut again; 0: this is no separator here."""
+    """Score a separator from 0 to 1 by how consistently it splits the rows into cells without other separators."""
     cells = [split(row.text, separator) for row in rows]
     wide = Counter(len(c) for c in cells if len(c) > 1)
     if not wide:
@@ -315,10 +325,14 @@ def _score(rows: list[Row], separator: str) -> float:
 
 
 def _by_the_names(rows: list[Row], best: str, candidates: list[str]) -> str:
-    """``best`` by the cells, or the separator that cuts the names as it cuts the records, where ``best`` would lose them (in 5,5;0;250 below id,rgb it is the comma) or
-    has a space after it, as in text (7;Miller, Ann below id;name, first)."""
+    """Return ``best``, unless the header shows that another candidate is the separator.
+
+    The other candidate must split the header and the records into the same number of cells. It wins if ``best`` does
+    not split the header (``5,5;0;250`` under ``id,rgb``), or if ``best`` is always followed by a space, as in prose
+    (``7;Miller, Ann`` under ``id;name, first``).
+    """
     cells = {s: [split(row.text, s) for row in rows] for s in candidates}
-    start = next((k for k in range(len(rows)) if any(len(cells[s][k]) > 1 for s in candidates)), 0)  # after titles
+    start = next((k for k in range(len(rows)) if any(len(cells[s][k]) > 1 for s in candidates)), 0)  # skip titles
     width = _width(cells[best])
     full = next((k for k, row in enumerate(cells[best]) if len(row) == width), 0)
     alike = [s for s in candidates if _cuts_alike(cells[s][start:])]
@@ -331,7 +345,7 @@ def _by_the_names(rows: list[Row], best: str, candidates: list[str]) -> str:
 
 
 def _cuts_alike(cells: list[list[str]]) -> bool:
-    """The first row, and nearly all others, into as many cells."""
+    """Return True if the first row has several cells and most rows have the same number."""
     width = len(cells[0])
     return width > 1 and sum(len(row) == width for row in cells) >= MOSTLY * len(cells)
 
@@ -341,7 +355,11 @@ def _is_followed_by_space(rows: list[Row], separator: str) -> bool:
 
 
 def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
-    """Is 97,00 one number, or two columns? A name of one word above, or zeros as in 97,05, tell."""
+    """Return True if rows such as ``97,00`` are one number with a decimal comma rather than two columns.
+
+    The evidence is a header without a comma, rows without one, or leading zeros as in ``97,05``. Raises DataError if
+    the rows are ambiguous.
+    """
     texts = [row.text.strip() for row in rows]
     pairs = [text for text in texts if re.fullmatch(r"[+-]?\d+,\d+", text)]
     single = [text for text in texts if re.fullmatch(r"[+-]?\d+", text)]
@@ -358,7 +376,7 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
     if any(len(p) > 1 and p.startswith("0") for p in part) or len(pairs) < 3:
         return len(pairs) >= 3
     steps = {rough_int(b) - rough_int(a) for a, b in pairwise(whole)}
-    if len(steps) == 1 and steps != {0}:  # they count: an index, and a value
+    if len(steps) == 1 and steps != {0}:  # evenly spaced, so this is an index column followed by a value
         return False
     raise DataError(
         f"{path}, line {rows[0].line}: {pairs[0]!r} is one number or two columns. Say the option decimal=',' for one, or separator=',' for two."
@@ -366,8 +384,10 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
 
 
 def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) -> None:
-    """DataError for records with one value more than there are names, unless the first is the name of its row, as R writes them: else a column at the end may have
-    none, or a number with a decimal comma has become two."""
+    """Check that records with one more value than the header start with a row name, as written by R.
+
+    Raises DataError otherwise, because the last column may be unnamed or a decimal comma may have split a number.
+    """
     columns = list(zip(*(fit(each, width) for each in cells)))
     is_text = kind_of_cells(columns[0]) == "text" and len({*columns[0]}) == len(columns[0])
     counts = all(map(str.isdecimal, columns[0])) and {rough_int(b) - rough_int(a) for a, b in pairwise(columns[0])} <= {
@@ -391,22 +411,22 @@ def _is_spaced(rows: list[Row], separator: str) -> bool:
 
 
 def _width(cells: list[list[str]]) -> int:
-    """Columns of most records; titles above them and what stands below may have fewer."""
+    """Return the most common number of cells in the last two thirds of the rows, which skips any titles."""
     counts = Counter(len(c) for c in cells[-max(1, len(cells) * 2 // 3) :])
     return max(counts.items(), key=lambda item: (item[1], item[0]))[0]
 
 
-# -- where the records begin and end
+# -- start and end of the records
 
 
 def _after_blank(file: BinaryIO, begin: int, separator: str) -> int:
-    """Past the blank lines that some leave between the names and the records. Empty values in quotes are a record."""
+    """Return the offset after any blank lines at ``begin``. A line of quoted empty values counts as a record."""
     blank = re.match(rb"([ \t%b]*\r?\n)*" % re.escape(separator.encode()), os.pread(file.fileno(), TAIL, begin))
     return begin + (blank.end() if blank else 0)
 
 
 def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str], footer: str) -> int:
-    """Where the records end: before blank rows and rows of totals. DataError for rows of which it is not sure that they are some."""
+    """Return the offset after the last record, excluding blank rows and totals. Raises DataError if it is ambiguous."""
     blank = b"\r\n \t" + separator.encode()
     size = file.seek(0, io.SEEK_END)
     start = max(begin, size - TAIL)
@@ -435,7 +455,10 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
 
 
 def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
-    """Is that line a row of totals, by its word in a column of numbers or dates? None: it may be one, or a note."""
+    """Return True if the line has a word such as "Total" in a number or date column.
+
+    Returns None if the line may be a total or a note, and False if it is an ordinary record.
+    """
     if text.count('"') % 2:
         return False
     cells = split(text, separator)[: len(kinds)]
@@ -447,11 +470,11 @@ def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
         return None if "number" in kinds and at_column == first else False
     if len(kinds) == 1 or kinds[first] not in ("number", "date") or not is_word(cells[first]):
         return False
-    return None if kinds[first] == "date" or not has_digit(cells[first]) else False  # A17 is an id
+    return None if kinds[first] == "date" or not has_digit(cells[first]) else False  # A17 is an ID
 
 
 def _says_total(cell: str) -> bool:
-    """In any encoding: otherwise a total in an old one would be taken for a value."""
+    """Return True if the cell is a word for "total". Legacy encodings are tried if it is not valid UTF-8."""
     readings = [cell] if is_utf8(cell) else [text for _, text in decoded_by_all(cell.encode(errors="surrogateescape"))]
     return any(TOTAL.fullmatch(text.rstrip(":")) for text in readings)
 
@@ -460,17 +483,18 @@ def _says_total(cell: str) -> bool:
 
 
 class Parsed(NamedTuple):
-    table: Any  # of Arrow
-    blank: int  # rows of spaces and separators alone, which are not in it
-    wrong: list[str]  # lines with too few or too many cells, nor are they
+    table: Any  # a pyarrow.Table
+    blank: int  # number of skipped rows that had only spaces and separators
+    wrong: list[str]  # skipped lines that had the wrong number of cells
 
 
 def parse(
     data: bytes, table: TableFormat, kinds: Mapping[str, str] | None = None, only: Iterable[str] | None = None
 ) -> Parsed:
-    """The records in ``data`` as columns: text as it stands there, and numbers where ``kinds`` says so.
+    """Parse the records in ``data`` into columns, which are strings unless ``kinds`` specifies a type.
 
-    ArrowInvalid if it cannot be, or for a wrong line in text that is not UTF-8."""
+    Raises ArrowInvalid if a conversion fails, or if a line is malformed and ``data`` is not valid UTF-8.
+    """
     import pyarrow as pa
     from pyarrow import csv as pacsv
 
@@ -480,7 +504,7 @@ def parse(
         wrong.append(row.text)
         return "skip"
 
-    if table.separator == " ":  # several align the columns
+    if table.separator == " ":  # collapse the spaces that align columns
         data = re.sub(rb'("[^"]*")|(^|(?<=\n)) +| +', lambda m: m[1] or (b"" if m[2] is not None else b" "), data)
     data, blank = _without_blank(data, table.separator)
     if table.spaced:
@@ -496,7 +520,7 @@ def parse(
         pacsv.ParseOptions(
             delimiter=table.separator,
             newlines_in_values=True,
-            invalid_row_handler=skip if is_valid(data) else None,  # it is given text
+            invalid_row_handler=skip if is_valid(data) else None,  # the handler requires valid UTF-8
         ),
         pacsv.ConvertOptions(
             column_types=types,
@@ -510,7 +534,7 @@ def parse(
 
 
 def _without_blank(data: bytes, separator: str) -> tuple[bytes, int]:
-    """Without the rows of separators alone that spreadsheets leave below the data, and how many these were."""
+    """Remove the separator-only rows that spreadsheets export, and return the data and the number of rows removed."""
     blank = b" \t\r\n" + separator.encode()
     if not matches(data, rf"(^|\n)[ \t{re.escape(separator)}]+\r?(\n|$)"):
         return data, 0
@@ -521,7 +545,7 @@ def _without_blank(data: bytes, separator: str) -> tuple[bytes, int]:
 
 
 def matches(data: bytes, expression: str) -> bool:
-    """As re.search, at several times its speed."""
+    """Return True if ``expression`` matches anywhere in ``data``. This is several times faster than ``re.search``."""
     import pyarrow as pa
     from pyarrow import compute as pc
 
@@ -532,7 +556,7 @@ def matches(data: bytes, expression: str) -> bool:
 
 
 def lines_before(file: BinaryIO, place: int) -> int:
-    """The number of lines before that byte; the file's own position stays."""
+    """Return the number of lines before byte offset ``place``, without moving the file position."""
     count, at = 0, 0
     while at < place and (chunk := os.pread(file.fileno(), min(CHUNK, place - at), at)):
         count += chunk.count(b"\n")

@@ -1,4 +1,4 @@
-"""How a table writes its numbers: the decimal sign, found or asked for, and numbers made of their text."""
+"""Decimal separator detection and number parsing for text tables."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from weft.data.tables.cells import AMOUNTS, MISSING, is_number, plain_amount
 from weft.data.tables.encodings import decoded
 from weft.errors import DataError
 
-GROUPS = {".": ",'\u2019 \u00a0\u202f", ",": ".'\u2019 \u00a0\u202f"}  # what may part thousands, by the decimal sign
+GROUPS = {".": ",'\u2019 \u00a0\u202f", ",": ".'\u2019 \u00a0\u202f"}  # thousands separators for each decimal separator
 
 INDIAN = r"^[+-]?[0-9]{1,2}(,[0-9]{2})+,[0-9]{3}(\.[0-9]*)?$"  # 10,00,000.00
-#: All but the unit of an amount. The e is an exponent's.
+#: Matches everything in an amount except its unit.
 BESIDE_UNIT = "[-+0-9.,'\u2019 \u00a0\u202f()]|[eE][-+]?[0-9]+$|(?i)inf(inity)?"
 
 
 def find_decimal(
     cells: Sequence[list[str]], lines: Sequence[int], kinds: list[str], separator: str, path: str
 ) -> tuple[str, dict[int, str]]:
-    """The sign that numbers show, and the columns that could be read in two ways, if no number shows it.
+    """Return the decimal separator, and an error message for each column whose numbers remain ambiguous.
 
-    ``cells`` of some records, ``lines`` on which they begin, ``kinds`` of what the columns hold."""
+    ``cells`` holds sample records, ``lines`` their line numbers, and ``kinds`` the kind of each column.
+    """
     sure: dict[str, tuple[int, str]] = {}
     unclear: dict[int, tuple[str, int, str]] = {}
     for column, kind in enumerate(kinds):
@@ -39,7 +40,7 @@ def find_decimal(
             elif cell.isdecimal():
                 whole.append(cell)
         if column in unclear and whole and all(len(cell) <= 3 for cell in whole) and _all_grouped(cells, column):
-            mark, line, cell = unclear.pop(column)  # 992 beside 1.059: only those above 999 have the sign
+            mark, line, cell = unclear.pop(column)  # 992 next to 1.059 suggests a thousands separator
             sure.setdefault(_other(mark), (line, cell))
     if len(sure) == 2:
         (line, cell), (line2, cell2) = sure["."], sure[","]
@@ -61,7 +62,7 @@ def _other(mark: str) -> str:
 
 
 def _sign_of(cell: str) -> tuple[str, bool]:
-    """(the decimal sign that the number shows, whether it may as well part thousands)."""
+    """Return the decimal separator that the cell suggests, and whether it could be a thousands separator instead."""
     marks = [c for c in cell if c in ".,"]
     if not marks or not is_number(cell):
         return "", False
@@ -84,7 +85,10 @@ class NotNumber(ValueError):
 
 
 def numbers(texts: Any, decimal: str) -> Any:
-    """float64, null where a value is missing. Raises NotNumber with the first text that is none, and how many there are."""
+    """Convert Arrow strings to float64, with null for missing values.
+
+    Raises NotNumber with the first invalid value and the number of invalid values.
+    """
     import pyarrow as pa
     from pyarrow import compute as pc
 
@@ -97,7 +101,7 @@ def numbers(texts: Any, decimal: str) -> Any:
         trimmed = pc.utf8_trim_whitespace(texts)
     except pa.ArrowInvalid:
         trimmed = pc.ascii_trim_whitespace(texts)
-    trimmed = pc.replace_substring(trimmed, "\u2212", "-")  # a minus as typesetters have it
+    trimmed = pc.replace_substring(trimmed, "\u2212", "-")  # Unicode minus sign
     empty = pc.or_kleene(pc.is_null(trimmed), pc.is_in(trimmed, pa.array(MISSING)))
     groups, mark = GROUPS[decimal], re.escape(decimal)
     grouped = pc.match_substring_regex(trimmed, rf"^[+-]?[0-9]{{1,3}}([{groups}][0-9]{{3}})+({mark}[0-9]*)?$")
@@ -114,12 +118,16 @@ def numbers(texts: Any, decimal: str) -> Any:
 
 
 class Amounts(NamedTuple):
-    values: Any  # float64 of Arrow
-    units: dict[str, str]  # %, € and so on, or "" for none: of each the first cell, but for zeros
+    values: Any  # an Arrow float64 array
+    units: dict[str, str]  # the first nonzero cell with each unit, such as %, € or "" for none
 
 
 def amounts(texts: Any, decimal: str) -> Amounts:
-    """As ``numbers``, also of $ 12, of (12) and 12-, which are below zero, of 12 %, which is 0.12 as in a spreadsheet, and of 10,00,000."""
+    """Convert strings like ``numbers``, but also accept amounts.
+
+    This covers currencies ($ 12), accounting negatives ((12) and 12-), percentages (12 % is 0.12) and Indian digit
+    grouping (10,00,000).
+    """
     import pyarrow as pa
     from pyarrow import compute as pc
 
@@ -129,7 +137,7 @@ def amounts(texts: Any, decimal: str) -> Amounts:
     except NotNumber as error:
         try:
             plain = pc.replace_substring(pc.utf8_trim_whitespace(texts), "\u2212", "-")
-        except pa.ArrowInvalid:  # text in an old encoding
+        except pa.ArrowInvalid:  # the text is in a legacy encoding
             raise error from None
         units = pc.replace_substring_regex(plain, BESIDE_UNIT, "")
         for pattern, replacement in AMOUNTS:

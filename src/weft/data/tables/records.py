@@ -1,4 +1,4 @@
-"""Where the records of a text file end, and parts of a file that hold whole ones."""
+"""Record boundary detection, and splitting of text files into parts of complete records."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from weft.data.tables.files import CHUNK
 from weft.errors import DataError
 
 NEWLINE, RETURN, QUOTE = b'\n\r"'
-MAX_LINE_BYTES = 4 << 20  # of a table; the default buffer of Shards allows as much
+MAX_LINE_BYTES = 4 << 20  # longest line of a table; matches the default buffer of Shards
 
 
 class Part(NamedTuple):
-    """A stretch of a file that holds whole records."""
+    """A byte range of a file that contains only complete records."""
 
     begin: int
     end: int
-    lines: int  # that are not blank; a quoted value may go over several
+    lines: int  # number of records; a quoted value may span several lines
 
     def read(self, file: BinaryIO) -> bytes:
-        """Wherever the file stands, also from several threads."""
+        """Read the range without using the file position, so that threads can share the file."""
         return os.pread(file.fileno(), self.end - self.begin, self.begin)
 
 
 def record_ends(
     file: BinaryIO, *, quoted: bool, base: int = 0, path: str = "", end: int | None = None
 ) -> Iterator[Indices]:
-    """Where records end (the byte after), ascending, array by array; the file stands at ``base``, where one begins.
+    """Yield arrays of the offsets just past each record, in ascending order, at about 1 GB/s.
 
-    A record ends with a line; ``quoted``: not within quotes, that is where the quotes before it are even in number (""
-    within a value counts twice), and empty lines are no records. Some 1 GB/s.
+    The file must be positioned at ``base``, the start of a record. Each newline ends a record. If ``quoted`` is True,
+    empty lines are skipped, and so are newlines that follow an odd number of quotes.
     """
     last_byte, line_begin, num_quotes, opened_at = NEWLINE, base, 0, 0
     while chunk := file.read(CHUNK if end is None else min(CHUNK, end - base)):
@@ -94,7 +94,7 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
 
 
 def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> tuple[list[int], list[int]]:
-    """(where the parts begin, and the end; their records)."""
+    """Return the boundaries of the parts, including the end of the last one, and the number of records in each."""
     parts = list(pieces(ends, begin, part_bytes, most, path))
     return [begin, *(part.end for part in parts)], [part.lines for part in parts]
 

@@ -1,7 +1,8 @@
-"""Which of a table's first rows names its columns, and where the records begin.
+"""Header detection for text tables.
 
-Above the names may stand titles, below them units. What a row is, shows by the rows further down: words above numbers or
-dates are names. Numbers above numbers may be names too (sensors, years); where nothing tells, the user is asked.
+A header may have titles above it and units below it. Rows are classified by comparing them with later rows: words above
+numbers or dates are column names. Numbers can be names too, such as sensor IDs or years. Ambiguous cases raise a
+DataError that asks for ``header=``.
 """
 
 from __future__ import annotations
@@ -30,16 +31,17 @@ from weft.errors import ConfigError, DataError
 
 
 class Header(NamedTuple):
-    """``first``: the row with the first record. ``names``: by column; none at all if the table has no names."""
+    """The row index of the first record, and the column names (empty if the table has no header)."""
 
     first: int
     names: list[str]
 
 
 def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wanted: str, path: str) -> Header:
-    """``cells`` of the first rows, ``lines`` on which they begin; ``wanted``: the line of the names, "no" or "auto".
+    """Find the header among the first rows of a table.
 
-    Raises ConfigError for a line that is not there, and DataError where rows can be read in two ways.
+    ``cells`` holds the rows and ``lines`` their line numbers. ``wanted`` is a line number, "no" or "auto". Raises
+    ConfigError if that line does not exist, and DataError if the rows are ambiguous.
     """
     top = _TopRows(cells, lines, width, path)
     if wanted == "no":
@@ -48,12 +50,12 @@ def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wa
 
 
 class _TopRows:
-    """The first rows of a table, and by the later ones of them what each column holds."""
+    """The first rows of a table, with the kind of each column inferred from the later ones."""
 
     def __init__(self, cells: Sequence[list[str]], lines: Sequence[int], width: int, path: str) -> None:
         self.cells, self.lines, self.width, self.path = cells, lines, width, path
         full = [k for k, row in enumerate(cells) if self._is_full(row)]
-        self.start = full[0] if full else 0  # above it stand titles
+        self.start = full[0] if full else 0  # earlier rows are titles
         self.later = [fit(cells[k], width) for k in full[min(5, len(full) // 2) :]]
         self.kinds = [kind_of_cells(row[column] for row in self.later) for column in range(width)]
 
@@ -68,7 +70,7 @@ class _TopRows:
         return Header(self.start + bool(names), names)
 
     def header_at(self, line: int) -> Header:
-        """The names stand on this line of the file."""
+        """Return the header at the given line of the file."""
         if line not in self.lines:
             raise ConfigError(
                 f"header={line} is not possible: {self.path} has no such line among its first, or it is blank."
@@ -77,32 +79,33 @@ class _TopRows:
         return Header(self._after_units(at + 1) if at + 1 < len(self.cells) else at + 1, self._names(at))
 
     def _is_full(self, row: list[str]) -> bool:
-        """Titles fill one or two cells of a wide table."""
+        """Return True if the row has too many cells to be a title."""
         return len(trimmed(row)) > max(1, self.width // 2) or (self.width <= 2 and len(row) >= self.width)
 
     def _names(self, k: int) -> list[str]:
-        """R leaves out the name above row names."""
+        """Return row ``k`` as column names, adding the empty name that R omits above its row names."""
         row = self.cells[k]
         is_short = len(row) == self.width - 1 > 1 and self.kinds[-1]
         return [unicodedata.normalize("NFC", cell) for cell in fit(["", *row] if is_short else row, self.width)]
 
     def _above_text(self) -> Header:
-        """All columns hold text: the first row is taken for names, but for one of numbers."""
+        """Return the header of a table without number or date columns: the first row, unless it is all numbers."""
         has_names = not all(map(is_number, self.cells[self.start]))
         return Header(self.start + has_names, self._names(self.start) if has_names else [])
 
     # -- words above numbers or dates
 
     def _count_words(self, k: int) -> tuple[int, int]:
-        """(words of a row that stand in columns of numbers or dates, what fits there)."""
+        """Count the words and the other non-empty cells that row ``k`` has in number or date columns."""
         typed = [cell for cell, kind in zip(self.cells[k], self.kinds) if kind in ("number", "date") and cell]
         words = sum(map(is_word, typed))
         return words, len(typed) - words
 
     def _may_name(self, k: int) -> bool:
-        """A word above numbers is a name, but for a spoilt value: then the numbers beside it are none that name a column.
+        """Return True if row ``k``, which has words in number or date columns, can be a header and not a bad record.
 
-        A word above dates is hardly ever a spoilt one: there the user is asked.
+        Any numbers in the row must be plausible names: distinct, and either integers or far outside their column's
+        range. If they are not, but the row has a word in a date column, it is ambiguous and DataError is raised.
         """
         row = self.cells[k]
         beside = [
@@ -116,7 +119,7 @@ class _TopRows:
         return False
 
     def _is_beyond(self, column: int) -> bool:
-        """Is the first number of a column far above all others, as an id is that was written 773,869 or 773869.0?"""
+        """Return True if the column's first number is far larger than the rest, like an ID written as 773,869."""
         first, *values = (
             abs(rough_value(row[column], grouped=True))
             for row in [self.cells[self.start], *self.later]
@@ -126,12 +129,13 @@ class _TopRows:
 
     def _above_values(self) -> Header:
         end = max(self.start + 1, self._after_units(self.start))
-        candidates = [k for k in range(self.start, end) if len(trimmed(self.cells[k])) <= self.width]  # no long titles
+        # skip long titles
+        candidates = [k for k in range(self.start, end) if len(trimmed(self.cells[k])) <= self.width]
         candidates = candidates or [*range(self.start, end)]
         most = max(sum(map(bool, self.cells[k])) for k in candidates)
         whole = [k for k in candidates if len(set(trimmed(self.cells[k]))) == len(trimmed(self.cells[k])) == most]
         if self.width == 1:
-            whole = whole[-1:]  # titles stand above
+            whole = whole[-1:]  # earlier rows are titles
         if len(candidates) > 1 and len(whole) != 1:
             lines = [self.lines[k] for k in (whole if len(whole) > 1 else candidates)]
             raise DataError(
@@ -142,7 +146,10 @@ class _TopRows:
         return Header(end, self._names(whole[0] if whole else self.start))
 
     def _after_units(self, k: int) -> int:
-        """The first row from ``k`` on that is a record: units and the like have words alone. A single word with a digit is a spoilt value."""
+        """Return the first record from row ``k`` on, skipping rows of only words, such as units.
+
+        A row whose only word contains a digit counts as a record with a malformed value.
+        """
         while k + 1 < len(self.cells):
             words, fitting = self._count_words(k)
             if not words or fitting or (k != self.start and words == 1 and any(map(has_digit, self.cells[k]))):
@@ -153,11 +160,14 @@ class _TopRows:
     # -- numbers above numbers
 
     def _numbers_as_names(self) -> list[str]:
-        """The first row if its numbers are names, as 0, 1, 2 that pandas writes; none if they are values. DataError where they may be both."""
+        """Return the first row if its numbers are column names, such as the 0, 1, 2 that pandas writes.
+
+        Returns an empty list if they are values, and raises DataError if they could be either.
+        """
         first, *rest = [fit(row, self.width) for row in self.cells[self.start :] if len(trimmed(row)) <= self.width]
         columns = [[row[k] for row in rest] for k in range(self.width)]
         kinds = list(map(kind_of_cells, columns))
-        as_pandas = [str(k) for k in range(self.width)]  # columns without names
+        as_pandas = [str(k) for k in range(self.width)]  # pandas' default column names
         index = next((k for k, column in enumerate(columns) if _breaks_count(first[k], column)), None)
         if index is not None and first != as_pandas and all(map(str.isdecimal, filter(None, first))):
             others = first[:index] + first[index + 1 :]
@@ -183,14 +193,14 @@ class _TopRows:
 
 
 def _beside_words(first: list[str], columns: list[list[str]], kinds: list[str], above: list[str]) -> bool | None:
-    """Do the numbers ``above`` name columns, where words stand beside them? None: it cannot be told."""
+    """Return whether a first row that mixes words with the numbers ``above`` is a header, or None if it is ambiguous."""
     if any(cell and cell in column for cell, column, kind in zip(first, columns, kinds) if kind == "text"):
-        return False  # a word that comes again is a value, as in a column of labels
+        return False  # a word that recurs in its column is a value, such as a label
     return True if _are_consecutive(above) else None
 
 
 def _are_consecutive(cells: list[str]) -> bool:
-    """As years are that name columns."""
+    """Return True if the cells are consecutive integers, such as years used as column names."""
     return (
         len(cells) > 1
         and all(map(str.isdecimal, cells))
@@ -199,7 +209,7 @@ def _are_consecutive(cells: list[str]) -> bool:
 
 
 def _breaks_count(cell: str, column: list[str]) -> bool:
-    """Do the numbers of a column count the rows, and that above them is none of these?"""
+    """Return True if ``column`` is an evenly spaced counter and ``cell``, the value above it, does not fit it."""
     if len(column) < 5 or not all(map(str.isdecimal, column)):
         return False
     steps = {rough_int(b) - rough_int(a) for a, b in pairwise(column)}
@@ -207,11 +217,11 @@ def _breaks_count(cell: str, column: list[str]) -> bool:
         return False
     return (
         not cell.isdecimal() or not 0 < (rough_int(column[0]) - rough_int(cell)) / steps.pop() < 10
-    )  # some rows may be left out
+    )  # allow for a few skipped rows
 
 
 def _above_numbers(first: list[str], columns: list[list[str]]) -> bool | None:
-    """Is a row of whole numbers names, where all columns hold numbers? None: it cannot be told."""
+    """Return whether a row of integers is the header of an all-numeric table, or None if it is ambiguous."""
     if len(first) > 2 and first == [str(k) for k in range(len(first))]:
         return True
     for cell, column in zip(first, columns):

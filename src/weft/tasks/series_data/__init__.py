@@ -1,1 +1,1 @@
-"""Time series in files: which column, in which order, where they have gaps, and what stands for a missing value."""
+"""Loading of time series from tables, with detection of row order, gaps and missing values."""

@@ -1,4 +1,4 @@
-"""In which order the rows of a table stand, by a column of dates, years or the like: many tables have the newest first."""
+"""Detection of a table's row order from dates, years or indices, because many tables list the newest row first."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ QUARTER = re.compile(r"(?P<year>\d{4})[- ]?Q(?P<number>[1-4])|Q(?P<number2>[1-4]
 WEEK = re.compile(r"\d{4}-?W\d\d")
 SHORT_YEAR = re.compile(r"^(\d\d[-/.]\d{1,2}[-/.]\d{1,2})(?!\d)")  # 24-01-31
 Order = Literal["ascending", "descending", "none"]
-#: The ways to read a date, each as (a two-digit year comes first, the day comes before the month).
+#: Interpretations of an ambiguous date, as (two-digit year comes first, day comes before month).
 READINGS = ((False, True), (False, False), (True, False))
-CLOCKS = 120  # minutes by which they are set back at most
+CLOCKS = 120  # largest backward jump, in minutes, that is attributed to a clock change
 MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
-#: How they begin in German, French, Spanish, Italian, Portuguese and Dutch, where not as in English.
+#: Month prefixes in German, French, Spanish, Italian, Portuguese and Dutch that differ from English.
 ELSEWHERE = {
     month: number
     for number, months in {
@@ -44,14 +44,17 @@ ELSEWHERE = {
     }.items()
     for month in months.split()
 }
-MOST_BACK = 0.2  # of steps, and of all the time: clocks are set back, and records come late
-FEW = 10  # rows over which a measurement may rise or fall by chance
+MOST_BACK = 0.2  # fraction of steps, or of the time span, that may go backward (clock changes, late records)
+FEW = 10  # with fewer rows, a measurement may be monotonic by chance
 YEARS = (1000, 2200)
-UNIX = (10**9, 4 * 10**9)  # seconds since 1970, from 2001 on
+UNIX = (10**9, 4 * 10**9)  # Unix times in seconds, from 2001 on
 
 
 def date_order(cells: Sequence[str]) -> Order | None:
-    """None: they are no dates that can be read, or all the same. 01/02/2024 may be either: one reading has to be in order."""
+    """Return the order of a column of dates, or None if the cells are not dates or are all equal.
+
+    An ambiguous date such as 01/02/2024 is tried both day-first and month-first. One ordered reading is enough.
+    """
     cells = list(map(_usual, cells))
     dates = [cell for cell in cells if DATE.fullmatch(cell) and not re.match(r"\d+:", cell)]
     if len(dates) < MOSTLY * len(cells):
@@ -62,9 +65,9 @@ def date_order(cells: Sequence[str]) -> Order | None:
 
 
 def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
-    """The order of dates whose year, month and day are in three of these columns.
+    """Return the order of dates whose year, month and day are in three of these columns.
 
-    None if there are no such dates, or they are not ordered.
+    Returns None if there are no such dates, or if they are not ordered.
     """
     numbers = [[rough_int(cell) for cell in cells] for cells in columns if all(map(str.isdecimal, cells))]
     years, months, days = (
@@ -79,9 +82,9 @@ def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
 
 
 def time_order(cells: Sequence[str]) -> Order | None:
-    """The order of a column of years, weeks (2024-W05) or evenly spaced Unix times.
+    """Return the order of a column of years, weeks (2024-W05) or evenly spaced Unix times.
 
-    A year may occur once or span several rows. None if the cells are none of these, or are not ordered.
+    A year may occur once or span several rows. Returns None if the cells are none of these, or are not ordered.
     """
     if len(cells) < FEW:
         return None
@@ -97,7 +100,7 @@ def time_order(cells: Sequence[str]) -> Order | None:
     step = max(steps, key=lambda step: (step != 0, steps[step]))
     if step == 0 or not all(YEARS[0] <= value < YEARS[1] for value in values) or (steps[0] and not _is_regular(values)):
         return None
-    jumps = [other for other in steps if other not in (0, step)]  # to the first year of the next series
+    jumps = [other for other in steps if other not in (0, step)]  # restarts at the first year of another series
     if any(jump * step > 0 or abs(jump) <= abs(step) for jump in jumps):
         return None
     if sum(steps[jump] for jump in jumps) > MOST_BACK * len(cells):
@@ -106,13 +109,13 @@ def time_order(cells: Sequence[str]) -> Order | None:
 
 
 def _is_regular(years: Sequence[float]) -> bool:
-    """Has each year as many rows, as of months or days? A measurement stays the same for a while, and then for another while."""
+    """Return True if each year spans about the same number of rows, unlike a measurement with irregular plateaus."""
     rows = [len(list(same)) for _, same in groupby(years)][1:-1]
     return len(rows) > 2 and max(rows) - min(rows) <= 1 + max(rows) // 10
 
 
 def jump_back(cells: Sequence[str], order: Order) -> tuple[str, str] | None:
-    """Two neighbours between which the time runs against ``order`` for long, as where another series begins."""
+    """Return two adjacent cells between which time jumps far against ``order``, as at the start of another series."""
     if _are_counted(cells):
         return _jump(cells, list(map(rough_value, cells)), order)
     dates = [cell for cell in cells if DATE.fullmatch(_usual(cell))]
@@ -126,7 +129,11 @@ def jump_back(cells: Sequence[str], order: Order) -> tuple[str, str] | None:
 
 
 def clock_of(cells: Sequence[str], order: Order) -> Callable[[str], float | None] | None:
-    """What makes a number of each time that is written as these, minutes of a date; of what is none it makes None. None: these cannot be read."""
+    """Return a function that converts a time in the format of ``cells`` to a number, or None if there is no such
+    format.
+
+    The function returns minutes for dates, and None for a cell that it cannot parse.
+    """
     if _are_counted(cells):
         return lambda cell: rough_value(cell) if is_number(cell) else None
     dates = [cell for cell in cells if DATE.fullmatch(_usual(cell))]
@@ -138,12 +145,12 @@ def clock_of(cells: Sequence[str], order: Order) -> Callable[[str], float | None
 
 
 def _are_counted(cells: Sequence[str]) -> bool:
-    """As years and Unix times are."""
+    """Return True if the times are plain numbers, such as years or Unix times, and not dates such as 20240131."""
     return all(map(is_number, cells)) and not all(map(COMPACT.fullmatch, cells))
 
 
 def _moments(dates: Sequence[str], reading: tuple[bool, bool]) -> list[float]:
-    """Empty if one cannot be read so."""
+    """Return the dates in minutes, or an empty list if any of them is invalid under ``reading``."""
     moments = [_moment(cell, reading) for cell in dates]
     return [moment for moment in moments if moment is not None] if None not in moments else []
 
@@ -166,9 +173,9 @@ def _jump(cells: Sequence[str], moments: list[float], order: Order, least: float
 
 
 def row_order(cells: Sequence[str]) -> Order | None:
-    """The order of a column that rises or falls at every row, as an index or an id does.
+    """Return the order of a strictly monotonic column, such as an index or an ID.
 
-    None if it does not, or if it may be a measurement.
+    Returns None if the column is not monotonic, or if it may be a measurement.
     """
     if len(cells) < FEW:
         return None
@@ -192,14 +199,14 @@ def _strict_order(keys: Sequence[Any]) -> Order | None:
 
 
 def _parts(cell: str) -> list[tuple[int, str]]:
-    """By which text sorts: A9 is before A10, and 12/2022 before 01/2023."""
+    """Return a natural sort key, so that A9 sorts before A10 and 12/2022 before 01/2023."""
     if match := IN_YEAR.fullmatch(cell):
         return [(int(match[2]), ""), (int(match[1]), "")]
     return [(rough_int(part), "") if part.isdecimal() else (-1, part) for part in re.findall(r"\d+|\D+", cell)]
 
 
 def _usual(cell: str) -> str:
-    """Dates written otherwise, as those of DATE."""
+    """Rewrite other date formats into one that ``DATE`` matches."""
     if match := COMPACT.fullmatch(cell):
         return "-".join(match.groups()[:3]) + (f" {match[4]}:00" if match[4] else "")
     if match := QUARTER.fullmatch(cell):
@@ -215,17 +222,18 @@ def _usual(cell: str) -> str:
 
 
 def month_of(word: str) -> str:
-    """As MONTHS has it; empty: it is none."""
+    """Return the entry of ``MONTHS`` for a month name, or "" if ``word`` is not one."""
     word = "".join(c for c in unicodedata.normalize("NFKD", word.lower()) if c.isalpha())
     number = ELSEWHERE.get(word[:4]) or ELSEWHERE.get(word[:3])
     return MONTHS[number - 1] if number else word[:3] if word[:3] in MONTHS else ""
 
 
 def _minutes(key: tuple[float, ...]) -> float:
-    """Since the year 0, of the calendar of today. A year of two digits is one from 1970 to 2069."""
+    """Return the minutes since year 0 in the Gregorian calendar. Two-digit years map to 1970-2069."""
     year, month, day, hour, minute, second = (*key, 0, 0, 0)[:6]
     year += 0 if year > 99 else 2000 if year < 70 else 1900
-    year, month = (year, month - 3) if month > 2 else (year - 1, month + 9)  # a leap day is the last of its year
+    # start the year in March, so leap days come last
+    year, month = (year, month - 3) if month > 2 else (year - 1, month + 9)
     days = 365 * year + year // 4 - year // 100 + year // 400 + (153 * month + 2) // 5 + day
     return (days * 24 + hour) * 60 + minute + second / 60
 
@@ -240,7 +248,7 @@ def _order(keys: list[tuple[float, ...]]) -> Order | None:
 
 
 def _key(cell: str, day_first: bool) -> tuple[float, ...] | None:
-    """By which dates sort; None for what is none so."""
+    """Return a sort key (year, month, day, ...) for a date, or None if its month or day is out of range."""
     parts = re.findall(r"\d+|[^\W\d]+", cell.lower())
     months = [MONTHS.index(part[:3]) + 1 for part in parts if part[:3] in MONTHS]
     first, second, third, *rest = [rough_int(part) for part in parts if part.isdecimal()] + [0, 0, 0]

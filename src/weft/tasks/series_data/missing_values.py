@@ -1,4 +1,4 @@
-"""Values of a series that are missing: which ones are, where a number stands for them, and what becomes of them."""
+"""Detection and filling of missing values in a series, including sentinel values such as -999."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from weft.data.tables.encodings import AUTO
 from weft.errors import DataError, UnknownName
 
 Values = npt.NDArray[np.float64]
-#: Named as in pandas.
+#: The names follow pandas.
 Missing = Literal["refuse", "ffill", "interpolate", "drop"]
 WAYS = "missing=ffill (the last one again), interpolate or drop"
-#: What loggers and models write for a missing value: -99, 999.9, -9999, -888.8; the ends of whole numbers; 1e20 and beyond.
+#: Common sentinels for missing values: -99, 999.9, -9999, -888.8, the limits of numeric types, and 1e20 or larger.
 MADE_UP = re.compile(
     r"-?([789])\1*(\.\1+)?|-32768|-?32767|65535|-?2\.14748\de\+09|-?1e\+(20|3\d)|9\.96921e\+36|-?3\.40282\de\+38|-?1\.79769\de\+308"
 )
-FAR = 2.5  # times the largest of the others: 999 for a direction of up to 360 degrees
-FAR_BELOW = 1.5  # times the lowest: -99.9 where it is cold
+FAR = 2.5  # minimum ratio of a sentinel to the largest real value, such as 999 among angles up to 360
+FAR_BELOW = 1.5  # minimum ratio of a negative sentinel to the lowest real value, such as -99.9 among cold temperatures
 
 
 def check_missing(missing: str) -> None:
@@ -30,7 +30,7 @@ def check_missing(missing: str) -> None:
 
 
 def fill(values: Values, missing: Missing) -> Values:
-    """``values`` without NaN. What has no value before it, or for ``interpolate`` none after it, is left out."""
+    """Fill or drop the NaNs in ``values``. Leading NaNs are always dropped, and ``interpolate`` drops trailing ones."""
     known = np.flatnonzero(~np.isnan(values))
     if missing == "drop" or len(known) in (0, len(values)):
         return values[known]
@@ -40,11 +40,14 @@ def fill(values: Values, missing: Missing) -> Values:
     return values[known[latest]]
 
 
-# -- what stands for them
+# -- markers for missing values
 
 
 class Stated:
-    """Cells that the user says to be missing, parted by commas: "n.a.,-999". With decimal commas -999,9 is one."""
+    """The user's comma-separated markers for missing values, such as "n.a.,-999".
+
+    In a table with decimal commas, "-999,9" is a single marker.
+    """
 
     def __init__(self, na_values: str, decimal: str) -> None:
         parts = [] if na_values in (AUTO, "no") else re.split(r",(?!\d)" if decimal == "," else ",", na_values)
@@ -52,7 +55,7 @@ class Stated:
         self.numbers = [float(cell.replace(",", ".")) for cell in self.cells if PLAIN.fullmatch(cell)]
 
     def left_out(self, texts: Any) -> Any:
-        """A column of text without them."""
+        """Replace the markers in an Arrow string column with null."""
         import pyarrow as pa
         from pyarrow import compute as pc
 
@@ -61,14 +64,14 @@ class Stated:
         return pc.if_else(pc.is_in(pc.ascii_trim_whitespace(texts), pa.array(self.cells)), None, texts)
 
     def as_nan(self, values: Values) -> Values:
-        """-999.90 is -999.9."""
+        """Replace the numeric markers with NaN, comparing by value so that -999.90 matches -999.9."""
         for number in self.numbers:
             values = np.where(np.isclose(values, number, rtol=1e-6, atol=0), np.nan, values)
         return values
 
 
 def check_none_made_up(values: Values, missing: Missing, where: str) -> None:
-    """DataError if a number as -999.9 stands so far from all others that it was hardly measured."""
+    """Raise DataError if a typical sentinel such as -999.9 is too far from the other values to be a measurement."""
     distinct, counts = np.unique(values[np.isfinite(values)], return_counts=True)
     low, high = 0, len(distinct)
     while low < high and _is_made_up(distinct[low]):
@@ -93,7 +96,10 @@ def _is_made_up(value: float) -> bool:
 
 
 def _is_far(value: float, count: int, others: Values) -> bool:
-    """Is it beyond all others, by much more than these are apart in their half? Once it may be by chance, and so may 99 be."""
+    """Return True if ``value`` lies far outside the range of the sorted ``others``, relative to their spacing.
+
+    The test is stricter for a value that occurs only once, and for 99, because these may be real.
+    """
     is_long, middle = abs(value) != 99, len(others) // 2
     if value > 0:
         largest = float(abs(others).max())

@@ -1,4 +1,4 @@
-"""What a cell that is no number may be, and how to go on."""
+"""Remedies to suggest for a non-numeric cell in a series."""
 
 from __future__ import annotations
 
@@ -9,12 +9,15 @@ from weft.data.tables.cells import has_digit, is_word, kind_of_cells
 from weft.tasks.series_data.missing_values import WAYS, Missing
 
 DASHES = ("-", "--", "\u2013", "\u2014")
-LONGEST = 20  # characters of what may stand for a missing value
+LONGEST = 20  # maximum length of a plausible missing-value marker
 INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 
 
 def cure_of(cell: str, missing: Missing, name: str, others: Sequence[str], *, is_only_column: bool) -> str:
-    """Ends a message that says where ``cell`` stands; ``name`` is the column's, and ``others`` are some of its cells."""
+    """Return the remedy, without a final period, for an error about ``cell``.
+
+    ``name`` is the name of its column, and ``others`` is a sample of that column's cells.
+    """
     cell = cell.strip()
     if cell == name:
         return "the names come again there; leave that line out"

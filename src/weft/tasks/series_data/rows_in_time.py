@@ -1,4 +1,4 @@
-"""How the rows of a table run in time, by the columns beside the values: the oldest first or the newest, of one series, and with which gaps."""
+"""Inference of a series' direction and gaps in time from the other columns of its table."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from weft.tasks.series_data.date_order import (
 from weft.tasks.series_data.several_series import named_in_turn, told_apart_by
 from weft.tasks.series_data.time_gaps import find_gaps
 
-MANY = 10_000  # records among which times are looked for that come again
-#: In some languages.
+MANY = 10_000  # leading records that are searched for repeated times
+#: Column names that suggest a time or an ID, in several languages.
 TIME_OR_ID = re.compile(
     r"time|date|stamp|year|yr|month|week|day|hour|minute|sec|quarter|period|season|epoch|unix|id|index|idx|row|num|nr|no\b|#|seq|record|key|unnamed|^[tynik]$"
     r"|zeit|datum|jahr|monat|woche|tag|stunde|ann[eé]e|mois|jour|heure|a[nñ]o|fecha|mes|d[ií]a|hora|anno|mese|giorno|jaar|maand|år|rok",
@@ -37,9 +37,11 @@ TIME_OR_ID = re.compile(
 
 
 class RowsInTime:
-    """DataError if they are in no order at all, or of several series.
+    """The time order of a table's rows. Raises DataError if the rows are unordered or hold several series.
 
-    ``newest_first``; ``gaps``: the rows before which the time leaves out much.
+    Attributes:
+        newest_first: Whether the rows are in reverse chronological order.
+        gaps: Indices of the rows that follow a long gap in time.
     """
 
     def __init__(self, parts: Sequence[Part], table: TableFormat, at: int, file: BinaryIO) -> None:
@@ -54,7 +56,7 @@ class RowsInTime:
         self._check_no_turns()
 
     def _is_newest_first(self) -> bool:
-        """By the first column of dates beside the values, or else by what falls from row to row."""
+        """Infer the direction from the first date column, or else from a monotonic column such as an index."""
         beside = {column: _first(self.records[column]) for column in self.beside}
         for column, cells in beside.items():
             if order := date_order(cells):
@@ -72,7 +74,7 @@ class RowsInTime:
                 if order and order_of is time_order:
                     self._follow(column, order)
             falling = [column for column, order in orders.items() if order == "descending"]
-            if "ascending" in orders.values():  # then what falls beside it is measured
+            if "ascending" in orders.values():  # any descending column is then a measurement
                 return False
             if column := next((column for column in falling if never_rises(self._spread(column))), ""):
                 self._check_tells_time(column, beside[column])
@@ -80,14 +82,14 @@ class RowsInTime:
         return False
 
     def _follow(self, column: str, order: Order) -> None:
-        """The rows run by the times in that column."""
+        """Use ``column`` as the time axis: check that it holds a single series, and find its gaps."""
         self._check_one_series(column, order)
         if clock := clock_of(self._spread(column), order):
             texts = self.texts(column)
             self.gaps = find_gaps(lambda row: clock(_cell(texts[row])), len(texts))
 
     def _check_tells_time(self, column: str, cells: Sequence[str]) -> None:
-        """DataError for numbers that fall from row to row under a name that is none of a time or an id: they may count down while time goes on."""
+        """Raise DataError if a descending numeric column is not named like a time or an ID. It may be a countdown."""
         name = self._name(column)
         if self.table.has_header and all(map(is_number, cells)) and not (name.isdecimal() or TIME_OR_ID.search(name)):
             raise DataError(
@@ -96,7 +98,7 @@ class RowsInTime:
             )
 
     def _check_one_series(self, column: str, order: Order) -> None:
-        """DataError if times of a column come again for another series, beside it or further down."""
+        """Raise DataError if the times in ``column`` repeat or restart, which indicates several series."""
         others = {other: self.cells(other) for other in self.beside if other != column}
         times, name = self.cells(column), self._name(column)
         if other := told_apart_by(times, others):
@@ -124,7 +126,7 @@ class RowsInTime:
         return self.table.columns[int(column)]
 
     def _texts(self, column: str) -> Any:
-        """All cells of a column."""
+        """Read a column from the entire file as Arrow strings."""
         import pyarrow as pa
 
         parts = (
@@ -133,7 +135,7 @@ class RowsInTime:
         return pa.chunked_array([chunk for part in parts for chunk in part.chunks], pa.string())
 
     def _spread(self, column: str) -> list[str]:
-        """Cells from all over the file, at like distances: what falls at first may rise later."""
+        """Sample cells evenly from the entire file, because a column that falls at first may rise later."""
         texts = self.texts(column)
         return _filled(texts[:: 1 + len(texts) // (SAMPLE * len(self.parts))])
 
@@ -152,6 +154,6 @@ def _filled(column: Any) -> list[str]:
 
 
 def _first(column: Any) -> list[str]:
-    """Some cells, from further down too where all are the same: a date may have many rows."""
+    """Return the first non-empty cells, or a wider sample if they are all equal, as when a date spans many rows."""
     cells = _filled(column[:SAMPLE])
     return cells if len(set(cells)) > 1 else _filled(column[:: 1 + len(column) // SAMPLE])

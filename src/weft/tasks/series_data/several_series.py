@@ -1,4 +1,4 @@
-"""Does a table hold several series, as one for each city? Read as one, the values would jump from one to the other."""
+"""Detection of tables that mix several series, such as one per city, and must not be read as a single series."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unicodedata import normalize
 from weft.data.tables.cells import MOSTLY, kind_of_cells
 from weft.tasks.series_data.date_order import FEW, month_of
 
-#: What tells apart rows of one date or year, and is a part of the time.
+#: Words that subdivide a date or a year, and so are part of the time rather than the name of a series.
 TIME_WORD = re.compile(
     r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec|mon|tue|wed|thu|fri|sat|sun)[^\W\d]*\.?"
     r"|[ap]\.?m\.?|[QHWM]\d\d?|(day|week|month|quarter|period|shift|hour) ?\d*|\d\d? ?h(\d\d)?|night|morning|noon|afternoon|evening"
@@ -18,7 +18,7 @@ TIME_WORD = re.compile(
     re.IGNORECASE,
 )
 TIDE = re.compile(r"h|l|high|low|h[wt]|l[wt]", re.IGNORECASE)
-#: How the days of the week begin in English, German, French, Spanish, Italian, Portuguese and Dutch.
+#: Weekday prefixes in English, German, French, Spanish, Italian, Portuguese and Dutch.
 DAYS = {
     *[
         "mo",
@@ -49,16 +49,16 @@ DAYS = {
         "za",
     ]
 }
-#: 2024-01-31, 31 Jan 2024 or 20240131, and more.
+#: A full date, such as 2024-01-31, 31 Jan 2024 or 20240131.
 DAY = re.compile(r"\w+([-/. ])\w+\1\w+|\d{8}(?!\d)")
-PARTS_OF_DAY = (24, 48, 96, 144, 288, 1440, 2400)  # hours, half-hours and so on to minutes; 2400: hours as 1300
+PARTS_OF_DAY = (24, 48, 96, 144, 288, 1440, 2400)  # intervals per day, from hours to minutes; 2400 is for HHMM
 MIDNIGHT = re.compile(r"[^:]*|.*[T ]00:00(:00.*)?")
 
 
 def told_apart_by(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> str | None:
-    """The column by which rows of the same time differ, as they would by a city or a sensor. None: there is none.
+    """Return the column, such as a city or a sensor, that distinguishes rows with the same time, or None.
 
-    ``others``: the columns beside, with as many cells.
+    ``others`` maps the other columns to their cells, in the same rows as ``times``.
     """
     kinds = {name: kind_of_cells(cells) for name, cells in others.items()}
     moments = list(zip(times, *(cells for name, cells in others.items() if kinds[name] == "date")))
@@ -71,7 +71,7 @@ def told_apart_by(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> 
     }
     if len(set(zip(moments, *words.values()))) > 0.95 * len(times):
         return max(words, key=lambda name: len(set(zip(moments, words[name]))))
-    if not all(map(DAY.match, times)):  # a number beside a year may be the month
+    if not all(map(DAY.match, times)):  # a number next to a year may be the month
         return None
     spans = PARTS_OF_DAY if all(map(MIDNIGHT.fullmatch, times)) else (60,)
     return next(
@@ -80,7 +80,7 @@ def told_apart_by(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> 
 
 
 def named_in_turn(columns: Mapping[str, Sequence[str]]) -> str | None:
-    """The column of text whose few words come one after the other, as A, B, A, B: of series that were written at once."""
+    """Return a text column that cycles through a few values (A, B, A, B), which indicates interleaved series."""
     return next((name for name, cells in columns.items() if _take_turns(cells)), None)
 
 
@@ -96,13 +96,16 @@ def _take_turns(cells: Sequence[str]) -> bool:
 
 
 def _name_months_or_days(words: Collection[str]) -> bool:
-    """In some languages."""
+    """Return True if the words are the names of the months or weekdays in a supported language."""
     begins = {"".join(c for c in normalize("NFKD", word.lower()) if c.isalpha())[:2] for word in words}
     return (len(words) == 12 and all(map(month_of, words))) or (len(words) in (5, 7) and begins <= DAYS)
 
 
 def _are_ids(moments: Sequence[tuple[str, ...]], cells: Sequence[str], spans: Sequence[int]) -> bool:
-    """Are they the same numbers at nearly all times, each once, and no parts of the time, which fill one of ``spans`` evenly?"""
+    """Return True if most times have the same set of distinct integers, and these look like IDs.
+
+    Integers that evenly cover one of ``spans``, such as the hours 0 to 23, are part of the time instead.
+    """
     at_once = defaultdict[tuple[str, ...], list[str]](list)
     for moment, cell in zip(moments, cells):
         at_once[moment].append(cell)

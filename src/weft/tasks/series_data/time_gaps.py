@@ -1,4 +1,4 @@
-"""Where the rows of a series leave out much time, as when a logger stood still. Nights and weekends without rows are no gaps."""
+"""Detection of long gaps in a series, such as logger outages. Regular breaks such as nights are not gaps."""
 
 from __future__ import annotations
 
@@ -6,20 +6,23 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from statistics import median
 
-FEW = 10  # rows that show no usual step
-SAMPLED = 1000  # steps from all over
-MOST = 0.95  # of them are usual
-LONG = 5  # times what is usual
+FEW = 10  # minimum number of rows needed to estimate the typical interval
+SAMPLED = 1000  # number of intervals sampled across the series
+MOST = 0.95  # quantile that defines the typical interval
+LONG = 5  # a gap is longer than this many typical intervals
 
 
 def find_gaps(clock: Callable[[int], float | None], num: int) -> list[int]:
-    """The rows before which there is one. ``clock`` tells the time of each of ``num`` rows, which rises or falls; None: it is not there."""
+    """Return the indices of the rows that follow a gap.
+
+    ``clock`` maps each of the ``num`` rows to its time, or to None if that is missing. Times may rise or fall.
+    """
     start, first = next(((row, known) for row in range(num) if (known := clock(row)) is not None), (num, 0.0))
     if num - start < FEW:
         return []
 
     def time(row: int) -> float:
-        """Or of the last row before that has one."""
+        """Return the time of ``row``, or of the closest earlier row that has one."""
         while row > start:
             if (known := clock(row)) is not None:
                 return known
@@ -37,12 +40,15 @@ def find_gaps(clock: Callable[[int], float | None], num: int) -> list[int]:
 
 
 def _most(lengths: Sequence[float]) -> float:
-    """What most of them are below, given in their order."""
+    """Return the ``MOST`` quantile of the sorted ``lengths``."""
     return lengths[int(MOST * (len(lengths) - 1))]
 
 
 def _longer_than(least: float, shortest: float, time: Callable[[int], float], num: int) -> dict[int, float]:
-    """The steps, by the row to which they lead. Where too little time passes for one beside others, which take ``shortest`` each, no row between is looked at."""
+    """Find the intervals longer than ``least`` by bisection, and return their lengths by the row that ends them.
+
+    A range of rows is skipped if it is too short to hold such an interval when all others take ``shortest``.
+    """
     found = {}
     spans = [(0, time(0), num - 1, time(num - 1))]
     while spans:
@@ -59,7 +65,7 @@ def _longer_than(least: float, shortest: float, time: Callable[[int], float], nu
 
 
 def _come_regularly(times: Sequence[float]) -> bool:
-    """As nights do, most of them a day after the last."""
+    """Return True if most of the ``times`` are about evenly spaced, as nightly breaks are."""
     apart = [abs(b - a) for a, b in pairwise(times)]
     if len(apart) < 4:
         return False

@@ -1,4 +1,4 @@
-"""One column of a table as a time series: finite numbers in their order, and what becomes of those that are missing."""
+"""Reading of one table column as a chronological series of finite numbers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from weft.tasks.series_data.missing_values import WAYS, Missing, Stated, Values,
 from weft.tasks.series_data.odd_cells import cure_of
 from weft.tasks.series_data.rows_in_time import RowsInTime
 
-ROUNDED = 1e-3  # by which a total may differ from the sum of rounded numbers
+ROUNDED = 1e-3  # relative tolerance between a total and the sum of rounded values
 EMPTY_LINE = re.compile(rb"(?<![^\n])([ \t]*)\r?\n")
 
 
@@ -32,11 +32,10 @@ def read_series(
     missing: Missing = "refuse",
     na_values: str = AUTO,
 ) -> list[Values]:
-    """A column of a table in a file, the oldest value first; ``choose`` says at which position it stands. Where the times beside
-    it leave out much, another stretch begins.
+    """Read a column in chronological order, as a list of segments that are split at gaps in time.
 
-    DataError with line and column for what is no finite number, and for a missing value that is to be refused. In a table of one
-    column an empty line is one.
+    ``choose`` returns the position of the column. Raises a DataError with the line and column if a value is not a
+    finite number, or is missing when ``missing="refuse"``. In a single-column table, an empty line is a missing value.
     """
     with open_file(path) as file:
         content, text, table = open_table(file, path, stated)
@@ -57,7 +56,7 @@ def read_series(
         _check_no_total(values, path)
     if rows is None:
         return [values]
-    gaps = rows.gaps if missing != "drop" else []  # then neighbours become adjacent
+    gaps = rows.gaps if missing != "drop" else []  # missing=drop joins the segments
     stretches = np.split(values, gaps)
     if rows.newest_first:
         stretches = [stretch[::-1] for stretch in reversed(stretches)]
@@ -65,7 +64,7 @@ def read_series(
 
 
 class _Column:
-    """The values of a column, part by part."""
+    """A reader for the values of one column, one part at a time."""
 
     def __init__(self, table: TableFormat, at: int, file: BinaryIO, missing: Missing, na_values: str) -> None:
         self.table, self.file, self.missing = table, file, missing
@@ -76,7 +75,7 @@ class _Column:
         self.why_empty: Callable[[], str] = str
 
     def read(self, part: Part) -> Values:
-        """NaN where a value is missing."""
+        """Return the values in ``part``, with NaN for missing values."""
         data = part.read(self.file)
         if len(self.table.columns) == 1:
             part = part._replace(lines=part.lines + sum(not line[1] for line in EMPTY_LINE.finditer(data)))
@@ -94,7 +93,10 @@ class _Column:
         return values
 
     def _check_units(self, units: Mapping[str, str]) -> None:
-        """Some leave the currency out below the first value; 20% and 20 are not the same."""
+        """Raise DataError if the column mixes units.
+
+        A currency may be omitted on some rows, but a percent sign may not.
+        """
         self.units = {**units, **self.units}
         named = [unit for unit in self.units if unit]
         if len(named) > 1 or ("%" in named and "" in self.units):
@@ -121,14 +123,14 @@ class _Column:
 
 
 def _check_no_total(values: Values, path: str) -> None:
-    """Raise DataError if the last value looks like an unlabelled row of totals.
+    """Raise DataError if the last value looks like an unlabeled row of totals.
 
     The comparison is approximate, because the values may have been rounded.
     """
     before = values[:-1][~np.isnan(values[:-1])]
     if len(before) < 3:
         return
-    with np.errstate(over="ignore", invalid="ignore"):  # beyond all numbers it is inf or NaN, and equals no value
+    with np.errstate(over="ignore", invalid="ignore"):  # on overflow, the sum is inf or NaN and matches no value
         last, total, highest = float(values[-1]), float(before.sum()), float(abs(before).max())
     if abs(last - total) <= ROUNDED * abs(last) and abs(last) / 2 > highest:
         raise DataError(
