@@ -92,7 +92,7 @@ def test_a_mistake_is_told_in_a_line(weft: Weft, line: str, words: list[str]) ->
         [
             ("run text --data noen.txt", "noen.txt cannot be read: No such file"),
             ("run text -t data=noen.txt", "noen.txt cannot be read: No such file"),
-            ("run text -t data=no*.csv", "no file matches 'no*.csv'"),
+            ("run text -t data=no*.csv", "No file matches 'no*.csv'"),
             ("explain series --data noen.txt", "noen.txt cannot be read: No such file"),
             ("run wordvec -t text=noen.txt", "noen.txt cannot be read: No such file"),
             ("run mine.py --data noen.txt", "noen.txt cannot be read: No such file"),

@@ -51,7 +51,7 @@ def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, 
 
 
 def test_too_few_examples_are_refused() -> None:
-    with pytest.raises(ValueError, match="5 examples are not 2 for each of 3 ranks"):
+    with pytest.raises(ValueError, match="5 examples is too small to give 2 to each of 3 ranks"):
         best_shares(workers([0.0] * 3, [1.0] * 3), 5, least=2)
 
 
@@ -75,8 +75,8 @@ def test_a_worker_three_times_slower_gets_a_third_and_the_change_says_why() -> N
     (decision,) = run(balancer, lambda r, n: n * (0.003 if r == 2 else 0.001), 200)
     assert decision.shares == (42, 42, 14)
     assert decision.reason == (
-        "worker 2 takes 14 of 98 examples instead of 33: it needs 3 ms an example, the others 1 (so the slowest should take "
-        "42 ms a step instead of 99)"
+        "worker 2 now gets 14 of 98 examples instead of 33, because it takes 3 ms per example and the others take 1 ms "
+        "(the slowest worker's step should drop from 99 ms to 42 ms)"
     )
 
 
@@ -85,7 +85,7 @@ def test_a_reason_tells_how_far_the_others_are_apart() -> None:
     decision = decide((100, 100, 100, 100), seconds, seconds, [0.0] * 4)
     assert decision is not None
     assert (
-        "worker 3 takes 17 of 400 examples instead of 100: it needs 12 ms an example, the others 1 to 3 ("
+        "worker 3 now gets 17 of 400 examples instead of 100, because it takes 12 ms per example and the others take 1 to 3 ms ("
         in decision.reason
     )
 

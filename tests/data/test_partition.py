@@ -257,7 +257,7 @@ def test_no_examples_and_no_shards() -> None:
 
 
 def test_shuffle_has_no_shards() -> None:
-    with pytest.raises(ConfigError, match="use 'random'"):
+    with pytest.raises(ConfigError, match="Use 'random'"):
         Shuffle().split(10, 2, 0)
 
 
@@ -279,7 +279,7 @@ def test_labels_or_keys_that_are_missing_or_misshapen(partitioner: Partitioner) 
 
 def test_pathological_that_cannot_fit_says_what_would() -> None:
     labels = np.arange(100) % 10
-    with pytest.raises(DataError, match=r"10 labels do not fit on 3 shards .*labels=2.*: use labels=4 or 5 shards"):
+    with pytest.raises(DataError, match=r"10 labels do not fit on 3 shards .*labels=2.*\. Use labels=4 or 5 shards"):
         Pathological(2).split(100, 3, 0, labels)
     Pathological(4).split(100, 3, 0, labels)
     Pathological(2).split(100, 5, 0, labels)
@@ -344,9 +344,9 @@ def test_parse(text: str, want: Partitioner) -> None:
         ("dirichlet:x", ConfigError, "alpha='x'"),
         ("dirichlet:", ConfigError, "alpha=''"),
         ("dirichlet:-1", ConfigError, "alpha=-1.0"),
-        ("dirichlet:1,2,3", ConfigError, "'3' is one value too many: 'dirichlet' takes only alpha, min_size"),
+        ("dirichlet:1,2,3", ConfigError, "has an extra value, '3'. 'dirichlet' takes only alpha, min_size"),
         ("random:3", ConfigError, "takes no options"),
-        ("dirichlet:1,alpha=2", ConfigError, "'alpha' twice, '1' and '2'"),
+        ("dirichlet:1,alpha=2", ConfigError, "'alpha' twice, to '1' and '2'"),
         ("pathological:2.5", ConfigError, "labels='2.5'"),
     ],
 )

@@ -283,7 +283,7 @@ def test_what_may_not_change_across_a_resume(change: dict[str, Any], says: list[
     sampler = Sampler(batch=4, rank=0, world=2, labels=labels_of(other["num_examples"]), **other)
     with pytest.raises(ConfigError) as caught:
         sampler.load_state_dict(state)
-    assert all(text in str(caught.value) for text in [*says, "resume with"])
+    assert all(text in str(caught.value) for text in [*says, "Resume with"])
 
 
 def test_impossible_samplers() -> None:
@@ -295,7 +295,7 @@ def test_impossible_samplers() -> None:
         Sampler(10, 5, 0, 2, 0, Stratified())
     with pytest.raises(ConfigError, match="batch=0"):
         Sampler(10, 0, 0, 1, 0)
-    with pytest.raises(ConfigError, match="rank 2 of world 2"):
+    with pytest.raises(ConfigError, match="Rank 2 is invalid for world size 2"):
         Sampler(10, 5, 2, 2, 0)
 
 
@@ -329,5 +329,5 @@ def test_shares_that_are_none_are_refused(shares: list[int]) -> None:
 
 
 def test_shares_of_a_fixed_partition_are_not_chosen() -> None:
-    with pytest.raises(ConfigError, match="use 'shuffle'"):
+    with pytest.raises(ConfigError, match="Use 'shuffle'"):
         ranks(40, 8, 2, 0, Random())[0].cut([3, 5])

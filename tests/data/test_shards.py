@@ -60,7 +60,7 @@ def test_records_are_rows_dicts_and_lines(tmp_path: Path) -> None:
     assert reader_of(tmp_path / "parquet/s000.parquet")[3] == {"id": 3, "half": 1.5, "text": "t3"}
     tripled = reader_of(tmp_path / "npy/s000.npy", transform=lambda row: int(row[0]) * 3)
     assert tripled.__getitems__([4, 0]) == [12, 0]
-    with pytest.raises(IndexError, match="record 5 of 5"):
+    with pytest.raises(IndexError, match="Record 5 is out of range for 5 records"):
         tripled[5]
 
 
@@ -124,7 +124,7 @@ def test_windows_share_what_their_stride_leaves(tmp_path: Path) -> None:
     reader = reader_of([tmp_path / "a", tmp_path / "b", tmp_path / "c"], format=Windows(4, 3), split=2)
     assert [bytes(w) for w in reader.records(np.arange(len(reader)))] == [b"abcd", b"defg", b"ghij", b"ABCD"]
     assert len(reader_of(tmp_path / "a", format=Windows(4, 3, end=lambda size: size - 2))) == 2
-    with pytest.raises(ConfigError, match="size=4 every stride=5"):
+    with pytest.raises(ConfigError, match="size=4 and stride=5"):
         Windows(4, 5)
 
 
@@ -227,13 +227,13 @@ def refused(shards: Shards, *words: str) -> None:
 
 
 def test_a_glob_that_matches_nothing_and_a_missing_file(tmp_path: Path) -> None:
-    refused(Shards(tmp_path / "*.npy"), "no file matches", "*.npy")
+    refused(Shards(tmp_path / "*.npy"), "No file matches", "*.npy")
     refused(Shards(tmp_path / "a.npy"), "a.npy cannot be read", "No such file")
     refused(Shards(tmp_path, format=Lines()), "cannot be read: Is a directory")
 
 
 def test_an_empty_set(tmp_path: Path) -> None:
-    refused(Shards(write_shards(tmp_path, [0, 0], "npy")), "s000.npy and 1 more hold no records")
+    refused(Shards(write_shards(tmp_path, [0, 0], "npy")), "s000.npy and 1 more contain no records")
     (tmp_path / "a.txt").touch()
     refused(Shards(tmp_path / "a.txt"), "a.txt", "no records")
     (tmp_path / "a.csv").touch()
@@ -244,9 +244,9 @@ def test_unknown_and_mixed_formats(tmp_path: Path) -> None:
     (tmp_path / "a.log").write_text("x\n")
     (tmp_path / "a.txt").write_text("x\n")
     refused(Shards(tmp_path / "a.log"), "a.log", ".npy, .csv, .parquet, .txt, .jsonl", "Lines()")
-    refused(Shards(tmp_path / "a.*"), ".log, .txt", "narrow the glob")
+    refused(Shards(tmp_path / "a.*"), ".log, .txt", "Narrow the glob")
     assert len(reader_of(tmp_path / "a.*", format=Lines())) == 2
-    refused(Shards([tmp_path / "a.txt", tmp_path / "a.txt"]), "a.txt is named twice")
+    refused(Shards([tmp_path / "a.txt", tmp_path / "a.txt"]), "a.txt is listed twice")
 
 
 @pytest.mark.parametrize(
@@ -255,7 +255,7 @@ def test_unknown_and_mixed_formats(tmp_path: Path) -> None:
         ({"paths": []}, "no paths"),
         ({"split": 0}, "split=0"),
         ({"buffer_mb": 0}, "buffer_mb=0"),
-        ({"transform": str, "batch_transform": str}, "give one of them"),
+        ({"transform": str, "batch_transform": str}, "Pass only one of them"),
     ],
 )
 def test_impossible_arguments(arguments: dict[str, Any], words: str) -> None:
@@ -272,12 +272,12 @@ def test_npy_that_cannot_stream(tmp_path: Path) -> None:
     refused(Shards(path), "a.npy is not a .npy file")
     for array, what in [
         (np.asfortranarray(np.zeros((4, 3))), "Fortran order"),
-        (np.array(3.0), "a single number"),
+        (np.array(3.0), "a scalar"),
         (np.array([{}], object), "dtype object"),
         (np.zeros(3, [("a", "f4")]), "dtype [('a'"),
     ]:
         np.save(path, array, allow_pickle=True)
-        refused(Shards(path), "a.npy cannot stream", what, "ascontiguousarray")
+        refused(Shards(path), "a.npy cannot be streamed", what, "ascontiguousarray")
 
 
 def test_shards_that_differ(tmp_path: Path) -> None:
@@ -296,7 +296,7 @@ def test_shards_that_differ(tmp_path: Path) -> None:
 
     parquet.write_table(pa.table({"x": [1]}), tmp_path / "a.parquet")
     parquet.write_table(pa.table({"x": [1.0]}), tmp_path / "b.parquet")
-    refused(Shards(tmp_path / "*.parquet"), "column 'x' is int64", "double", "b.parquet", "one type")
+    refused(Shards(tmp_path / "*.parquet"), "column 'x' is int64", "double", "b.parquet", "the same type")
 
 
 @pytest.mark.full
@@ -308,17 +308,17 @@ def test_a_bad_cell_is_named_with_file_record_and_column(tmp_path: Path) -> None
     refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347, column 'y'", "oops", 'types={"y": "string"}')
     rows[2345] = "2345"
     path.write_text("\n".join(["x,y", *rows]))
-    refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347 has 1 cells, and the table has 2", "'2345'")
+    refused(Shards(path, buffer_mb=TINY), "a.csv, line 2347 has 1 cells, but the table has 2", "'2345'")
     rows[2345] = '2345,"7'
     path.write_text("\n".join(["x,y", *rows]))
-    refused(Shards(path, buffer_mb=TINY), "a.csv: a quoted value has no end", "byte")
+    refused(Shards(path, buffer_mb=TINY), "a.csv: a quoted value is not closed", "byte")
     path.write_text('x,y\n5" pipe,1\n6" pipe,2\n')
     refused(Shards(path), "a.csv", "RFC 4180", "lines 2 to 3")
     path.write_text("x,x\n1,2\n")
-    refused(Shards(path), "a.csv names a column twice")
+    refused(Shards(path), "a.csv has more than one column named")
     path.write_text("x,y\n1,2\n")
     refused(Shards(path, format=Csv(types={"z": "int64"})), "'z'", "x, y")
-    with pytest.raises(ConfigError, match="'number' is no type"):
+    with pytest.raises(ConfigError, match="'number' is not a column type"):
         Shards(path, format=Csv(types={"x": "number"})).scan()
 
 
@@ -335,9 +335,9 @@ def test_parquet_that_is_damaged(tmp_path: Path) -> None:
     path = write(tmp_path / "a.parquet", np.arange(50), "parquet")
     good = path.read_bytes()
     path.write_bytes(good[:-9])
-    refused(Shards(path), "a.parquet is damaged")
+    refused(Shards(path), "a.parquet is corrupt")
     path.write_bytes(good[:30] + bytes(len(good) // 3) + good[30 + len(good) // 3 :])
-    refused(Shards(path), "a.parquet, row group", "is damaged")
+    refused(Shards(path), "a.parquet, row group", "is corrupt")
 
 
 def test_a_record_that_the_buffer_cannot_hold(tmp_path: Path) -> None:
@@ -353,16 +353,16 @@ def test_files_that_changed_since_they_were_counted(tmp_path: Path) -> None:
     shards = Shards(write_shards(tmp_path, [20, 20], "npy"))
     index = shards.scan()
     assert shards.same(index) is index
-    with pytest.raises(ConfigError, match=r"began with split=1, and split=2"):
+    with pytest.raises(ConfigError, match=r"started with split=1, and split=2"):
         Shards(shards.paths, split=2).same(index)
-    with pytest.raises(ConfigError, match=r"began with buffer_mb=64, and buffer_mb=8"):
+    with pytest.raises(ConfigError, match=r"started with buffer_mb=64, and buffer_mb=8"):
         Shards(shards.paths, buffer_mb=8).same(index)
     with pytest.raises(DataError, match=r"s001.npy was among the shards"):
         Shards(tmp_path / "s000.npy").same(index)
     path = tmp_path / "s001.npy"
     kept, stat = path.read_bytes(), path.stat()
     os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns + 1))
-    with pytest.raises(DataError, match=r"s001.npy has changed .*written again"):
+    with pytest.raises(DataError, match=r"s001.npy has changed .*has been rewritten"):
         shards.same(index)
     with pytest.raises(DataError, match=r"s001.npy has changed"):
         Reader(shards, index).records(np.arange(40))
@@ -371,7 +371,7 @@ def test_files_that_changed_since_they_were_counted(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=rf"s001.npy has changed .*{len(kept)} bytes.*{len(kept) + 1} bytes"):
         shards.same(index)
     path.unlink()
-    with pytest.raises(DataError, match=r"s001.npy has vanished .*20 records"):
+    with pytest.raises(DataError, match=r"s001.npy no longer exists.*20 records"):
         shards.same(index)
     path.write_bytes(kept)
     os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns))

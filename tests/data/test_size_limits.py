@@ -60,7 +60,7 @@ def test_a_huge_line_is_rejected_without_being_loaded(read, lines_before: int, t
         file.writelines([*head, *[b"1.5," * (MB // 4)] * 64, b"\n"])
     tracemalloc.start()
     try:
-        with pytest.raises(DataError, match="longer than 4 MiB|room for pieces of 4194304"):
+        with pytest.raises(DataError, match="longer than 4 MiB|allows at most 4194304"):
             read(path)
         assert tracemalloc.get_traced_memory()[1] < 48 * MB
     finally:

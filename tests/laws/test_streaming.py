@@ -158,10 +158,10 @@ def test_what_changed_between_start_and_resume_is_named(tmp_path: Path) -> None:
         weft.run(Given(shards_of(data)), **IN_THREADS, faults=[raise_error(rank=1, step=25)], run_dir=tmp_path / "run")
     path = tmp_path / "data" / "s003.npy"
     kept = path.rename(tmp_path / "kept")
-    with pytest.raises(DataError, match=r"s003.npy has vanished"):
+    with pytest.raises(DataError, match=r"s003.npy no longer exists"):
         weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     path.write_bytes(kept.read_bytes())
-    with pytest.raises(DataError, match=r"s003.npy has changed .*written again"):
+    with pytest.raises(DataError, match=r"s003.npy has changed .*has been rewritten"):
         weft.resume(tmp_path / "run", task=Given(shards_of(data)))
     kept.rename(path)
     assert weft.resume(tmp_path / "run", task=Given(shards_of(data))).steps == 27
@@ -364,11 +364,11 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
     no(DataError, "3 workers", "2 shards", "split=2", task=Given(shards([20, 20])), workers=3)
     no(ConfigError, "batch 50", "40 examples", task=Given(shards([20, 20])), batch=50)
     no(Incompatible, "'by-key'", "shards", task=Given(shards([20, 20])), partition="by-key")
-    no(DataError, "holds no records", task=Given(shards([0])))
+    no(DataError, "contains no records", task=Given(shards([0])))
     both = Given(shards([20], batch_transform=torch.tensor), collate=torch.stack)
     no(TaskError, "collate", "batch_transform", task=both)
-    no(DataError, "no file matches", task=Given(Shards(tmp_path / "*.npy")))
-    no(DataError, "holds no records", task=Given(shards([20]), shards([0])))
+    no(DataError, "No file matches", task=Given(Shards(tmp_path / "*.npy")))
+    no(DataError, "contains no records", task=Given(shards([20]), shards([0])))
 
 
 # -- records to batches

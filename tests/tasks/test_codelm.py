@@ -306,5 +306,5 @@ def test_a_window_longer_than_every_package_is_refused() -> None:
 
 def test_a_python_without_its_source_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codelm.sysconfig, "get_path", lambda name: str(tmp_path))
-    with pytest.raises(TaskError, match=r"standard library is there as \.py files"):
+    with pytest.raises(TaskError, match=r"standard library is installed as \.py files"):
         CodeLM().data()

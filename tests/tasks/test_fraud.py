@@ -296,5 +296,5 @@ def test_ranks_frauds_six_times_as_well_as_chance_after_its_default_epochs() -> 
 
 
 def test_impossible_options_are_refused() -> None:
-    with pytest.raises(ConfigError, match="transactions=999 is not possible: at least 1000"):
+    with pytest.raises(ConfigError, match="transactions=999 is invalid. Use at least 1000"):
         Fraud(transactions=999)

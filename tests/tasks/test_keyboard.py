@@ -34,7 +34,7 @@ def test_asks_for_words_of_the_vocabulary_only() -> None:
 def test_without_a_standard_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyboard, "read_people", lambda root: {})
     keyboard.read_corpus.cache_clear()
-    with pytest.raises(TaskError, match="found no texts"):
+    with pytest.raises(TaskError, match="found no docstrings"):
         Keyboard().data()
 
 

@@ -44,7 +44,9 @@ def test_folders_left_out_and_files_of_another_python_are_passed_over(tmp_path: 
     (tmp_path / "text.txt").write_text("f()")
     assert read_calls(tmp_path) == {"a/c.py": {"print", "len"}, "b.py": {"print", "len"}}
     assert list(read_calls(tmp_path)) == ["a/c.py", "b.py"]
-    with pytest.raises(TaskError, match=r"found no 5 files in .* standard library is there as .py files"):
+    with pytest.raises(
+        TaskError, match=r"called by 5 files, but found none in .* standard library is installed as .py files"
+    ):
         read_table(tmp_path)
 
 
@@ -195,7 +197,7 @@ def test_a_file_is_a_client() -> None:
 
 def test_impossible_options_are_refused() -> None:
     for options in ({"negatives": -1}, {"decay": math.nan}, {"lr": -0.1}, {"lr": math.inf}):
-        with pytest.raises(ConfigError, match="is not possible: give a positive number, or 0"):
+        with pytest.raises(ConfigError, match="is invalid. Use a positive number, or 0"):
             Recommend(**options)
     with pytest.raises(UnknownName, match=r"'sdg'.*Did you mean 'sgd'"):
         Recommend(rule="sdg")  # type: ignore[arg-type]

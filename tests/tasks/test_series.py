@@ -228,11 +228,11 @@ def test_forecasts_a_column_of_the_users_own(tmp_path: Path) -> None:
 
 def test_a_bad_cell_stops_a_run_before_it_starts(tmp_path: Path) -> None:
     path = write(tmp_path, "load\n1\n2\nthree\n")
-    with pytest.raises(DataError, match=r"mine\.csv, line 4, column 'load' holds 'three'"):
+    with pytest.raises(DataError, match=r"mine\.csv, line 4, column 'load' contains 'three'"):
         weft.run("series", task_options={"data": str(path)}, cluster="inprocess", run_dir=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
 def test_impossible_options_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"column='load' is of a file.*data=FILE\.csv"):
+    with pytest.raises(ConfigError, match=r"column='load' requires a data file.*data=FILE\.csv"):
         Series(column="load")

@@ -66,7 +66,7 @@ def test_the_model_is_that_of_codelm_and_data_comes_first() -> None:
 def test_too_little_text_is_refused(books: list[Path]) -> None:
     with pytest.raises(DataError, match=r"too little text for seq_len=128.*smaller -t seq_len"):
         Text(str(books[2])).data()
-    with pytest.raises(DataError, match="no file matches"):
+    with pytest.raises(DataError, match="No file matches"):
         Text(str(books[0].parent / "*.md")).data()
 
 

@@ -257,7 +257,7 @@ def test_neighbours_are_those_of_the_largest_cosine() -> None:
     got = task.neighbours(model, "parser", 4)
     assert [word for word, _ in got] == [words[i] for i in best]
     assert [c for _, c in got] == pytest.approx(cosines[best].tolist(), abs=1e-6)
-    with pytest.raises(UnknownName, match=r"unknown word 'parsr'. Did you mean 'parser'\? Possible: .* in all\)"):
+    with pytest.raises(UnknownName, match=r"unknown word 'parsr'. Did you mean 'parser'\? Possible: .* in total\)"):
         task.neighbours(model, "parsr")
 
 
@@ -266,11 +266,11 @@ def test_neighbours_are_those_of_the_largest_cosine() -> None:
 
 def test_impossible_options_are_refused(tmp_path: Path) -> None:
     for options in ({"rows": -1}, {"subsample": math.nan}, {"lr": -0.1}, {"lr": math.inf}):
-        with pytest.raises(ConfigError, match="is not possible: give a positive number, or 0"):
+        with pytest.raises(ConfigError, match="is invalid. Use a positive number, or 0"):
             WordVec(**options)
     with pytest.raises(UnknownName, match=r"'adagard'.*Did you mean 'adagrad'"):
         WordVec(rule="adagard")  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match=r"rows=10 is not possible: \d+ words need.*vocabulary of at most 10"):
+    with pytest.raises(ConfigError, match=r"rows=10 is invalid, because \d+ words need.*vocabulary of at most 10"):
         WordVec(**SMALL, rows=10).data()
     with pytest.raises(DataError, match=r"none.txt cannot be read: No such file"):
         WordVec(text=str(tmp_path / "none.txt"))
@@ -280,5 +280,5 @@ def test_impossible_options_are_refused(tmp_path: Path) -> None:
 def test_too_little_text_is_refused(tmp_path: Path, text: str) -> None:
     path = tmp_path / "mine.txt"
     path.write_text(text)
-    with pytest.raises(DataError, match=r"mine.txt is too little text: .*Give more text"):
+    with pytest.raises(DataError, match=r"mine.txt has too little text\. .*Add more text"):
         WordVec(text=str(path)).data()

@@ -95,7 +95,8 @@ class Format(ABC):
         """Return this format with the ``given`` table options applied, or raise ConfigError if one does not apply."""
         if given:
             raise ConfigError(
-                f"Shards: {next(iter(given))}= is of text files and tables, and these are {self.name}: leave it out."
+                f"Shards: {next(iter(given))}= applies only to text files and tables, but the format is {self.name}. "
+                "Remove the option."
             )
         return self
 
@@ -104,8 +105,8 @@ class Format(ABC):
         for what in one:
             if one[what] != other[what]:
                 raise DataError(
-                    f"the shards differ: {what} is {one[what]} in {paths[0]} and {other[what]} in {paths[1]}. "
-                    "Shards of one set hold records of one kind: write them alike, or leave one out."
+                    f"The shards have different schemas: {what} is {one[what]} in {paths[0]} and {other[what]} in "
+                    f"{paths[1]}. Write all shards with the same schema, or exclude one of these files."
                 )
         return one
 
@@ -137,18 +138,19 @@ class Npy(Format):
             header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
             shape, by_column, dtype = header(file)
         except ValueError as error:
-            raise DataError(f"{path} is not a .npy file that can stream: {error}.") from error
+            raise DataError(f"{path} is not a .npy file that can be streamed: {error}.") from error
         if not shape or by_column or dtype.hasobject or dtype.names:
-            what = "a single number" if not shape else "in Fortran order" if by_column else f"of dtype {dtype}"
+            what = "a scalar" if not shape else "in Fortran order" if by_column else f"of dtype {dtype}"
             raise DataError(
-                f"{path} cannot stream: its array is {what}. Save rows of plain numbers, "
+                f"{path} cannot be streamed because its array is {what}. Save a C-contiguous numeric array with "
                 "np.save(path, np.ascontiguousarray(array))."
             )
         begin, row = file.tell(), dtype.itemsize * math.prod(shape[1:])
         if begin + shape[0] * row != size:
             raise DataError(
-                f"{path} is truncated or damaged: its header promises {shape[0]} rows of {row} bytes after the first "
-                f"{begin}, {begin + shape[0] * row} bytes in all, and it has {size}. Write it again."
+                f"{path} is truncated or corrupt. Its header declares {shape[0]} rows of {row} bytes at offset "
+                f"{begin} ({begin + shape[0] * row} bytes in total), but the file has {size} bytes. Write the file "
+                "again."
             )
         check_length(row, most, path, "a row")
         counts = _equal_parts(shape[0], max(1, part_bytes // max(row, 1)))
@@ -190,14 +192,14 @@ class Windows(Format):
     def __post_init__(self) -> None:
         if not 1 <= self.stride <= self.size:
             raise ConfigError(
-                f"windows of size={self.size} every stride={self.stride} bytes are not possible: both at least 1, and "
-                "stride at most size, or bytes would be left out."
+                f"Windows with size={self.size} and stride={self.stride} are invalid. Both must be at least 1, and "
+                "stride must not exceed size, or bytes would be skipped."
             )
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
         content, begin = None, 0
         if self.encoding != RAW:
-            cure = f"Give a text file, or say the option encoding={RAW} for its bytes as they are."
+            cure = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
             content = identify(file, path, encoding=self.encoding, cure=cure)
             check_no_sheet(content, path)
             file = plain(file, path, content)
@@ -229,7 +231,9 @@ class Lines(Format):
 
     def options(self, given: Mapping[str, str]) -> Format:
         if strange := sorted(set(given) - {"encoding"}):
-            raise ConfigError(f"Shards: {strange[0]}= is of tables, and these are lines of text: leave it out.")
+            raise ConfigError(
+                f"Shards: {strange[0]}= applies only to tables, but these files are lines of text. Remove the option."
+            )
         return replace(self, **given) if given else self
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
@@ -289,11 +293,11 @@ class JsonLines(Lines):
             json.loads(line)  # unlike msgspec, json accepts NaN, which many programs write
         except ValueError as error:
             why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else str(error)
-            cure = "Mend the line."
+            cure = "Fix the line."
             if number == 1 and line.strip()[:1] in (b"[", b"{"):
-                cure = "Each line must be a whole JSON value: write the records so (jq -c '.[]' does it for an array)."
+                cure = "Each line must be a complete JSON value. To convert a JSON array, use jq -c '.[]'."
             raise DataError(
-                f"{path}, line {number} is not JSON ({why}): {shortened(line.decode().strip())!r}. {cure}"
+                f"{path}, line {number} is not valid JSON ({why}): {shortened(line.decode().strip())!r}. {cure}"
             ) from error
 
 
@@ -333,8 +337,9 @@ class _Table(Format):
         if list(one) != list(other):
             only = ", ".join(sorted(set(one) ^ set(other))) or "their order"
             raise DataError(
-                f"the shards have different columns: {paths[0]} has {shortened(', '.join(one))}; {paths[1]} has "
-                f"{shortened(', '.join(other))} (the difference: {shortened(only)}). Shards of one set hold records of one kind: write them alike."
+                f"The shards have different columns: {paths[0]} has {shortened(', '.join(one))}, but {paths[1]} has "
+                f"{shortened(', '.join(other))} (difference: {shortened(only)}). Write all shards with the same "
+                "columns."
             )
         return {name: self.join_types(name, one[name], other[name], paths) for name in one}
 
@@ -342,10 +347,13 @@ class _Table(Format):
         for this, that in ((one, other), (other, one)):
             if this == that or this.startswith(REASON) or this == that + "?":
                 return this
-        return f"{REASON}the shards differ: column {name!r} is {one} in {paths[0]} and {other} in {paths[1]}. {self.cure(name)}"
+        return (
+            f"{REASON}The shards have different types: column {name!r} is {one} in {paths[0]} and {other} in "
+            f"{paths[1]}. {self.cure(name)}"
+        )
 
     def cure(self, name: str) -> str:
-        return "Write them with one type."
+        return "Write the column with the same type in every file."
 
 
 @dataclass(frozen=True)
@@ -370,10 +378,13 @@ class Csv(_Table):
         names = table.names
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
-            raise DataError(f"{path} names a column twice: {shortened(twice)!r}. Give each column a name of its own.")
+            raise DataError(
+                f"{path} has more than one column named {shortened(twice)!r}. Give each column a unique name."
+            )
         if strange := sorted(set(self.types) - set(names)):
             raise DataError(
-                f"types name the column {strange[0]!r}, and {path} has: {shortened(', '.join(names), 200)}."
+                f"types= refers to the column {strange[0]!r}, which is not in {path}. Its columns are: "
+                f"{shortened(', '.join(names), 200)}."
             )
         types = ColumnTypes(table, self.types, text)
         cuts, counts = [table.begin], []
@@ -389,7 +400,7 @@ class Csv(_Table):
         )
         schema = types.result()
         if content.packed == "spreadsheet" and "null" in schema.values() and (why := uncalculated(file)):
-            told = {name: f"{REASON}{path}: column {name!r} is empty: {why}." for name in schema}
+            told = {name: f"{REASON}{path}: column {name!r} is empty. {why}." for name in schema}
             schema = {name: told[name] if kind == "null" else kind for name, kind in schema.items()}
         return Scan(schema, cuts, counts, content.unless_plain(), kept)
 
@@ -401,7 +412,7 @@ class Csv(_Table):
         return super().join_types(name, one, other, paths)
 
     def cure(self, name: str) -> str:
-        return f'Say which: format=Csv(types={{"{name}": "string"}}).'
+        return f'Specify the type with format=Csv(types={{"{name}": "string"}}).'
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
         table = TableFormat(entry.path, **({"columns": list(schema)} | entry.table))
@@ -556,14 +567,14 @@ class ArrowRows:
                 column = (column.cast(pa.int8()) if kind == "bool?" else column).cast(pa.float64())
             except pa.ArrowInvalid as error:
                 raise DataError(
-                    f"{self.path}: column {name!r} has missing values and whole numbers too long for NaN to stand beside them ({error}). "
-                    "Fill the missing ones in, or store the column as text."
+                    f"{self.path}: column {name!r} has missing values, but its integers are too large to convert to "
+                    f"float64 ({error}). Fill in the missing values, or store the column as text."
                 ) from error
         elif column.null_count and _knows_no_missing(column.type):
             row = int(np.flatnonzero(column.is_null().to_numpy())[0])
             raise DataError(
-                f"{self.path}, record {self.first + row + 1}: column {name!r} is empty there, and {kind} "
-                "knows no missing value. Fill it in, or store the column as floating point (it becomes NaN)."
+                f"{self.path}, record {self.first + row + 1}: column {name!r} is empty, but {kind} cannot represent "
+                "missing values. Fill in the value, or store the column as floating point to read it as NaN."
             )
         values: npt.NDArray[Any] = column.to_numpy()
         return values
@@ -585,7 +596,7 @@ def _arrow_type(name: str) -> Any:
         return arrow().type_for_alias(name)
     except ValueError as error:
         raise ConfigError(
-            f"{name!r} is no type of a column: give for example string, int64, float, double or bool."
+            f"{name!r} is not a column type. Use a type such as string, int64, float, double or bool."
         ) from error
 
 
@@ -606,7 +617,9 @@ class _parquet_errors:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and isinstance(error, (arrow().ArrowException, OSError)):
-            raise DataError(f"{self.where} is damaged, or no Parquet: {error}. Write it again.") from error
+            raise DataError(
+                f"{self.where} is corrupt or is not in Parquet format: {error}. Write the file again."
+            ) from error
 
 
 # -- helpers
@@ -636,7 +649,7 @@ def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex) -> None:
 
 
 def _shorter(entry: FileIndex) -> DataError:
-    return DataError(f"{entry.path} ended early: it had {entry.size} bytes when its records were counted.")
+    return DataError(f"{entry.path} ended unexpectedly. It had {entry.size} bytes when it was scanned.")
 
 
 BY_SUFFIX: dict[str, Format] = {

@@ -52,7 +52,7 @@ def best_shares(workers: Workers, batch: int, least: int = 1) -> tuple[int, ...]
     """
     world = len(workers.fixed)
     if batch < least * world:
-        raise ValueError(f"{batch} examples are not {least} for each of {world} ranks")
+        raise ValueError(f"A batch of {batch} examples is too small to give {least} to each of {world} ranks.")
     shares = [least] * world
     costs = list(zip(workers.fixed, workers.per_example, strict=True))
     queue = [(a + (least + 1) * b, r) for r, (a, b) in enumerate(costs)]
@@ -88,8 +88,9 @@ def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], no
     others = sorted(p for r, p in enumerate(pace) if r != who)
     theirs = f"{others[0]:.3g}" + (f" to {others[-1]:.3g}" if others[-1] > 1.1 * others[0] else "")
     return (
-        f"worker {who} takes {new[who]} of {sum(new)} examples instead of {old[who]}: it needs {pace[who]:.3g} ms an example, "
-        f"the others {theirs} (so the slowest should take {1e3 * then_s:.3g} ms a step instead of {1e3 * now_s:.3g})"
+        f"worker {who} now gets {new[who]} of {sum(new)} examples instead of {old[who]}, because it takes "
+        f"{pace[who]:.3g} ms per example and the others take {theirs} ms (the slowest worker's step should drop from "
+        f"{1e3 * now_s:.3g} ms to {1e3 * then_s:.3g} ms)"
     )
 
 

@@ -66,12 +66,12 @@ class Partitioner(ABC):
 
     def _codes(self, n: int, values: npt.ArrayLike | None, what: str) -> Indices:
         if values is None:
-            raise DataError(f"partition {self.name!r} needs {what}, one per example: give {what}=..., or use 'random'.")
+            raise DataError(f"Partition {self.name!r} needs {what}, one per example. Pass {what}=..., or use 'random'.")
         array = np.asarray(values)
         if array.shape != (n,):
             raise DataError(
-                f"partition {self.name!r}: {what} have shape {array.shape}, but there are {n} examples: "
-                f"give one of the {what} per example, shape ({n},)."
+                f"Partition {self.name!r}: {what} have shape {array.shape}, but there are {n} examples. Pass {what} "
+                f"with shape ({n},)."
             )
         return np.unique(array, return_inverse=True)[1].astype(np.int64, copy=False)
 
@@ -79,8 +79,8 @@ class Partitioner(ABC):
         if not holds:
             value, default = getattr(self, field), type(self).__dataclass_fields__[field].default
             raise ConfigError(
-                f"partition {self.name!r}: {field}={value!r} is not {need}. "
-                f"Give one, for example {self.name}:{field}={default}."
+                f"Partition {self.name!r}: {field}={value!r} is invalid. Use a value that is {need}, for example "
+                f"{self.name}:{field}={default}."
             )
 
     def __str__(self) -> str:
@@ -98,7 +98,7 @@ class Shuffle(Partitioner):
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         raise ConfigError(
-            "partition 'shuffle' deals the examples anew every epoch and has no shards: use 'random' where each "
+            "Partition 'shuffle' reassigns the examples every epoch, so it has no fixed shards. Use 'random' if each "
             "worker or client must keep its own examples."
         )
 
@@ -151,8 +151,8 @@ class ByKey(Partitioner):
         sizes = np.bincount(groups)
         if len(sizes) < shards:
             raise DataError(
-                f"{len(sizes)} distinct keys cannot be dealt to {shards} shards, for a key stays on one shard: "
-                f"use at most {len(sizes)} shards, or finer keys."
+                f"{len(sizes)} distinct keys cannot fill {shards} shards, because each key stays on one shard. Use at "
+                f"most {len(sizes)} shards, or use finer-grained keys."
             )
         loads = [(0, shard) for shard in range(shards)]  # a heap
         shard_of_key = np.empty(len(sizes), np.int64)
@@ -178,12 +178,14 @@ class Dirichlet(Partitioner):
 
     name = "dirichlet"
     needs_labels = True
-    alpha: float = dataclasses.field(default=0.5, metadata={"doc": "concentration: smaller is more skewed"})
-    min_size: int = dataclasses.field(default=1, metadata={"doc": "fewest examples on a shard"})
+    alpha: float = dataclasses.field(
+        default=0.5, metadata={"doc": "Dirichlet concentration. Smaller values give more skew."}
+    )
+    min_size: int = dataclasses.field(default=1, metadata={"doc": "Minimum number of examples per shard."})
 
     def __post_init__(self) -> None:
         self._require("alpha", _is_number(self.alpha) and 0 < self.alpha <= MAX_ALPHA, f"in (0, {MAX_ALPHA:g}]")
-        self._require("min_size", _is_count(self.min_size), "a whole number >= 1")
+        self._require("min_size", _is_count(self.min_size), "an integer >= 1")
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         check_shards(len(groups), shards, self.min_size)
@@ -201,12 +203,14 @@ class Quantity(Partitioner):
     """
 
     name = "quantity"
-    alpha: float = dataclasses.field(default=0.5, metadata={"doc": "concentration: smaller is more skewed"})
-    min_size: int = dataclasses.field(default=1, metadata={"doc": "fewest examples on a shard"})
+    alpha: float = dataclasses.field(
+        default=0.5, metadata={"doc": "Dirichlet concentration. Smaller values give more skew."}
+    )
+    min_size: int = dataclasses.field(default=1, metadata={"doc": "Minimum number of examples per shard."})
 
     def __post_init__(self) -> None:
         self._require("alpha", _is_number(self.alpha) and 0 < self.alpha <= MAX_ALPHA, f"in (0, {MAX_ALPHA:g}]")
-        self._require("min_size", _is_count(self.min_size), "a whole number >= 1")
+        self._require("min_size", _is_count(self.min_size), "an integer >= 1")
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         # This is label skew with a single label.
@@ -221,12 +225,14 @@ class PowerLaw(Partitioner):
     """
 
     name = "power-law"
-    exponent: float = dataclasses.field(default=1.0, metadata={"doc": "0 is equal sizes, 1 is Zipf's law"})
-    min_size: int = dataclasses.field(default=1, metadata={"doc": "fewest examples on a shard"})
+    exponent: float = dataclasses.field(
+        default=1.0, metadata={"doc": "Power-law exponent: 0 gives equal sizes, and 1 gives Zipf's law."}
+    )
+    min_size: int = dataclasses.field(default=1, metadata={"doc": "Minimum number of examples per shard."})
 
     def __post_init__(self) -> None:
         self._require("exponent", _is_number(self.exponent) and self.exponent >= 0, "a number >= 0")
-        self._require("min_size", _is_count(self.min_size), "a whole number >= 1")
+        self._require("min_size", _is_count(self.min_size), "an integer >= 1")
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         check_shards(len(groups), shards, self.min_size)
@@ -246,17 +252,17 @@ class Pathological(Partitioner):
 
     name = "pathological"
     needs_labels = True
-    labels: int = dataclasses.field(default=2, metadata={"doc": "most distinct labels on a shard"})
+    labels: int = dataclasses.field(default=2, metadata={"doc": "Maximum number of distinct labels per shard."})
 
     def __post_init__(self) -> None:
-        self._require("labels", _is_count(self.labels), "a whole number >= 1")
+        self._require("labels", _is_count(self.labels), "an integer >= 1")
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         sizes = np.bincount(groups)
         if shards * self.labels < len(sizes):
             raise DataError(
-                f"{len(sizes)} labels do not fit on {shards} shards with at most labels={self.labels} each: "
-                f"use labels={-(-len(sizes) // shards)} or {-(-len(sizes) // self.labels)} shards."
+                f"{len(sizes)} labels do not fit on {shards} shards with at most labels={self.labels} each. Use "
+                f"labels={-(-len(sizes) // shards)} or {-(-len(sizes) // self.labels)} shards."
             )
         num_pieces = np.ones_like(sizes)  # per label
         for _ in range(min(shards * self.labels, len(groups)) - len(sizes)):
@@ -304,11 +310,11 @@ def parse(text: str) -> Partitioner:
         if not equals:
             if place >= len(fields):
                 takes = f"takes only {', '.join(fields)}" if fields else "takes no options"
-                raise ConfigError(f"partition {text!r}: {item!r} is one value too many: {name!r} {takes}.")
+                raise ConfigError(f"Partition {text!r} has an extra value, {item!r}. {name!r} {takes}.")
             key, value = fields[place], item
         if key in given:
             raise ConfigError(
-                f"partition {text!r} gives {key!r} twice, {given[key]!r} and {value!r}: keep one of them."
+                f"Partition {text!r} sets {key!r} twice, to {given[key]!r} and {value!r}. Remove one of them."
             )
         given[key] = value
     return construct(kind, given, f"partition {name!r}")
@@ -333,12 +339,12 @@ def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike
 def check_shards(n: int, shards: int, min_size: int = 1) -> None:
     """Raise an error unless ``n`` examples can fill ``shards`` shards with at least ``min_size`` each."""
     if shards < 1:
-        raise ConfigError(f"{shards} shards: there must be at least 1.")
+        raise ConfigError(f"Cannot split the data into {shards} shards. Use at least 1.")
     if n < shards * min_size:
         each = f" of at least {min_size}" if min_size > 1 else ""
         most = n // min_size
-        cure = f"use at most {most} shards, or more data" if most else "give more data"
-        raise DataError(f"{n} examples cannot be cut into {shards} shards{each}: {cure}.")
+        cure = f"Use at most {most} shards, or add more data" if most else "Add more data"
+        raise DataError(f"{n} examples cannot be split into {shards} shards{each}. {cure}.")
 
 
 def position_in_group(group: Indices) -> Indices:

@@ -53,9 +53,9 @@ class Sampler:
         keys: npt.ArrayLike | None = None,
     ) -> None:
         if batch < 1:
-            raise ConfigError(f"batch={batch}: a global batch holds at least 1 example.")
+            raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
         if not 0 <= rank < world:
-            raise ConfigError(f"rank {rank} of world {world}: ranks go from 0 to world - 1.")
+            raise ConfigError(f"Rank {rank} is invalid for world size {world}. Ranks range from 0 to world - 1.")
         check_shards(num_examples, world)
         self.num_examples, self.batch, self.rank, self.world, self.seed = num_examples, batch, rank, world, seed
         self.partitioner = partitioner
@@ -103,8 +103,8 @@ class Sampler:
         """
         if self._owner is not None:
             raise ConfigError(
-                f"partition {self.partitioner.name!r} gives each rank its own examples, whose shares follow from it: "
-                "use 'shuffle' where shares shall be chosen."
+                f"Partition {self.partitioner.name!r} gives each rank a fixed shard, which determines its local batch "
+                "size. Use 'shuffle' to set local batch sizes."
             )
         self._bounds = bounds_of(shares, self.world, self.batch)
 
@@ -132,8 +132,8 @@ class Sampler:
         for what in ("num_examples", "seed", "partition"):
             if state[what] != mine[what]:
                 raise ConfigError(
-                    f"the epoch was begun with {what}={state[what]!r} and cannot go on with {mine[what]!r}: "
-                    f"resume with {what}={state[what]!r}, or start a new run."
+                    f"The epoch started with {what}={state[what]!r} and cannot continue with {mine[what]!r}. Resume "
+                    f"with {what}={state[what]!r}, or start a new run."
                 )
         self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
 
@@ -166,7 +166,9 @@ class Sampler:
 
 def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:
     if len(shares) != world or sum(shares) != batch or min(shares) < 0:
-        raise ValueError(f"shares {list(shares)} are not {world} numbers that add up to {batch}")
+        raise ValueError(
+            f"The local batch sizes {list(shares)} must be {world} non-negative numbers that add up to {batch}."
+        )
     return [0, *accumulate(shares)]
 
 

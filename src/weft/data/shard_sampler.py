@@ -43,9 +43,9 @@ class ShardSampler:
 
     def __init__(self, index: Index, batch: int, rank: int, world: int, seed: int) -> None:
         if batch < 1:
-            raise ConfigError(f"batch={batch}: a global batch holds at least 1 example.")
+            raise ConfigError(f"batch={batch} is invalid. Use a global batch size of 1 or more.")
         if not 0 <= rank < world:
-            raise ConfigError(f"rank {rank} of world {world}: ranks go from 0 to world - 1.")
+            raise ConfigError(f"Rank {rank} is invalid for world size {world}. Ranks range from 0 to world - 1.")
         self.batch, self.rank, self.world, self.seed = batch, rank, world, seed
         self._shards, self._sizes = index.shards(), index.part_sizes()
         check_enough(index, world)
@@ -79,7 +79,9 @@ class ShardSampler:
         return opposite(index, int(self._first[part]), self._sizes[part])
 
     def cut(self, shares: Sequence[int]) -> None:
-        raise ConfigError("of a sharded set each rank draws its own shards, whose sizes set its share.")
+        raise ConfigError(
+            "Local batch sizes cannot be set for a sharded dataset, because they follow the size of each rank's shards."
+        )
 
     def owned(self) -> list[int]:
         """Return the number of records that each rank reads in a full epoch."""
@@ -102,8 +104,8 @@ class ShardSampler:
         for what in ("num_examples", "seed", "partition"):
             if state.get(what) != mine[what]:
                 raise ConfigError(
-                    f"the epoch was begun with {what}={state.get(what)!r} and cannot go on with {mine[what]!r}: resume with "
-                    "the same files, split and buffer_mb, or start a new run."
+                    f"The epoch started with {what}={state.get(what)!r} and cannot continue with {mine[what]!r}. "
+                    "Resume with the same files, split and buffer_mb, or start a new run."
                 )
         self._begin(state["epoch"], [(world, drawn) for world, drawn in state["segments"]])
 
@@ -129,7 +131,7 @@ class ShardSampler:
         self._skip(self._own_drawn)
 
     def _pieces(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]]) -> list[tuple[int, Group]]:
-        """Return the units to assign to ranks, with their sizes: partly consumed groups and each shard's unread parts."""
+        """Return the units to assign to ranks, with their sizes: partly consumed groups and unread parts of shards."""
         pieces = [*begun, *(Group(tuple(parts), 0) for parts in fresh)]
         return [(self._remaining(piece), piece) for piece in pieces]
 
@@ -199,9 +201,10 @@ def check_enough(index: Index, world: int) -> None:
         return
     files = sum(bool(file.counts) for file in index.files)
     raise DataError(
-        f"{world} workers cannot share {shards} shard{'s' * (shards != 1)} ({files} file{'s' * (files != 1)} with records, "
-        f"split={index.split}): a shard is read by one worker. Use at most {shards} workers, or cut the files finer: "
-        f"Shards(..., split={-(-world // files)}) or more (Parquet: also in smaller row groups)."
+        f"{world} workers cannot share {shards} shard{'s' * (shards != 1)} ({files} file{'s' * (files != 1)} with "
+        f"records, split={index.split}), because each shard is read by one worker. Use at most {shards} workers, or "
+        f"create more shards with Shards(..., split={-(-world // files)}) or higher. Parquet files may also need "
+        "smaller row groups."
     )
 
 

@@ -116,14 +116,14 @@ class Shards:
         sheet: str = "",
     ) -> None:
         if transform is not None and batch_transform is not None:
-            raise ConfigError("Shards: transform (a record) and batch_transform (many) do the same: give one of them.")
+            raise ConfigError("Shards: transform and batch_transform are mutually exclusive. Pass only one of them.")
         if split < 1:
-            raise ConfigError(f"Shards: split={split} is not possible: 1 (a file is a shard) or more.")
+            raise ConfigError(f"Shards: split={split} is invalid. Use 1 (one shard per file) or more.")
         if not buffer_mb > 0:
-            raise ConfigError(f"Shards: buffer_mb={buffer_mb} is not possible: give a positive number of megabytes.")
+            raise ConfigError(f"Shards: buffer_mb={buffer_mb} is invalid. Use a positive number of megabytes.")
         given = [paths] if isinstance(paths, (str, Path)) else list(paths)
         if not given:
-            raise ConfigError("Shards: no paths were given.")
+            raise ConfigError("Shards: no paths were given. Pass a file, a glob, or a list of them.")
         self.paths = [os.fspath(path) for path in given]
         self.format, self.transform, self.batch_transform = format, transform, batch_transform
         self.split, self.buffer_bytes = split, int(buffer_mb * MB)
@@ -155,12 +155,14 @@ class Shards:
             some = sorted(filter(os.path.isfile, glob.glob(path, recursive=True))) if is_glob else [path]
             if not some:
                 raise DataError(
-                    f"no file matches {path!r} (looked from {os.getcwd()}): mend the glob, or make the files."
+                    f"No file matches {path!r} (working directory: {os.getcwd()}). Fix the glob, or create the files."
                 )
             found += [os.path.abspath(one) for one in some]
         if len(set(found)) < len(found):
             twice = next(path for path in found if found.count(path) > 1)
-            raise DataError(f"{twice} is named twice among the shards: its records would count twice. Name it once.")
+            raise DataError(
+                f"{twice} is listed twice among the shards, so its records would be duplicated. List it only once."
+            )
         return found
 
     def scan(self) -> Index:
@@ -194,7 +196,7 @@ class Shards:
         assert schema is not None
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
-            raise DataError(f"{_these(paths)} hold{'s' * (len(paths) == 1)} no records: there is nothing to read.")
+            raise DataError(f"{_these(paths)} contain{'s' * (len(paths) == 1)} no records.")
         return index
 
     def same(self, known: Index) -> Index:
@@ -216,30 +218,31 @@ class Shards:
         ):
             if old != new:
                 raise ConfigError(
-                    f"Shards: the run began with {what}={old:g}, and {what}={new:g} would change the order of its records: "
-                    f"resume with {what}={old:g}, or start a new run."
+                    f"Shards: the run started with {what}={old:g}, and {what}={new:g} would change the order of its "
+                    f"records. Resume with {what}={old:g}, or start a new run."
                 )
         for file in known.files:
             for option, said in self._said.items():
                 if (began := read_by(file, option)) not in ("", said):
                     raise ConfigError(
-                        f"Shards: the run began to read {file.path} with {option}={began!r}, and goes on so: leave {option}={said!r} out, or "
-                        "start a new run."
+                        f"Shards: the run started reading {file.path} with {option}={began!r}, which cannot be "
+                        f"changed. Remove {option}={said!r}, or start a new run."
                     )
             if not os.path.exists(file.path):
                 raise DataError(
-                    f"{file.path} has vanished since the run began: put it back (it had {file.size} bytes and "
-                    f"{sum(file.counts)} records), or start a new run."
+                    f"{file.path} no longer exists. It had {file.size} bytes and {sum(file.counts)} records when the "
+                    "run started. Restore the file, or start a new run."
                 )
         now, then = self.files(), {file.path for file in known.files}
         if added := [path for path in now if path not in then]:
             raise DataError(
-                f"{added[0]} was not among the shards when the run began: a run goes on with the data it began with. "
-                "Take the file away, or start a new run."
+                f"{added[0]} was not among the shards when the run started, and a run must resume with the same data. "
+                "Exclude the file, or start a new run."
             )
         if left := sorted(then - set(now)):
             raise DataError(
-                f"{left[0]} was among the shards when the run began, and is not any more: give the same paths, or start a new run."
+                f"{left[0]} was among the shards when the run started, but is no longer included. Pass the same "
+                "paths, or start a new run."
             )
         for file in known.files:
             with open_shard(file.path) as opened:
@@ -254,12 +257,13 @@ class Shards:
         formats = [BY_SUFFIX.get(suffix) for suffix in suffixes]
         if any(format is None or format != formats[0] for format in formats[1:]):
             raise DataError(
-                f"shards of one set are of one format, and these end in {', '.join(suffixes)}: narrow the glob."
+                f"All shards must have the same format, but the files end in {', '.join(suffixes)}. Narrow the glob."
             )
         if formats[0] is None:
             raise DataError(
-                f"{paths[0]} does not tell its format by its name: known are {', '.join(BY_SUFFIX)}. Give another as "
-                "Shards(..., format=weft.data.formats.Lines())."
+                f"Cannot infer the format of {paths[0]} from its suffix. The known suffixes are "
+                f"{', '.join(BY_SUFFIX)}. Specify the format, for example Shards(..., "
+                "format=weft.data.formats.Lines())."
             )
         return formats[0]
 
@@ -286,7 +290,7 @@ class Reader:
 
     def __getitem__(self, number: int) -> Any:
         if not 0 <= number < len(self):
-            raise IndexError(f"record {number} of {len(self)}")
+            raise IndexError(f"Record {number} is out of range for {len(self)} records.")
         return self.__getitems__([number])[0]
 
     def __getitems__(self, numbers: Sequence[int]) -> list[Any]:
@@ -356,10 +360,10 @@ def check_there(paths: str) -> None:
 def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:
     stat = os.fstat(file.fileno())
     if (stat.st_size, stat.st_mtime_ns) != (entry.size, entry.mtime_ns):
-        what = f"it has {stat.st_size} bytes" if stat.st_size != entry.size else "it was written again"
+        what = f"it now has {stat.st_size} bytes" if stat.st_size != entry.size else "it has been rewritten"
         raise DataError(
-            f"{entry.path} has changed since its records were counted at the start of the run (then {entry.size} bytes; "
-            f"now {what}): bring the old file back, or start a new run."
+            f"{entry.path} has changed since it was scanned at the start of the run (it had {entry.size} bytes, and "
+            f"{what}). Restore the original file, or start a new run."
         )
 
 

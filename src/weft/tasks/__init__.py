@@ -20,49 +20,52 @@ class Shipped(NamedTuple):
 
 TASKS: dict[str, Shipped] = {
     "digits": Shipped(
-        "weft.tasks.digits:Digits", "a small CNN reads 1,797 scanned handwritten digits (scikit-learn's)"
+        "weft.tasks.digits:Digits", "A small CNN that classifies scikit-learn's 1,797 handwritten digits."
     ),
-    "digits-mlp": Shipped("weft.tasks.digits:DigitsMLP", "a multi-layer perceptron on the same digits"),
+    "digits-mlp": Shipped(
+        "weft.tasks.digits:DigitsMLP", "A multilayer perceptron that classifies the same handwritten digits."
+    ),
     "codelm": Shipped(
-        "weft.tasks.codelm:CodeLM", "a byte-level transformer on the source text of Python's standard library"
+        "weft.tasks.codelm:CodeLM", "A byte-level transformer trained on the source of Python's standard library."
     ),
     "field": Shipped(
-        "weft.tasks.field:Field", "16 sensors see a patch each of a photograph (scikit-learn's), and learn the whole"
+        "weft.tasks.field:Field", "A neural field that fits a scikit-learn photograph from 16 sensors, one per patch."
     ),
     "fraud": Shipped(
         "weft.tasks.fraud:Fraud",
-        "1 fraudulent card transaction in 100, by embeddings of card and merchant (generated data, not real)",
+        "Card fraud detection with card and merchant embeddings (generated data, 1% fraud).",
     ),
     "diabetes": Shipped(
-        "weft.tasks.diabetes:Diabetes", "regression: how far diabetes went in 442 patients (scikit-learn's)"
+        "weft.tasks.diabetes:Diabetes", "Regression of diabetes progression on scikit-learn's 442 patients."
     ),
     "hospitals": Shipped(
-        "weft.tasks.hospitals:Hospitals", "five hospitals tell malignant tumours, by records that stay with them"
+        "weft.tasks.hospitals:Hospitals",
+        "Tumor classification across five simulated hospitals that do not share their records.",
     ),
     "keyboard": Shipped(
         "weft.tasks.keyboard:Keyboard",
-        "which word comes next? Each package of the standard library writes in its own way",
+        "Next-word prediction, with each package of the standard library as a client.",
     ),
     "synthetic": Shipped(
         "weft.tasks.synthetic:Synthetic",
-        "clients that each label examples by a model of their own (generated; Synthetic(alpha, beta) of the FedProx paper)",
+        "The FedProx paper's Synthetic(alpha, beta), with one labeling model per client (generated data).",
     ),
     "series": Shipped(
         "weft.tasks.series:Series",
-        "a GRU forecasts the Mackey-Glass series (generated), or a column of your own CSV file",
+        "A GRU that forecasts the Mackey-Glass series (generated) or a column of your CSV file.",
         file="data",
     ),
     "wordvec": Shipped(
         "weft.tasks.wordvec:WordVec",
-        "word vectors (skip-gram) of Python's standard library, or of your own text",
+        "Skip-gram word vectors trained on Python's standard library or on your own text.",
         file="text",
     ),
     "recommend": Shipped(
         "weft.tasks.recommend:Recommend",
-        "which functions will a file of the standard library call? Matrix factorisation",
+        "Matrix factorization that predicts which functions a standard library file calls.",
     ),
     "text": Shipped(
-        "weft.tasks.text:Text", "the same transformer on your own text files, streamed: --data FILE", file="data"
+        "weft.tasks.text:Text", "The codelm transformer, streaming your own text files (--data FILE).", file="data"
     ),
 }
 

@@ -109,8 +109,8 @@ def cut(texts: dict[str, bytes], seq_len: int, root: Path) -> Corpus:
             owners += [name] * len(pieces[-1])
     if not pieces:
         raise TaskError(
-            f"codelm needs packages of more than seq_len={seq_len} bytes on both sides of its split of {root}: give a "
-            "smaller seq_len, or use a Python whose standard library is there as .py files."
+            f"codelm needs a package longer than seq_len={seq_len} bytes in both the training and validation splits "
+            f"of {root}. Use a smaller seq_len, or a Python whose standard library is installed as .py files."
         )
     return Corpus(torch.from_numpy(np.concatenate(pieces)), owners, counts)
 
@@ -214,29 +214,34 @@ class ByteLM(Task):
 
     size: Literal["tiny", "small", "medium", "large", "wire"] = field(
         default="small",
-        metadata={"doc": "0.26M, 3.3M, 25M, 116M parameters; wire: 6.3M, gradients of 25 MB for little compute"},
+        metadata={
+            "doc": (
+                "Model size: 0.26M, 3.3M, 25M or 116M parameters. wire has 6.3M (25 MB of gradients) and needs little "
+                "compute."
+            )
+        },
     )
-    layers: int = field(default=0, metadata={"doc": "blocks of the transformer; 0: the size's own"})
-    positions: Literal["learned", "rotary"] = field(
-        default=LEARNED, metadata={"doc": "how the model knows where a byte stands"}
-    )
-    seq_len: int = field(default=0, metadata={"doc": "bytes that the model sees at once; 0: 128, for wire 16"})
+    layers: int = field(default=0, metadata={"doc": "Number of transformer blocks. 0 uses the default for the size."})
+    positions: Literal["learned", "rotary"] = field(default=LEARNED, metadata={"doc": "Type of position embedding."})
+    seq_len: int = field(default=0, metadata={"doc": "Context length in bytes. 0 uses 128, or 16 for size=wire."})
     lr: float = field(
-        default=1e-3, metadata={"doc": "AdamW's highest learning rate: short warm-up, then a cosine to 0"}
+        default=1e-3, metadata={"doc": "Peak learning rate of AdamW, with a short warmup and cosine decay to 0."}
     )
     test_windows: int = field(
-        default=256, metadata={"doc": "held-out windows at most, spread evenly over the held-out text"}
+        default=256, metadata={"doc": "Maximum number of validation windows, spaced evenly over the validation text."}
     )
-    weight_decay: float = field(default=0.01, kw_only=True, metadata={"doc": "of AdamW"})
+    weight_decay: float = field(default=0.01, kw_only=True, metadata={"doc": "Weight decay of AdamW."})
 
     def __post_init__(self) -> None:
         if self.size not in SHAPES:
-            raise UnknownName.of("size of the model", self.size, SHAPES)
+            raise UnknownName.of("model size", self.size, SHAPES)
         if self.positions not in (LEARNED, ROTARY):
-            raise UnknownName.of("kind of positions", self.positions, (LEARNED, ROTARY))
+            raise UnknownName.of("position embedding", self.positions, (LEARNED, ROTARY))
         for name in ("seq_len", "layers"):
             if (value := getattr(self, name)) < 0:
-                raise ConfigError(f"{name}={value} is not possible: give a positive number, or 0 for the size's own.")
+                raise ConfigError(
+                    f"{name}={value} is invalid. Use a positive number, or 0 for the model size's default."
+                )
         for name in ("lr", "test_windows"):
             check_positive(name, getattr(self, name))
         check_not_negative("weight_decay", self.weight_decay)

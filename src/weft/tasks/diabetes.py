@@ -34,7 +34,7 @@ def read_diabetes() -> tuple[Tensor, Tensor]:
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('the diabetes table is in scikit-learn, which is not installed: pip install "weft[tasks]".')
+        raise TaskError('The diabetes dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
     folder = Path(spec.origin).parent / "datasets" / "data"
     paths = [folder / f"diabetes_{part}.csv.gz" for part in ("data_raw", "target")]
     if all(path.is_file() for path in paths):
@@ -68,12 +68,14 @@ class Diabetes(Task):
 
     def __init__(
         self,
-        model: Annotated[Model, "linear, with a closed form to compare with; or one hidden layer"] = "linear",
-        hidden: Annotated[int, "width of the mlp's hidden layer"] = 16,
-        lr: Annotated[float, "learning rate of SGD with momentum 0.9"] = 0.005,
+        model: Annotated[
+            Model, "Model type: linear, which has a closed-form solution, or mlp, with one hidden layer."
+        ] = "linear",
+        hidden: Annotated[int, "Width of the MLP's hidden layer."] = 16,
+        lr: Annotated[float, "Learning rate of SGD with momentum 0.9."] = 0.005,
     ) -> None:
         if model not in get_args(Model):
-            raise UnknownName.of("model of diabetes", model, get_args(Model))
+            raise UnknownName.of("diabetes model", model, get_args(Model))
         check_positive("hidden", hidden)
         check_positive("lr", lr)
         self.kind, self.hidden, self.lr = model, hidden, lr

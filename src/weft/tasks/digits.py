@@ -33,7 +33,7 @@ def read_digits() -> tuple[Tensor, Tensor]:
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('the digits are in scikit-learn, which is not installed: pip install "weft[tasks]".')
+        raise TaskError('The digits dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
     path = Path(spec.origin).parent / "datasets" / "data" / "digits.csv.gz"
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", dtype=np.float32)
@@ -89,10 +89,12 @@ class _Classifier(Task):
 class Digits(_Classifier):
     """Digit classification with two convolution and pooling layers and a linear head."""
 
-    width: int = field(default=16, metadata={"doc": "channels of the first convolution; the second has twice as many"})
-    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})
-    momentum: float = field(default=0.9, metadata={"doc": "of SGD"})
-    weight_decay: float = field(default=0.0, metadata={"doc": "of SGD"})
+    width: int = field(
+        default=16, metadata={"doc": "Number of channels in the first convolution. The second has twice as many."}
+    )
+    lr: float = field(default=0.1, metadata={"doc": "Learning rate of SGD."})
+    momentum: float = field(default=0.9, metadata={"doc": "Momentum of SGD."})
+    weight_decay: float = field(default=0.0, metadata={"doc": "Weight decay of SGD."})
 
     def __post_init__(self) -> None:
         check_positive("width", self.width)
@@ -116,10 +118,10 @@ class Digits(_Classifier):
 class DigitsMLP(_Classifier):
     """Digit classification with an MLP that has two hidden layers."""
 
-    hidden: int = field(default=64, metadata={"doc": "width of the two hidden layers"})
-    lr: float = field(default=0.1, metadata={"doc": "learning rate of SGD"})
-    momentum: float = field(default=0.9, metadata={"doc": "of SGD"})
-    weight_decay: float = field(default=0.0, metadata={"doc": "of SGD"})
+    hidden: int = field(default=64, metadata={"doc": "Width of the two hidden layers."})
+    lr: float = field(default=0.1, metadata={"doc": "Learning rate of SGD."})
+    momentum: float = field(default=0.9, metadata={"doc": "Momentum of SGD."})
+    weight_decay: float = field(default=0.0, metadata={"doc": "Weight decay of SGD."})
 
     def __post_init__(self) -> None:
         check_positive("hidden", self.hidden)

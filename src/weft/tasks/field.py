@@ -34,9 +34,7 @@ def read_photograph() -> Tensor:
     """Return the downscaled photograph, with shape (HEIGHT, WIDTH, 3) and values in [0, 1]."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None or importlib.util.find_spec("PIL") is None:
-        raise TaskError(
-            'the photograph is in scikit-learn, and Pillow reads it: pip install "weft[tasks]" brings both.'
-        )
+        raise TaskError('The field task requires scikit-learn and Pillow. Install them with pip install "weft[tasks]".')
     from PIL import Image
 
     with Image.open(Path(spec.origin).parent / "datasets" / "images" / PHOTOGRAPH) as image:
@@ -80,9 +78,11 @@ class Field(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=1024, epochs=150)
     metric_goals: ClassVar[dict[str, Literal["min", "max"]]] = {"psnr": "max"}
 
-    hidden: int = field(default=64, metadata={"doc": "width of the two hidden layers"})
-    finest: float = field(default=4.0, metadata={"doc": "how fine the details are that it can learn"})
-    lr: float = field(default=0.01, metadata={"doc": "highest learning rate of Adam"})
+    hidden: int = field(default=64, metadata={"doc": "Width of the two hidden layers."})
+    finest: float = field(
+        default=4.0, metadata={"doc": "Frequency scale of the Fourier features. Higher values capture finer detail."}
+    )
+    lr: float = field(default=0.01, metadata={"doc": "Peak learning rate of Adam."})
 
     def __post_init__(self) -> None:
         for name in ("hidden", "finest", "lr"):

@@ -275,22 +275,24 @@ class Fraud(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=256, epochs=3)
     metric_goals = {"average_precision": "max"}
 
-    transactions: int = field(default=120_000, metadata={"doc": "length of the stream; a fifth of it is held out"})
-    data_seed: int = field(default=0, metadata={"doc": "another number, another stream"})
-    dim: int = field(default=8, metadata={"doc": "width of the embeddings of card and merchant"})
-    hidden: int = field(default=32, metadata={"doc": "width of the hidden layer"})
-    sparse: bool = field(
-        default=False, metadata={"doc": "sparse gradients for the embeddings: only touched rows travel"}
+    transactions: int = field(
+        default=120_000, metadata={"doc": "Number of transactions. The last fifth is used for validation."}
     )
-    lr: float = field(default=0.1, metadata={"doc": "learning rate of Adagrad"})
+    data_seed: int = field(default=0, metadata={"doc": "Seed for generating the transactions."})
+    dim: int = field(default=8, metadata={"doc": "Dimension of the card and merchant embeddings."})
+    hidden: int = field(default=32, metadata={"doc": "Width of the hidden layer."})
+    sparse: bool = field(
+        default=False, metadata={"doc": "Use sparse embedding gradients, so that only the rows in use are sent."}
+    )
+    lr: float = field(default=0.1, metadata={"doc": "Learning rate of Adagrad."})
 
     def __post_init__(self) -> None:
         for name in ("dim", "hidden", "lr"):
             check_positive(name, getattr(self, name))
         if self.transactions < 1000:
             raise ConfigError(
-                f"transactions={self.transactions} is not possible: at least 1000, of which 2 of the 200 held out are "
-                "fraudulent on average."
+                f"transactions={self.transactions} is invalid. Use at least 1000, which gives an average of 2 frauds "
+                "in 200 validation transactions."
             )
 
     def model(self) -> nn.Module:

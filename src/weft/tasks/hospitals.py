@@ -47,7 +47,7 @@ def read_records() -> Records:
     """Read the dataset file directly, because importing scikit-learn takes almost a second."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
-        raise TaskError('the records are in scikit-learn, which is not installed: pip install "weft[tasks]".')
+        raise TaskError('The breast cancer dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
     path = Path(spec.origin).parent / "datasets" / "data" / "breast_cancer.csv"
     if path.is_file():
         table = np.loadtxt(path, delimiter=",", skiprows=1)
@@ -76,15 +76,17 @@ class Hospitals(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=32, epochs=200)
     metric_goals = {"auc": "max", "sensitivity": "max"}
 
-    site: int = field(default=-1, metadata={"doc": "train on the records of this hospital alone (0 to 4); -1: of all"})
-    deal: int = field(default=0, metadata={"doc": "another number deals the records anew, and holds others out"})
-    lr: float = field(default=0.5, metadata={"doc": "learning rate of SGD"})
-    decay: float = field(default=3e-3, metadata={"doc": "weight decay"})
+    site: int = field(
+        default=-1, metadata={"doc": "Train only on this hospital's records (0 to 4). -1 uses all hospitals."}
+    )
+    deal: int = field(default=0, metadata={"doc": "Seed for assigning records to hospitals and to the validation set."})
+    lr: float = field(default=0.5, metadata={"doc": "Learning rate of SGD."})
+    decay: float = field(default=3e-3, metadata={"doc": "Weight decay of SGD."})
 
     def __post_init__(self) -> None:
         check_positive("lr", self.lr)
         if not -1 <= self.site < NUM_SITES:
-            raise ConfigError(f"site={self.site} is not possible: 0 to {NUM_SITES - 1}, or -1 for all.")
+            raise ConfigError(f"site={self.site} is invalid. Use 0 to {NUM_SITES - 1}, or -1 for all hospitals.")
 
     def model(self) -> nn.Module:
         return nn.Linear(30, 1)

@@ -75,7 +75,7 @@ def read_corpus(vocabulary: int) -> Corpus:
     people = read_people(root)
     if len(people) < 2:
         raise TaskError(
-            f"keyboard found no texts in {root}: use a Python whose standard library is there as .py files."
+            f"keyboard found no docstrings in {root}. Use a Python whose standard library is installed as .py files."
         )
     parts: tuple[list[tuple[int, list[str]]], list[tuple[int, list[str]]]] = ([], [])
     for number, (person, texts) in enumerate(people.items()):
@@ -121,9 +121,11 @@ class Keyboard(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=64, epochs=5)
     metric_goals = {"hit_rate": "max"}
 
-    vocabulary: int = field(default=2000, metadata={"doc": "words that may be suggested: the most frequent"})
-    dim: int = field(default=32, metadata={"doc": "width of a word's vector"})
-    lr: float = field(default=2.0, metadata={"doc": "learning rate of SGD"})
+    vocabulary: int = field(
+        default=2000, metadata={"doc": "Vocabulary size. Only the most frequent words can be suggested."}
+    )
+    dim: int = field(default=32, metadata={"doc": "Dimension of the word embeddings."})
+    lr: float = field(default=2.0, metadata={"doc": "Learning rate of SGD."})
 
     def __post_init__(self) -> None:
         for name in ("vocabulary", "dim", "lr"):

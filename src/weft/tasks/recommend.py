@@ -112,8 +112,8 @@ def read_table(root: Path) -> Table:
     table = split(read_calls(root))
     if not table.files:
         raise TaskError(
-            f"recommend found no {LEAST_FILES} files in {root} that call the same {LEAST_NAMES} names: use a Python whose "
-            "standard library is there as .py files."
+            f"recommend needs a file with at least {LEAST_NAMES} names that are each called by {LEAST_FILES} files, "
+            f"but found none in {root}. Use a Python whose standard library is installed as .py files."
         )
     return table
 
@@ -161,26 +161,29 @@ class Recommend(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=256, epochs=15)
     metric_goals = {f"recall@{TOP}": "max"}
 
-    dim: int = field(default=64, metadata={"doc": "width of the vectors"})
-    negatives: int = field(default=256, metadata={"doc": "names drawn for each batch; 0: all of them, and none drawn"})
+    dim: int = field(default=64, metadata={"doc": "Dimension of the embeddings."})
+    negatives: int = field(default=256, metadata={"doc": "Number of negatives sampled per batch. 0 uses all names."})
     decay: float = field(
         default=0.1,
-        metadata={"doc": "price of the squared length of a file's and a name's vector, where they meet; 0: none"},
+        metadata={"doc": "L2 penalty on the file and name embeddings of each example. 0 disables it."},
     )
-    rule: Rule = field(default="adagrad", metadata={"doc": "the optimizer; adam is torch's SparseAdam"})
+    rule: Rule = field(default="adagrad", metadata={"doc": "Optimizer. adam uses torch.optim.SparseAdam."})
     lr: float = field(
         default=0,
         metadata={
-            "doc": f"highest learning rate, from where it falls to 0 in a line; 0: the rule's own ({', '.join(f'{k} {v:g}' for k, v in LEARNING_RATES.items())})"
+            "doc": (
+                "Peak learning rate, which decays linearly to 0. 0 uses the optimizer's default "
+                f"({', '.join(f'{k} {v:g}' for k, v in LEARNING_RATES.items())})."
+            )
         },
     )
 
     def __post_init__(self) -> None:
         check_rule(self.rule)
         check_positive("dim", self.dim)
-        for name, meaning in (("negatives", "all names"), ("decay", "none"), ("lr", "the rule's own")):
+        for name, meaning in (("negatives", "all names"), ("decay", "no penalty"), ("lr", "the optimizer's default")):
             if not 0 <= (value := getattr(self, name)) < math.inf:
-                raise ConfigError(f"{name}={value} is not possible: give a positive number, or 0: {meaning}.")
+                raise ConfigError(f"{name}={value} is invalid. Use a positive number, or 0 for {meaning}.")
         self.lr = self.lr or LEARNING_RATES[self.rule]
 
     def model(self) -> nn.Module:

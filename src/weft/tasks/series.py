@@ -101,33 +101,36 @@ def _position(table: TableFormat, column: str) -> int:
     if column and column in names:
         if names.count(column) > 1:
             raise DataError(
-                f"{table.path}, line 1: {names.count(column)} columns are named {column!r}: give its number, from 0."
+                f"{table.path}, line 1: {names.count(column)} columns are named {column!r}. Use the column number "
+                "instead, starting at 0."
             )
         return names.index(column)
     width = len(table.columns)
     if width > 1 and table.num_sampled == 1 and not table.has_header:
         raise DataError(
-            f"{table.path} is one row of {width} values, and a series is a column: write one value a line, or say the option separator=."
+            f"{table.path} has a single row of {width} values, but a series must be a column. Write one value per "
+            "line, or set separator=."
         )
     if not column and len(table.names) == 1:
         return table.columns.index(table.names[0])
     shown = shortened(", ".join(table.names), 200)
     if not column:
         raise ConfigError(
-            f"{table.path} has {len(table.names)} columns: choose one with the option column=NAME or its number from 0. They are: {shown}."
+            f"{table.path} has {len(table.names)} columns. Choose one with column=NAME or by its number, starting at "
+            f"0. The columns are: {shown}."
         )
     if column.isdecimal() and int(column) < width:
         return int(column)
     alike = [k for k, name in enumerate(names) if _letters(name) == _letters(column)]
     if len(alike) == 1:
         return alike[0]
-    numbers = f"Or give its number, from 0 to {width - 1}."
+    numbers = f"You can also use a column number from 0 to {width - 1}."
     if width == 1:
-        numbers = "It is the only one."
+        numbers = "The table has only one column."
         if not names or " " in names[0]:
-            numbers = "If spaces stand between its columns, say the option separator=space."
+            numbers = "If its columns are separated by spaces, set separator=space."
         elif set(names[0]) & set(SEPARATORS):
-            numbers = "Its lines stand in quotes as a whole: take these away."
+            numbers = "Each line is enclosed in quotes, so it is read as one column. Remove the quotes."
     raise UnknownName.of(f"column of {table.path}:", column, filter(None, names), numbers, [shown] if names else [])
 
 
@@ -167,38 +170,47 @@ class Series(Task):
 
     def __init__(
         self,
-        data: Annotated[str, "a table with a series of yours (CSV, Excel); none: Mackey-Glass, generated"] = "none",
-        column: Annotated[str, "of that file: its name or its number from 0; needed where there are several"] = "",
-        window: Annotated[int, "values that the model sees"] = 32,
-        ahead: Annotated[int, "values that it predicts, the next ones"] = 1,
-        hidden: Annotated[int, "width of a GRU's state"] = 32,
-        layers: Annotated[int, "GRUs, one upon the other"] = 1,
-        lr: Annotated[float, "highest learning rate of Adam; a cosine brings it to 0"] = 1e-2,
-        encoding: Annotated[str, "of that file, as cp1252; auto: UTF-8, or by its byte-order mark"] = AUTO,
-        separator: Annotated[str, "between its columns, as ; or tab"] = AUTO,
-        decimal: Annotated[str, "its numbers have a . or a ,"] = AUTO,
-        header: Annotated[str, "the line that names its columns, from 1; no: none does"] = AUTO,
-        footer: Annotated[str, "lines below its data that are none, as a total"] = AUTO,
-        sheet: Annotated[str, "of a spreadsheet, by name; needed where several hold something"] = "",
+        data: Annotated[
+            str, "CSV or Excel file that contains your series. none uses a generated Mackey-Glass series."
+        ] = "none",
+        column: Annotated[str, "Column name, or number starting at 0. Required if the file has several columns."] = "",
+        window: Annotated[int, "Number of past values that the model sees."] = 32,
+        ahead: Annotated[int, "Number of future values to predict."] = 1,
+        hidden: Annotated[int, "Hidden size of the GRU."] = 32,
+        layers: Annotated[int, "Number of GRU layers."] = 1,
+        lr: Annotated[float, "Peak learning rate of Adam, with cosine decay to 0."] = 1e-2,
+        encoding: Annotated[str, "File encoding, such as cp1252. auto uses the byte-order mark or UTF-8."] = AUTO,
+        separator: Annotated[str, "Column separator, such as ; or tab."] = AUTO,
+        decimal: Annotated[str, "Decimal separator, either '.' or ','."] = AUTO,
+        header: Annotated[str, "Line number of the header, starting at 1, or no if there is no header."] = AUTO,
+        footer: Annotated[str, "Number of lines to skip at the end of the file, such as totals."] = AUTO,
+        sheet: Annotated[str, "Name of the sheet to read. Required if several sheets contain data."] = "",
         missing: Annotated[
             Missing,
-            "of values that are missing; ffill: the last one again; interpolate: between neighbours; drop: leave rows out",
+            (
+                "How to handle missing values: raise an error (refuse), repeat the last value (ffill), interpolate "
+                "linearly, or drop the rows."
+            ),
         ] = "refuse",
         na_values: Annotated[
             str,
-            "what stands for a missing value, as -999.9 or n.a.; auto: asked about if it seems to be there; no: nothing does",
+            (
+                "Markers for missing values, such as -999.9 or 'n.a.'. With auto, a likely marker raises an error. Use "
+                "no to disable that check."
+            ),
         ] = AUTO,
     ) -> None:
         for name, value in (("window", window), ("ahead", ahead), ("hidden", hidden), ("layers", layers), ("lr", lr)):
             check_positive(name, value)
         if column and data == "none":
-            raise ConfigError(f"column={column!r} is of a file, and none is given: add data=FILE.csv, or leave it out.")
+            raise ConfigError(f"column={column!r} requires a data file. Add data=FILE.csv, or remove the option.")
         check_missing(missing)
         self.stated = TableOptions(encoding, separator, decimal, header, footer, sheet)
         self.missing, self.na_values = missing, str(na_values)  # Python callers may pass a number
         if data == "none" and (self.stated != TableOptions() or missing != "refuse" or na_values != AUTO):
             raise ConfigError(
-                "encoding, separator, decimal, header, footer, sheet, missing and na_values are of a file, and none is given: add data=FILE."
+                "encoding, separator, decimal, header, footer, sheet, missing and na_values require a data file. Add "
+                "data=FILE."
             )
         self.path = None if data == "none" else Path(data)
         self.column, self.window, self.ahead, self.lr = column, window, ahead, lr
@@ -263,18 +275,22 @@ class Series(Task):
         need = self.window + self.ahead
         if num_test < need or cut < need:
             raise DataError(
-                f"{name} has {len(series)} values, of which the last {num_test} are held out, and window={self.window} with "
-                f"ahead={self.ahead} takes {need} on each side: give a smaller window, or at least {math.ceil(need / HELD_OUT)} values."
+                f"{name} has {len(series)} values, and the last {num_test} are used for validation, but "
+                f"window={self.window} with ahead={self.ahead} needs {need} values in each split. Use a smaller "
+                f"window, or provide at least {math.ceil(need / HELD_OUT)} values."
             )
         deviation, mean = series[:cut].std(correction=0), series[:cut].mean()
         if not deviation > 0:
-            raise DataError(f"{name} is constant in its first {cut} values: there is nothing to learn; choose another.")
+            raise DataError(
+                f"{name} is constant in its first {cut} values, so there is nothing to learn. Choose another series."
+            )
         parts = _cut([(some - mean) / deviation for some in stretches], cut)
         for part, where in zip(parts, (f"first {cut}", f"last {num_test}")):
             if (longest := max(map(len, part))) < need:
                 raise DataError(
-                    f"{name} has gaps in time, and between them at most {longest} of its {where} values, where window={self.window} with ahead={self.ahead} takes {need}: "
-                    "give a smaller window, or missing=drop to join what is on both sides of a gap."
+                    f"{name} has gaps in time, and the longest segment in its {where} values has length {longest}, "
+                    f"but window={self.window} with ahead={self.ahead} needs {need}. Use a smaller window, or set "
+                    "missing=drop to join the segments."
                 )
         return parts
 

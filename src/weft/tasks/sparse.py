@@ -19,7 +19,7 @@ Rule = Literal["adagrad", "adam", "sgd"]
 
 def check_rule(rule: str) -> None:
     if rule not in get_args(Rule):
-        raise UnknownName.of("optimizer for sparse gradients:", rule, get_args(Rule))
+        raise UnknownName.of("sparse optimizer", rule, get_args(Rule))
 
 
 def make_optimizer(rule: Rule, params: Iterable[nn.Parameter], lr: float) -> torch.optim.Optimizer:

@@ -37,24 +37,32 @@ class Synthetic(Task):
 
     alpha: float = field(
         default=1.0,
-        metadata={"doc": "how much the clients' models differ in level, as in the paper: it changes no label"},
+        metadata={
+            "doc": "Variance of the mean of each client's weights, as in the paper. It does not change the labels."
+        },
     )
-    beta: float = field(default=1.0, metadata={"doc": "how much their examples differ in level"})
-    iid: bool = field(default=False, metadata={"doc": "one model, and examples alike, for all clients"})
-    num_clients: int = field(default=30, metadata={"doc": "who label examples"})
-    examples: int = field(default=0, metadata={"doc": "of each client; 0: by a power law, 50 and more"})
-    number: int = field(default=0, metadata={"doc": "another one draws other clients"})
-    lr: float = field(default=0.01, metadata={"doc": "learning rate of SGD"})
+    beta: float = field(default=1.0, metadata={"doc": "Variance of the mean of each client's features."})
+    iid: bool = field(
+        default=False, metadata={"doc": "Use the same labeling model and feature distribution for all clients."}
+    )
+    num_clients: int = field(default=30, metadata={"doc": "Number of clients."})
+    examples: int = field(
+        default=0, metadata={"doc": "Number of examples per client. 0 samples it from a power law, with at least 50."}
+    )
+    number: int = field(default=0, metadata={"doc": "Seed for generating the clients."})
+    lr: float = field(default=0.01, metadata={"doc": "Learning rate of SGD."})
 
     def __post_init__(self) -> None:
         check_positive("lr", self.lr)
         if self.num_clients < 1 or self.examples < 0 or self.examples == 1:
             raise ConfigError(
-                f"num_clients={self.num_clients}, examples={self.examples}: give 1 client or more, and each 2 examples or more (0: a power law)."
+                f"num_clients={self.num_clients}, examples={self.examples} is invalid. Use at least 1 client and at "
+                "least 2 examples per client, or examples=0 for a power law."
             )
         if min(self.alpha, self.beta) < 0 or (self.iid and (self.alpha, self.beta) != (1.0, 1.0)):
             raise ConfigError(
-                f"alpha={self.alpha}, beta={self.beta}, iid={self.iid}: 0 or more, and with iid neither, as all clients are alike."
+                f"alpha={self.alpha}, beta={self.beta}, iid={self.iid} is invalid. alpha and beta must be 0 or more, "
+                "and cannot be set with iid, which makes all clients identical."
             )
 
     def model(self) -> nn.Module:

@@ -39,7 +39,7 @@ class Text(ByteLM):
 
     def __init__(
         self,
-        data: Annotated[str, "your text: a file, or a glob in quotes ('books/*.txt')"],
+        data: Annotated[str, "Text file to train on, or a quoted glob such as 'books/*.txt'."],
         size: Literal["tiny", "small", "medium", "large", "wire"] = "tiny",
         layers: int = 0,
         positions: Literal["learned", "rotary"] = LEARNED,
@@ -48,7 +48,10 @@ class Text(ByteLM):
         test_windows: int = 256,
         encoding: Annotated[
             str,
-            "of your text, to be learned as UTF-8; raw: the file's bytes, whatever they mean; auto: by its byte-order mark",
+            (
+                "Encoding of the text, which is converted to UTF-8. raw reads the bytes unchanged, and auto uses the "
+                "byte-order mark."
+            ),
         ] = AUTO,
         weight_decay: float = 0.01,
     ) -> None:
@@ -89,8 +92,9 @@ class Text(ByteLM):
         ]
         if not places:
             raise DataError(
-                f"{self.paths!r} is too little text for seq_len={self.seq_len}: the last tenth of each file is held out, and none of "
-                f"these is longer than {self.seq_len} bytes. Give more text, or a smaller -t seq_len."
+                f"{self.paths!r} has too little text for seq_len={self.seq_len}. The last tenth of each file is used "
+                f"for validation, and at least one of these parts must be longer than {self.seq_len} bytes. Add more "
+                "text, or use a smaller -t seq_len."
             )
         num = min(self.test_windows, len(places))
         chosen = [places[k * len(places) // num] for k in range(num)]

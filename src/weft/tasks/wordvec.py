@@ -132,7 +132,7 @@ def pairs(documents: Sequence[Ints], chance: npt.NDArray[np.float64], window: in
 
 
 def kept(counts: Ints, subsample: float) -> npt.NDArray[np.float64]:
-    """Return each word's probability of surviving subsampling: min(1, sqrt(subsample / frequency)), as in equation 5."""
+    """Return each word's probability of being kept: min(1, sqrt(subsample / frequency)) (paper, equation 5)."""
     return np.minimum(1, np.sqrt(subsample * counts.sum() / counts)) if subsample else np.ones(len(counts))
 
 
@@ -177,8 +177,8 @@ def prepare(
     num = len(corpus.words)
     if rows and rows < num:
         raise ConfigError(
-            f"rows={rows} is not possible: {num} words need at least as many. Give more rows, a vocabulary of at most {rows}, or "
-            "rows=0 for as many as there are words."
+            f"rows={rows} is invalid, because {num} words need at least as many rows. Use more rows, a vocabulary of "
+            f"at most {rows}, or rows=0 for one row per word."
         )
     # Scatter the words as hashing would. Otherwise, the first shard of the table would hold all the rows in use.
     row = keyed(0, "wordvec", "rows").permutation(rows)[:num] if rows else np.arange(num)
@@ -189,9 +189,11 @@ def prepare(
     )
     if not len(train) or not len(test):
         raise DataError(
-            f"{path or 'the standard library'} is too little text: no two words that occur {LEAST} times in its training part stand near "
-            "each other in both parts. Give more text"
-            + ("." if path else ", or a Python whose library is there as .py files.")
+            (
+                f"{path or 'The standard library'} has too little text. Both the training and validation splits need a "
+                f"pair of nearby words that each occur at least {LEAST} times in the training split. Add more text"
+            )
+            + ("." if path else ", or use a Python whose standard library is installed as .py files.")
         )
     some = min(test_pairs, len(test))
     test = test[np.arange(some) * len(test) // some]
@@ -249,50 +251,62 @@ class WordVec(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=2048, epochs=1)
     metric_goals = {"auc": "max"}
 
-    text: str = field(default=OWN, metadata={"doc": "a text file of yours; none: Python's standard library"})
-    dim: int = field(default=64, metadata={"doc": "width of a word's vector"})
+    text: str = field(default=OWN, metadata={"doc": "Text file to train on. none uses Python's standard library."})
+    dim: int = field(default=64, metadata={"doc": "Dimension of the word vectors."})
     vocabulary: int = field(
-        default=50_000, metadata={"doc": f"words at most, the most frequent; all occur at least {LEAST} times"}
+        default=50_000,
+        metadata={
+            "doc": f"Maximum vocabulary size. The most frequent words that occur at least {LEAST} times are kept."
+        },
     )
     rows: int = field(
         default=0,
         metadata={
-            "doc": "of each table; 0: one a word. With more, words lie spread over it and other rows stay untouched"
+            "doc": (
+                "Rows per embedding table. 0 uses one per word. In a larger table, the words are scattered and the "
+                "other rows are unused."
+            )
         },
     )
-    window: int = field(default=5, metadata={"doc": "how many words to each side count as near, at most"})
-    negatives: int = field(default=5, metadata={"doc": "random words that each pair is told from"})
+    window: int = field(default=5, metadata={"doc": "Maximum number of context words on each side."})
+    negatives: int = field(default=5, metadata={"doc": "Number of negative samples per pair."})
     subsample: float = field(
         default=1e-3,
-        metadata={"doc": "words that are more frequent than this are passed over now and then; 0: none is"},
+        metadata={"doc": "Frequency above which words are randomly subsampled. 0 disables subsampling."},
     )
-    rule: Rule = field(default="adagrad", metadata={"doc": "the optimizer; adam is torch's SparseAdam"})
+    rule: Rule = field(default="adagrad", metadata={"doc": "Optimizer. adam uses torch.optim.SparseAdam."})
     lr: float = field(
         default=0,
         metadata={
-            "doc": f"learning rate; 0: the rule's own ({', '.join(f'{k} {v:g}' for k, v in LEARNING_RATES.items())})"
+            "doc": (
+                "Learning rate. 0 uses the optimizer's default "
+                f"({', '.join(f'{k} {v:g}' for k, v in LEARNING_RATES.items())})."
+            )
         },
     )
     test_pairs: int = field(
-        default=20_000, metadata={"doc": "held-out pairs at most, spread evenly over the held-out text"}
+        default=20_000, metadata={"doc": "Maximum number of validation pairs, spaced evenly over the validation text."}
     )
 
     encoding: str = field(
-        default=AUTO, metadata={"doc": "of that file, as cp1252; auto: UTF-8, or by its byte-order mark"}
+        default=AUTO,
+        metadata={"doc": "Encoding of the text file, such as cp1252. auto uses the byte-order mark or UTF-8."},
     )
 
     def __post_init__(self) -> None:
         check_rule(self.rule)
         check_encoding(self.encoding)
         if self.encoding != AUTO and self.text == OWN:
-            raise ConfigError(
-                f"encoding={self.encoding!r} is of a file, and none is given: add text=FILE, or leave it out."
-            )
+            raise ConfigError(f"encoding={self.encoding!r} requires a text file. Add text=FILE, or remove the option.")
         for name in ("dim", "vocabulary", "window", "negatives", "test_pairs"):
             check_positive(name, getattr(self, name))
-        for name, meaning in (("rows", "one a word"), ("subsample", "none is passed over"), ("lr", "the rule's own")):
+        for name, meaning in (
+            ("rows", "one row per word"),
+            ("subsample", "no subsampling"),
+            ("lr", "the optimizer's default"),
+        ):
             if not 0 <= (value := getattr(self, name)) < math.inf:
-                raise ConfigError(f"{name}={value} is not possible: give a positive number, or 0: {meaning}.")
+                raise ConfigError(f"{name}={value} is invalid. Use a positive number, or 0 for {meaning}.")
         self.lr = self.lr or LEARNING_RATES[self.rule]
         self._path = None if self.text == OWN else Path(self.text)
         self._changed = 0 if self._path is None else last_change(self._path)
@@ -325,7 +339,7 @@ class WordVec(Task):
         """Return the ``k`` nearest words with their cosine similarity. Raises UnknownName for an unknown ``word``."""
         words = self.corpus().words
         if word not in words:
-            raise UnknownName.of("word", word, words, shown=[*words[:10], f"... ({len(words)} in all)"])
+            raise UnknownName.of("word", word, words, shown=[*words[:10], f"... ({len(words)} in total)"])
         at, row = words.index(word), self._prepared().row.to(next(model.parameters()).device)
         with torch.no_grad():
             vectors = F.normalize(model.get_submodule("vector")(row), dim=1)  # (V, D)

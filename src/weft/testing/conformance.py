@@ -46,7 +46,7 @@ class Outcome:
     def get(self) -> Any:
         if self.error is not None:
             raise self.error
-        assert not self.died, "the rank died"
+        assert not self.died, "The rank died."
         return self.value
 
 
@@ -103,7 +103,7 @@ class _Threads:
 
     def __call__(self, fn: Callable[[Link], Any], deadline_s: float = DEADLINE_S) -> list[Outcome]:
         shared = self._prepare(self._world)
-        outcomes = [Outcome(error=TimeoutError("the rank hangs")) for _ in range(self._world)]
+        outcomes = [Outcome(error=TimeoutError("The rank hung.")) for _ in range(self._world)]
 
         def go(rank: int) -> None:
             outcomes[rank] = _outcome(fn, lambda: self._connect(rank, self._world, shared, deadline_s))
@@ -171,7 +171,7 @@ class _Processes:
         return [
             pickle.loads(data[rank])
             if data[rank]
-            else Outcome(error=TimeoutError("the rank hangs"))
+            else Outcome(error=TimeoutError("The rank hung."))
             if pipe in pipes and not _is_stopped(pid)
             else Outcome(died=True)
             for rank, (pid, pipe) in children.items()
@@ -529,13 +529,13 @@ def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
                     link.barrier()
                 except CommError:
                     return str(error), error.ranks
-                raise AssertionError("a broken link went on") from error
-            raise AssertionError("no mismatch was seen")
+                raise AssertionError("The link accepted a call after a mismatch.") from error
+            raise AssertionError("The link did not detect the mismatch.")
 
         for message, ranks in _values(make(world)(fn)):
             assert odd in ranks, name
             assert f"rank {odd}" in message, (name, message)
-            assert message.count("conformance.py:") >= 2, f"where each called: {message}"
+            assert message.count("conformance.py:") >= 2, f"The message must name both call sites: {message}"
 
 
 def a_killed_peer_is_named(make: Make, world: int) -> None:

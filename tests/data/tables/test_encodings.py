@@ -95,7 +95,7 @@ def test_thousands_parted_by_a_space_of_an_old_encoding(tmp_path: Path) -> None:
 def test_text_in_utf8_is_not_read_by_another_encoding(tmp_path: Path) -> None:
     path = write(tmp_path / "t.csv", ("day", "load", "Größe"), "Köln", "utf-8")
     for attempt in (lambda: read(path, encoding="cp1252"), lambda: WordVec(text=str(path), encoding="cp1252").corpus()):
-        with pytest.raises(ConfigError, match=r"t.csv is in UTF-8, and encoding=cp1252 would spoil"):
+        with pytest.raises(ConfigError, match=r"t.csv is UTF-8, and encoding=cp1252 would garble"):
             attempt()
     assert set(read(path, encoding="utf-8")["Größe"]) == {"Köln"}
 
@@ -113,5 +113,5 @@ def test_a_line_with_too_many_cells_in_an_old_encoding(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_bytes(("a,b\nx,1\nGröße,2,3\n" + "y,4\n" * 9).encode("cp1252"))
     with pytest.raises(DataError, match="line 3: .* not UTF-8.*encoding=cp1252 reads 'Größe'"):
         read(tmp_path / "t.csv")
-    with pytest.raises(DataError, match="line 3 has 3 cells, and the table has 2"):
+    with pytest.raises(DataError, match="line 3 has 3 cells, but the table has 2"):
         read(tmp_path / "t.csv", encoding="cp1252")

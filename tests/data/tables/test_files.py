@@ -209,7 +209,7 @@ def test_a_column_may_be_named_by_the_sign_of_comments(tmp_path: Path, separator
 
 def test_more_words_than_columns_are_no_names(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("Load MW Temp C\n" + "".join(f"{1000 + k}.5 {k}.25\n" for k in range(40)))
-    with pytest.raises(DataError, match=r"line 1 \(Load MW Temp C\) has 4 words above 2 columns.*header=1"):
+    with pytest.raises(DataError, match=r"line 1 \(Load MW Temp C\) has 4 words for 2 columns.*header=1"):
         read_column(tmp_path / "t.csv", "Temp", TableOptions(separator=" "))
     assert read_column(tmp_path / "t.csv", "1", TableOptions(separator=" ", header="1"))[0] == 0.25
 
@@ -264,9 +264,9 @@ def test_a_spoilt_first_value_is_no_name(tmp_path: Path) -> None:
     (tmp_path / "one.csv").write_text("load\nabout 970\n" + "980\n" * 30)
     records = read(tmp_path / "t.csv")
     assert len(records["1"]) == 31
-    with pytest.raises(DataError, match="line 1, column '0' holds 'about 5.1'"):
+    with pytest.raises(DataError, match="line 1, column '0' contains 'about 5.1'"):
         records["0"]
-    with pytest.raises(DataError, match="line 2, column 'load' holds 'about 970'"):
+    with pytest.raises(DataError, match="line 2, column 'load' contains 'about 970'"):
         read_column(tmp_path / "one.csv", "")
 
 
@@ -282,7 +282,7 @@ def test_cells_of_a_web_page_may_go_over_several_columns_and_rows(tmp_path: Path
     ("body", "words"),
     [
         ("<p>Your session has ended.</p>", r"t.csv is a web page \('Sign in'\) without a table.*login"),
-        ("<table><tr><td>a<td>b<tr><td>1<td>2</table>" * 2, r"with 2 tables: .*save the one that you mean as CSV"),
+        ("<table><tr><td>a<td>b<tr><td>1<td>2</table>" * 2, r"with 2 tables\. .*save the table that you need as CSV"),
     ],
 )
 def test_a_web_page_without_the_one_table_is_told(tmp_path: Path, body: str, words: str) -> None:
@@ -299,7 +299,9 @@ def test_formulas_without_values_are_told(tmp_path: Path) -> None:
         for name in old.namelist():
             new.writestr(name, old.read(name).replace(b"<v>12345</v>", b"<f>B2*2</f><v />"))
     (tmp_path / "t.xlsx").write_bytes(out.getvalue())
-    words = "column 'twice' is empty: its formulas were never calculated. Open the file in a spreadsheet program"
+    words = (
+        "column 'twice' is empty. The file has formulas that were never calculated. Open it in a spreadsheet program"
+    )
     with pytest.raises(DataError, match=words):
         read_column(tmp_path / "t.xlsx", "twice")
     records = read(tmp_path / "t.xlsx")
@@ -326,7 +328,7 @@ def test_quotes_escaped_by_backslashes(tmp_path: Path) -> None:
 def test_quotes_escaped_here_and_there_are_refused(tmp_path: Path) -> None:
     r"""Where a value ends with a backslash, "say \"hi\"" can only be a mistake."""
     (tmp_path / "t.csv").write_text('name,x\n"C:\\",1\n"say \\"hi\\"",2\n')
-    with pytest.raises(DataError, match="t.csv: its quotes are not those of RFC 4180 on line 3"):
+    with pytest.raises(DataError, match="t.csv: the quoting does not follow RFC 4180 on line 3"):
         read(tmp_path / "t.csv")
     (tmp_path / "t.csv").write_text('name,x\n"C:\\",1\n"say ""hi""",2\n')
     assert read(tmp_path / "t.csv")["name"].tolist() == ["C:\\", 'say "hi"']
@@ -335,7 +337,7 @@ def test_quotes_escaped_here_and_there_are_refused(tmp_path: Path) -> None:
 def test_columns_aligned_by_spaces(tmp_path: Path) -> None:
     rows = [f"{day:<12}{load:>9}   {change:>4}\n" for day, load, change, _ in ROWS]
     (tmp_path / "t.csv").write_text("".join(["  day   load   change\n", *rows]))
-    with pytest.raises(DataError, match="line 2, .*separator=space if spaces"):
+    with pytest.raises(DataError, match="line 2, .*separator=space if the columns are separated by spaces"):
         read_column(tmp_path / "t.csv", "")
     records = read(tmp_path / "t.csv", separator="space")
     assert [*zip(records["day"], records["load"], records["change"])] == [row[:3] for row in ROWS]
@@ -382,7 +384,9 @@ def test_what_nobody_uses_cannot_fail(tmp_path: Path) -> None:
     (tmp_path / "old.csv").write_bytes(table().encode("cp1252"))
     records = read(tmp_path / "t.csv")
     assert records["used"].sum() == 4950
-    with pytest.raises(DataError, match=r"t.csv, line 101, column 'strange' holds 'oops' among numbers.*string"):
+    with pytest.raises(
+        DataError, match=r"t.csv, line 101, column 'strange' contains 'oops', but the column is numeric.*string"
+    ):
         records["strange"]
     assert each(records)[3]["used"] == 3
     assert read(tmp_path / "t.csv", format=Csv(types={"strange": "string"}))["strange"][99] == "oops"
@@ -450,43 +454,43 @@ def test_memory_does_not_follow_the_row_group(tmp_path: Path) -> None:
 DOUBTS = {
     "a thousand or a decimal": (
         "x;y\n1.234;2.345\n3.456;4.567\n",
-        "t.csv, line 2: 1.234 may be 1234 or 1.234. Say the option decimal=',' or decimal='.'.",
+        "t.csv, line 2: 1.234 could mean 1234 or 1.234. Set decimal=',' or decimal='.'.",
         {"decimal": "."},
         [1.234, 3.456],
     ),
     "one column or two": (
         "1,5\n2,7\n1,1\n3,4\n",
-        "t.csv, line 1: '1,5' is one number or two columns. Say the option decimal=',' for one, or separator=',' for two.",
+        "t.csv, line 1: '1,5' could be one number or two columns. Set decimal=',' for one number, or separator=',' for two columns.",
         {"separator": ","},
         [1, 2, 1, 3],
     ),
     "names or values": (
         "2019,2020\n" + "".join(f"{k}.5,{k}.25\n" for k in range(1, 9)),
-        "t.csv, line 1 (2019, 2020) may be names or values: say the option header=1 or header=no",
+        "t.csv, line 1 (2019, 2020) could be a header or data. Set header=1 or header=no",
         {"header": "1"},
         [k + 0.5 for k in range(1, 9)],
     ),
     "years above a count": (
         "2019,2020\n" + "".join(f"{k},{1000 + k}.25\n" for k in range(9)),
-        "t.csv, line 1 (2019, 2020) may be names or values: say the option header=1 or header=no",
+        "t.csv, line 1 (2019, 2020) could be a header or data. Set header=1 or header=no",
         {"header": "1"},
         [*range(9)],
     ),
     "a name or a value": (
         "Anna,5\nBob,3\nCid,4\n",
-        "t.csv, line 1 (Anna, 5) may be names or values: say the option header=1 or header=no",
+        "t.csv, line 1 (Anna, 5) could be a header or data. Set header=1 or header=no",
         {"header": "no"},
         ["Anna", "Bob", "Cid"],
     ),
     "a row of totals": (
         "x,y\nA,1\nB,2\nTotal,3\n",
-        "t.csv: the last line (Total,3) may be a row of totals or a note. Say the option footer=1",
+        "t.csv: the last line (Total,3) may be a row of totals or a note. Set footer=1",
         {"footer": "1"},
         ["A", "B"],
     ),
     "a total in any language": (
         "day,y\n" + "".join(f"2024-01-0{k},5\n" for k in range(1, 9)) + "Razem,40\n",
-        "t.csv: the last line (Razem,40) may be a row of totals or a note. Say the option footer=1",
+        "t.csv: the last line (Razem,40) may be a row of totals or a note. Set footer=1",
         {"footer": "1"},
         [f"2024-01-0{k}" for k in range(1, 9)],
     ),
@@ -494,13 +498,13 @@ DOUBTS = {
         "day,y\n"
         + "".join(f"2024-01-0{k},5\n" for k in range(1, 9))
         + "\nSource: the city,\nTotal,40\nRetrieved in May,\n",
-        "t.csv: the last 3 lines (Source: the city) may be a row of totals or a note. Say the option footer=3",
+        "t.csv: the last 3 lines (Source: the city) may be a row of totals or a note. Set footer=3",
         {"footer": "3"},
         [f"2024-01-0{k}" for k in range(1, 9)],
     ),
     "wavelengths or values": (
         "day,450.5,451.5\n" + "".join(f"2024-01-0{k},450.{k},460.{k}\n" for k in range(1, 9)),
-        "t.csv, line 1 (day, 450.5, 451.5) may be names or values: say the option header=1 or header=no",
+        "t.csv, line 1 (day, 450.5, 451.5) could be a header or data. Set header=1 or header=no",
         {"header": "1"},
         [f"2024-01-0{k}" for k in range(1, 9)],
     ),
@@ -529,14 +533,14 @@ def test_options_are_applied_or_refused(tmp_path: Path) -> None:
         ({"separator": ",", "decimal": ","}, "cannot both be ','"),
         ({"header": "first"}, "header='first'"),
         ({"footer": -1}, "footer='-1'"),
-        ({"encoding": "latin-15"}, "encoding='latin-15' is none"),
+        ({"encoding": "latin-15"}, "encoding='latin-15' is not a known encoding"),
     ):
         with pytest.raises(ConfigError, match=words):
             Shards(path, **options)
     np.save(tmp_path / "a.npy", np.zeros(3))
-    with pytest.raises(ConfigError, match="decimal= is of text files and tables, and these are npy"):
+    with pytest.raises(ConfigError, match="decimal= applies only to text files and tables, but the format is npy"):
         Shards(tmp_path / "a.npy", decimal=",").scan()
-    with pytest.raises(ConfigError, match="sheet='x' is of a spreadsheet"):
+    with pytest.raises(ConfigError, match="sheet='x' applies only to spreadsheets"):
         Shards(path, sheet="x").scan()
     assert TableOptions(separator="tab").separator == "\t"
 
@@ -546,9 +550,9 @@ def test_a_resume_reads_as_the_run_began(tmp_path: Path) -> None:
     path.write_text(table(";", german))
     index = Shards(path).scan()
     assert Shards(path, separator=";").same(index) is index
-    with pytest.raises(ConfigError, match=r"with decimal=',', and goes on so: leave decimal='.' out"):
+    with pytest.raises(ConfigError, match=r"with decimal=',', which cannot be changed. Remove decimal='.'"):
         Shards(path, decimal=".").same(index)
-    with pytest.raises(ConfigError, match="with encoding='utf-8', and goes on so"):
+    with pytest.raises(ConfigError, match="with encoding='utf-8', which cannot be changed"):
         Shards(path, encoding="windows-1252").same(index)
 
 
@@ -557,10 +561,10 @@ def test_json_lines(tmp_path: Path) -> None:
     path.write_text('\ufeff{"a": 1}\n\n{"a": NaN}\r\n   \n{"a": "é"}\n\n')
     assert read(path).tolist() == ['{"a": 1}', '{"a": NaN}', '{"a": "é"}']
     path.write_text('{"a": 1}\n' * 70 + '{"a": 1,}\n{"a": 2}\n')
-    with pytest.raises(DataError, match=r"a.jsonl, line 71 is not JSON .*: '{\"a\": 1,}'"):
+    with pytest.raises(DataError, match=r"a.jsonl, line 71 is not valid JSON .*: '{\"a\": 1,}'"):
         read(path)
     path.write_text('[\n  {"a": 1}\n]\n')
-    with pytest.raises(DataError, match="line 1 is not JSON .*Each line must be a whole JSON value"):
+    with pytest.raises(DataError, match="line 1 is not valid JSON .*Each line must be a complete JSON value"):
         read(path)
 
 
@@ -601,8 +605,8 @@ def test_what_is_no_text_or_not_there_is_refused(tmp_path: Path) -> None:
     (tmp_path / "cut.txt.gz").write_bytes(gzip.compress(b"some text " * 999)[:-20])
     for name, words in (
         ("empty.txt", "empty.txt is empty"),
-        ("picture.txt", "picture.txt is no text: it is a PNG image"),
-        ("cut.txt.gz", "cut.txt.gz cannot be unpacked: it is damaged or cut short"),
+        ("picture.txt", "picture.txt is not a text file: it is a PNG image"),
+        ("cut.txt.gz", "cut.txt.gz cannot be decompressed: it is corrupt or truncated"),
         ("none.txt", "none.txt cannot be read: No such file"),
         ("", "cannot be read: Is a directory"),
     ):

@@ -87,6 +87,6 @@ def test_balance_gives_the_slow_worker_the_smallest_share(tmp_path: Path) -> Non
     )
     (change,) = (e.values for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "balance")
     *others, slowest = change["shares"]
-    assert "worker 2 takes" in change["reason"]
+    assert "worker 2 now gets" in change["reason"]
     assert sum(others) + slowest == 48
     assert slowest < min(others)

@@ -115,6 +115,8 @@ def test_values_are_not_filled_in_over_a_gap(tmp_path: Path) -> None:
 def test_stretches_too_short_for_an_example(tmp_path: Path) -> None:
     times = [day + GAP * min(k // 50, 4) for k, day in enumerate(days(300))]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *(f"{t},{math.sin(k)}" for k, t in enumerate(times))]))
-    with pytest.raises(DataError, match="has gaps in time, and between them at most 50 of its first 240 values"):
+    with pytest.raises(
+        DataError, match="has gaps in time, and the longest segment in its first 240 values has length 50"
+    ):
         Series(str(tmp_path / "t.csv"), "load", window=55).data()
     assert len(Series(str(tmp_path / "t.csv"), "load", window=55, missing="drop").data()[0]) == 240 - 55

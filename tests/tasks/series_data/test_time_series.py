@@ -71,19 +71,19 @@ def test_empty_lines_of_a_single_column_are_missing_values(tmp_path: Path, end: 
 
 
 ODD_CELLS = {
-    "inf": "give a finite number there.$",
-    "about 3": "save the column as plain numbers",
-    "20 °C": "save the column as plain numbers",
-    "#DIV/0!": "give a finite number there, or for a missing value say na_values='#DIV/0!'",
-    "n.a.": "give a finite number there, or for a missing value say na_values='n.a.'",
-    "-": "write 0 if it is one, or for a missing value say na_values=-",
+    "inf": "Replace it with a finite number.$",
+    "about 3": "Save the column as plain numbers",
+    "20 °C": "Save the column as plain numbers",
+    "#DIV/0!": "Replace it with a finite number. If it marks a missing value, set na_values='#DIV/0!'",
+    "n.a.": "Replace it with a finite number. If it marks a missing value, set na_values='n.a.'",
+    "-": "Write 0 if it means zero. If it marks a missing value, set na_values=-",
 }
 
 
 @pytest.mark.parametrize("cell", ODD_CELLS)
 def test_what_is_no_number_is_filled_in_only_if_it_is_named(tmp_path: Path, cell: str) -> None:
     (tmp_path / "t.csv").write_text(f"load\n1\n{cell}\n3\n\n5\n")
-    with pytest.raises(DataError, match=f"line 3, column 'load' holds '{cell}': {ODD_CELLS[cell]}"):
+    with pytest.raises(DataError, match=f"line 3, column 'load' contains '{cell}'. {ODD_CELLS[cell]}"):
         read_column(tmp_path / "t.csv", "load", missing="drop")
     assert read_column(tmp_path / "t.csv", "load", missing="drop", na_values=cell).tolist() == [1, 3, 5]
 
@@ -91,23 +91,26 @@ def test_what_is_no_number_is_filled_in_only_if_it_is_named(tmp_path: Path, cell
 @pytest.mark.parametrize(
     ("cells", "words"),
     [
-        (["Lund", "Oslo", "Bergen"], "the column holds text; choose one with numbers"),
-        (["2024-02-01", "2024-02-02", "2024-02-03"], "the column holds dates or times; choose one with numbers"),
-        (["16:40", "16:41", "16:45"], "the column holds dates or times; choose one with numbers"),
+        (["Lund", "Oslo", "Bergen"], "The column contains text. Choose a numeric column"),
+        (["2024-02-01", "2024-02-02", "2024-02-03"], "The column contains dates or times. Choose a numeric column"),
+        (["16:40", "16:41", "16:45"], "The column contains dates or times. Choose a numeric column"),
     ],
 )
 def test_a_column_without_numbers_is_told(tmp_path: Path, cells: list[str], words: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["x,load", *(f"{k},{cell}" for k, cell in enumerate(cells))]))
-    with pytest.raises(DataError, match=f"line 2, column 'load' holds '{cells[0]}': {words}"):
+    with pytest.raises(DataError, match=f"line 2, column 'load' contains '{cells[0]}'. {words}"):
         read_column(tmp_path / "t.csv", "load")
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("day   load\n1     5.5\n2     6.5\n", "If spaces stand between its columns, say the option separator=space"),
-        ('"day,load"\n"1,5.5"\n"2,6.5"\n', "Its lines stand in quotes as a whole: take these away"),
-        ("price\n1\n2\n", "It is the only one"),
+        ("day   load\n1     5.5\n2     6.5\n", "If its columns are separated by spaces, set separator=space"),
+        (
+            '"day,load"\n"1,5.5"\n"2,6.5"\n',
+            "Each line is enclosed in quotes, so it is read as one column. Remove the quotes",
+        ),
+        ("price\n1\n2\n", "The table has only one column"),
     ],
 )
 def test_why_a_table_seems_to_have_one_column(tmp_path: Path, text: str, words: str) -> None:
@@ -119,7 +122,7 @@ def test_why_a_table_seems_to_have_one_column(tmp_path: Path, text: str, words: 
 def test_names_that_come_again_further_down_are_told(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("day,load\n" + "2024-01-01,5\n" * 9 + "day,load\n2024-01-01,5\n")
     with pytest.raises(
-        DataError, match="line 11, column 'load' holds 'load': the names come again there; leave that line out"
+        DataError, match="line 11, column 'load' contains 'load'. The header is repeated there. Remove that line"
     ):
         read_column(tmp_path / "t.csv", "load")
 
@@ -148,7 +151,9 @@ def test_amounts_as_accounts_have_them(tmp_path: Path, form: str) -> None:
 @pytest.mark.parametrize("cells", [["20%", "21%", "20"], ["$20", "€20", "21"]])
 def test_two_units_in_a_column_are_refused(tmp_path: Path, cells: list[str]) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["load", *cells]), encoding="utf-8")
-    with pytest.raises(DataError, match="column 'load' holds '.*20.*' and '.*20.*': write all its values in one unit"):
+    with pytest.raises(
+        DataError, match="column 'load' contains both '.*20.*' and '.*20.*'. Write all its values in the same unit"
+    ):
         read_column(tmp_path / "t.csv", "")
 
 
@@ -175,9 +180,9 @@ def test_numbers_that_stand_for_missing_values_are_asked_about(tmp_path: Path, f
     measured, others, names = MADE_UP[form]
     values = [*measured[:9], *others, *measured[9:]]
     (tmp_path / "t.csv").write_text("\n".join(["load", *map(str, values)]))
-    with pytest.raises(DataError, match=f"column 'load' holds .* na_values={re.escape(names)} and missing=ffill"):
+    with pytest.raises(DataError, match=f"column 'load' contains .* na_values={re.escape(names)} and missing=ffill"):
         read_column(tmp_path / "t.csv", "")
-    with pytest.raises(DataError, match="line 11, column 'load' holds .*missing=ffill"):
+    with pytest.raises(DataError, match="line 11, column 'load' contains .*missing=ffill"):
         read_column(tmp_path / "t.csv", "", na_values=names)
     assert read_column(tmp_path / "t.csv", "", missing="drop", na_values=names).tolist() == measured
     assert read_column(tmp_path / "t.csv", "", na_values="no").tolist() == values
@@ -217,9 +222,9 @@ def test_the_option_of_the_task(tmp_path: Path) -> None:
     (windows,) = Series(**options, missing="interpolate").data()[0].tensors
     assert len(windows) == 159 - 5
     assert windows.isfinite().all()
-    with pytest.raises(UnknownName, match="missing values: 'zero'.*ffill"):
+    with pytest.raises(UnknownName, match="missing-value strategy 'zero'.*ffill"):
         Series(**options, missing="zero")
-    with pytest.raises(ConfigError, match="na_values are of a file"):
+    with pytest.raises(ConfigError, match="na_values require a data file"):
         Series(missing="drop")
 
 
@@ -288,7 +293,7 @@ def test_dates_with_a_month_in_words_tell_that_the_newest_is_first(tmp_path: Pat
 def test_a_last_column_without_a_name_is_not_taken_for_the_first(tmp_path: Path) -> None:
     rows = [f"2023-01-{k + 1:02},{20 + k}.5,50.0,ok" for k in range(28)]
     (tmp_path / "t.csv").write_text("\n".join(["date,temp,hum", *rows]))
-    with pytest.raises(DataError, match="has 4 values under 3 names.*name all columns"):
+    with pytest.raises(DataError, match="has 4 values, but the header has 3 names.*name all columns"):
         read_column(tmp_path / "t.csv", "temp")
 
 
@@ -297,21 +302,21 @@ def test_of_names_and_units_both_are_proposed(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(
         "\n".join(["# moved, on 3 May; new", "", "time,temp,humidity", "UTC,degC,%", *rows])
     )
-    with pytest.raises(DataError, match="lines 3 and 4 could both name .* header=3 or header=4"):
+    with pytest.raises(DataError, match="lines 3 and 4 could both be the header.* header=3 or header=4"):
         read_column(tmp_path / "t.csv", "temp")
 
 
 @pytest.mark.parametrize("cents", ["00", "05", "25"])
 def test_decimal_commas_between_commas_are_no_columns(tmp_path: Path, cents: str) -> None:
     (tmp_path / "t.csv").write_text("\n".join(["t,load", *(f"{k},{1000 + k},{cents}" for k in range(100))]))
-    with pytest.raises(DataError, match=r"line 2 \(0,1000,.*3 values under 2 names.*decimal comma"):
+    with pytest.raises(DataError, match=r"line 2 \(0,1000,.*3 values, but the header has 2 names.*decimal comma"):
         read_column(tmp_path / "t.csv", "load")
 
 
 def test_dates_in_no_order_are_refused(tmp_path: Path) -> None:
     rows = [f"2024-01-{(k * 7) % 30 + 1:02},{k}" for k in range(30)]
     (tmp_path / "t.csv").write_text("\n".join(["day,load", *rows]))
-    with pytest.raises(DataError, match="t.csv: the dates in column 'day' are in no order.*Sort the rows"):
+    with pytest.raises(DataError, match="t.csv: the dates in column 'day' are not in order.*Sort the rows"):
         read_column(tmp_path / "t.csv", "load")
 
 
@@ -359,7 +364,7 @@ def test_what_may_be_a_countdown_is_asked_about(tmp_path: Path) -> None:
     """As the years and ids that it looks like, it would turn the series round."""
     for first in (2000, 700):
         (tmp_path / "t.csv").write_text("\n".join(["cycles left,load", *(f"{first - k},{k % 7}" for k in range(300))]))
-        with pytest.raises(DataError, match="'cycles left' falls from row to row.*leave that column out"):
+        with pytest.raises(DataError, match="'cycles left' decreases in every row.*countdown, remove it"):
             read_column(tmp_path / "t.csv", "load")
 
 
@@ -386,7 +391,7 @@ def test_a_total_without_a_label_is_asked_about_also_if_it_is_rounded(tmp_path: 
     rows = [f"{k},{load:.2f}" for k, load in enumerate(loads)]
     for total in (f"{sum(loads):.2f}", f"{sum(loads):.0f}"):
         (tmp_path / "t.csv").write_text("\n".join(["time,load", *rows, f",{total}"]))
-        with pytest.raises(DataError, match="the last value .* is the sum of all before it. Say the option footer=1"):
+        with pytest.raises(DataError, match="the last value .* is the sum of all earlier values.* Set footer=1"):
             read_column(tmp_path / "t.csv", "load")
 
 
@@ -404,7 +409,7 @@ def stamp(k: float, form: str = "%Y-%m-%dT%H:%M") -> str:
 SEVERAL: dict[str, tuple[list[str], str]] = {
     "in turn": (
         [f"{stamp(k // 2)},{'AB'[k % 2]}" for k in range(400)],
-        "for each 'place'. Keep the rows of one, as 'A'",
+        "for each 'place'. Keep the rows of one series, such as 'A'",
     ),
     "sensors in turn": ([f"{stamp(k // 3)},{k % 3 + 1}" for k in range(400)], "for each 'place'. Keep the rows of one"),
     "shops in turn, by day": (
@@ -414,9 +419,9 @@ SEVERAL: dict[str, tuple[list[str], str]] = {
     "one below the other": ([f"{stamp(k % 300)},{'AB'[k // 300]}" for k in range(600)], "for each 'place'"),
     "with other times": (
         [f"{stamp(k % 300 - k // 300 * 500)},5" for k in range(600)],
-        "jump back, 2022-12.* stands below 2023",
+        "jump back from 2023.* to 2022-12",
     ),
-    "by year": ([f"{1990 + k % 30},{k // 30}" for k in range(600)], "jump back, 1990 stands below 2019"),
+    "by year": ([f"{1990 + k % 30},{k // 30}" for k in range(600)], "jump back from 2019 to 1990"),
     "more than are looked at first": ([f"{stamp(k // 300)},shop {k % 300}" for k in range(3000)], "for each 'place'"),
     "the newest first": ([f"{stamp(-k % 300)},5" for k in range(600)], "jump back"),
 }
@@ -464,7 +469,7 @@ def test_series_that_take_turns_are_not_taken_for_one(tmp_path: Path, form: str)
     names = ["load", "place", "t"][: rows[0].count(",") + 1]
     (tmp_path / "t.csv").write_text("\n".join([",".join(names), *rows]), encoding="utf-8")
     with pytest.raises(
-        DataError, match="holds several series: column 'place' has '.*', '.*' and so on in turn. Keep the"
+        DataError, match="contains several series: column 'place' cycles through '.*', '.*' and so on. Keep the"
     ):
         read_column(tmp_path / "t.csv", "load")
 

@@ -217,8 +217,8 @@ class ColumnTypes:
         part, value = self.examples[name]
         line = lines_before(self.file, part.begin) + line_of(part.read(self.file), self.table, name, value)
         return (
-            f"{self.table.path}, line {line}, column {name!r} holds {shortened(value)!r} among numbers. Mend it, or have the column as "
-            f'text: format=Csv(types={{"{name}": "string"}}).'
+            f"{self.table.path}, line {line}, column {name!r} contains {shortened(value)!r}, but the column is "
+            f'numeric. Fix the value, or read the column as text with format=Csv(types={{"{name}": "string"}}).'
         )
 
 
@@ -256,8 +256,9 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
         line = lines_before(file, part.begin) + data[: max(0, data.find(text.encode()))].count(b"\n") + 1
         num = len(split(text, table.separator))
         raise DataError(
-            f"{table.path}, line {line} has {num} cells, and the table has {len(table.columns)}: {shortened(text.strip())!r}. Mend it, or say the option "
-            "separator=, header= or footer=, whichever is wrong."
+            f"{table.path}, line {line} has {num} cells, but the table has {len(table.columns)} columns: "
+            f"{shortened(text.strip())!r}. Fix the line, or set separator=, header= or footer= if the layout was "
+            "detected incorrectly."
         )
     if parsed.table.num_rows + parsed.blank != part.lines:
         first = lines_before(file, part.begin) + 1
@@ -286,8 +287,9 @@ def check_stray_quotes(data: bytes, part: Part, table: TableFormat, file: Binary
         if all(len(row) == width for row in rows) and (separator == b"\t" or (len(rows) > 2 and _has_numbers(rows))):
             last = lines_before(file, part.begin) + number
             raise DataError(
-                f"{table.path}: lines {last - len(rows) + 1} to {last} each look like a record, and quotes make one of them all. A quote within a value is written "
-                '"", and the value stands in quotes; if they are one record, save the table as Parquet.'
+                f"{table.path}: lines {last - len(rows) + 1} to {last} each look like a record, but quotes merge them "
+                'into one. Enclose values that contain a quote in quotes, and write the inner quote as "". If the '
+                "lines are one record, save the table as Parquet."
             )
         rows = []
 
@@ -337,7 +339,7 @@ class TextColumns:
 
         data = part.read(file)
         if len(data) < part.end - part.begin:
-            raise DataError(f"{table.path} ended early: it was longer when its records were counted.")
+            raise DataError(f"{table.path} ended unexpectedly. It was longer when it was scanned.")
         quick = {name: kind for name, kind in schema.items() if kind not in ("null", "bool?") and kind[0] != REASON}
         try:
             records = parse(data, table, quick).table
@@ -345,7 +347,8 @@ class TextColumns:
             records = parse(data, table).table
         if records.num_rows != part.lines:
             raise DataError(
-                f"{table.path}, after record {first}: {records.num_rows} records are where {part.lines} were counted. Begin a new run."
+                f"{table.path}, after record {first}: found {records.num_rows} records, but the scan counted "
+                f"{part.lines}. Start a new run."
             )
         return cls(records, table, schema, first)
 
@@ -382,17 +385,19 @@ class TextColumns:
                 try:
                     column = numbers(column, self.table.decimal).cast(pa.type_for_alias(kind))
                 except NotNumber as error:
-                    raise self._wrong(name, error.row, f"holds {shortened(error.value)!r}") from error
+                    raise self._wrong(name, error.row, f"contains {shortened(error.value)!r}") from error
                 except pa.ArrowInvalid as error:
-                    raise DataError(f"{self.table.path}, column {name!r} cannot be {kind}: {error}.") from error
+                    raise DataError(
+                        f"{self.table.path}, column {name!r} cannot be converted to {kind}: {error}."
+                    ) from error
         if column.null_count and not pa.types.is_floating(column.type):
             row = int(np.flatnonzero(column.is_null().to_numpy())[0])
-            raise self._wrong(name, row, f"is empty there, and {kind} knows no missing value")
+            raise self._wrong(name, row, f"is empty, but {kind} cannot represent missing values")
         values: npt.NDArray[Any] = column.to_numpy()
         return values
 
     def _wrong(self, name: str, row: int, what: str) -> DataError:
         return DataError(
-            f"{self.table.path}, record {self.first + row + 1}: column {name!r} {what}. Mend it, or say another type: "
-            f'format=Csv(types={{"{name}": "double"}}) or "string".'
+            f"{self.table.path}, record {self.first + row + 1}: column {name!r} {what}. Fix the value, or specify "
+            f'another type with format=Csv(types={{"{name}": "double"}}) or "string".'
         )

@@ -47,8 +47,8 @@ def check_encoding(encoding: str) -> str:
         return encoding if encoding == AUTO else codecs.lookup(encoding).name
     except LookupError as error:
         raise ConfigError(
-            f"encoding={encoding!r} is none that Python knows: give for example utf-8, cp1252 (Windows, Western), cp1250, utf-16 "
-            f"or shift_jis, or leave it out."
+            f"encoding={encoding!r} is not a known encoding. Use one such as utf-8, cp1252 (Western Windows), cp1250, "
+            "utf-16 or shift_jis, or remove the option."
         ) from error
 
 
@@ -111,9 +111,10 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
     shown = [f"encoding={name} reads '{word}'" for name, word in readings(data)]
     if not shown:
         return DataError(
-            f"{what} Nor does a usual old encoding fit: the text is damaged, or put together from several. Save it as UTF-8, or say how it is saved by the option encoding=."
+            f"{what} No common legacy encoding fits either, so the text may be corrupt or mix several encodings. Save "
+            "the file as UTF-8, or set encoding=."
         )
-    return DataError(f"{what} Say by the option how it is to be read: {', '.join(shown)}. Or save the file as UTF-8.")
+    return DataError(f"{what} Save the file as UTF-8, or set its encoding: {', '.join(shown)}.")
 
 
 def readings(data: bytes) -> list[tuple[str, str]]:

@@ -40,10 +40,10 @@ OTHERS = {
     b"%PDF": "a PDF document",
     b"\x89PNG": "a PNG image",
     b"\xff\xd8\xff": "a JPEG image",
-    b"\x7fELF": "a program",
+    b"\x7fELF": "an executable",
     b"SQLite format 3": "an SQLite database",
     b"PAR1": "a Parquet file",
-    b"\x93NUMPY": "a numpy array",
+    b"\x93NUMPY": "a NumPy array",
     b"\x80\x04": "a Python pickle",
     b"\x80\x05": "a Python pickle",
 }
@@ -87,10 +87,13 @@ def open_file(path: str) -> BinaryIO:
     try:
         return open(path, "rb")
     except OSError as error:
-        cure = f"Give a file that can be read{_near(path) if isinstance(error, FileNotFoundError) else ''}."
+        cure = f"Check the path and its permissions{_near(path) if isinstance(error, FileNotFoundError) else ''}."
         if os.path.isdir(path):
             kinds = sorted({os.path.splitext(name)[1] for name in os.listdir(path)} - {""})
-            cure = f"Give its files: '{path.rstrip('/')}/*{kinds[0] if len(kinds) == 1 else '.txt'}'."
+            cure = (
+                "Use a glob to select its files, such as "
+                f"'{path.rstrip('/')}/*{kinds[0] if len(kinds) == 1 else '.txt'}'."
+            )
         raise DataError(f"{path} cannot be read: {error.strerror}. {cure}") from error
 
 
@@ -109,7 +112,7 @@ def identify(
     *,
     encoding: str = AUTO,
     sheet: str = "",
-    cure: str = "Give a text file, or save it as one.",
+    cure: str = "Use a text file, or save this file as text.",
 ) -> Content:
     """Detect the compression, encoding and line endings of a file.
 
@@ -123,19 +126,19 @@ def identify(
     file.seek(0)
     head = file.read(CHUNK)
     if not head:
-        raise DataError(f"{path} is empty (0 bytes): look at what wrote it.")
+        raise DataError(f"{path} is empty (0 bytes). Check the program that wrote it.")
     packed = _packing(head, file)
     if packed == "spreadsheet":
         return Content(packed, sheet=_sheet(file, path, sheet))
     if sheet:
-        raise ConfigError(f"sheet={sheet!r} is of a spreadsheet, and {path} is none: leave it out.")
+        raise ConfigError(f"sheet={sheet!r} applies only to spreadsheets, but {path} is not one. Remove the option.")
     if packed:
         head = next(_unpacked(file, path, packed), b"")
     if not head:
-        raise DataError(f"{path} holds an empty file: look at what wrote it.")
+        raise DataError(f"{path} contains an empty file. Check the program that wrote it.")
     found = marked_encoding(head) if encoding == AUTO else unless_utf8(encoding)
     if encoding != AUTO and found and not found.startswith("utf") and is_surely_utf8(head):
-        raise ConfigError(f"{path} is in UTF-8, and encoding={encoding} would spoil its text: leave it out.")
+        raise ConfigError(f"{path} is UTF-8, and encoding={encoding} would garble its text. Remove the option.")
     text = head.decode(found, "replace").encode() if found else head
     if cure:
         _check_is_text(text, path, cure)
@@ -188,7 +191,7 @@ def read_text(path: str, encoding: str = AUTO) -> str:
 def check_no_sheet(content: Content, path: str) -> None:
     if content.packed == "spreadsheet":
         raise DataError(
-            f"{path} is a spreadsheet or another office document, and text is wanted: save it as a .txt file."
+            f"{path} is a spreadsheet or another office document, but text is required. Save it as a .txt file."
         )
 
 
@@ -223,8 +226,8 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
         yield from _chunks(openers[packed](file))
     except DAMAGED as error:
         locked = "encrypted" in str(error)
-        why = "it is locked with a password" if locked else f"it is damaged or cut short ({error})"
-        raise DataError(f"{path} cannot be unpacked: {why}. Unpack it yourself, or fetch it again.") from error
+        why = "it is password-protected" if locked else f"it is corrupt or truncated ({error})"
+        raise DataError(f"{path} cannot be decompressed: {why}. Extract it manually, or download it again.") from error
 
 
 def _zstd(file: BinaryIO) -> BinaryIO:
@@ -244,7 +247,8 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
     ]
     if len(names) != 1:
         raise DataError(
-            f"{path} holds {len(names)} files ({shortened(', '.join(names))}), and one is wanted: unpack it, and give those you mean."
+            f"{path} contains {len(names)} files ({shortened(', '.join(names))}), but exactly one is required. "
+            "Extract the archive, and pass the files that you need."
         )
     return names[0]
 
@@ -270,7 +274,7 @@ def _check_is_text(text: bytes, path: str, cure: str) -> None:
     known = next((what for magic, what in OTHERS.items() if text.startswith(magic)), "")
     strange = len(text) - len(text.translate(None, CONTROLS)) + max(0, text.count(0) - len(text) // 100)
     if known or strange > 0.02 * len(text):
-        raise DataError(f"{path} is no text: it {f'is {known}' if known else 'holds binary data'}. {cure}")
+        raise DataError(f"{path} is not a text file: it {f'is {known}' if known else 'contains binary data'}. {cure}")
 
 
 def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[bytes]:
@@ -287,7 +291,8 @@ def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[b
         yield decoder.decode(b"", True).encode(errors=errors)
     except UnicodeError as error:
         raise DataError(
-            f"{path} is not {content.encoding} after line {lines + 1} ({error}): say another by the option encoding=, or save it as UTF-8."
+            f"{path} is not valid {content.encoding} after line {lines + 1} ({error}). Set a different encoding=, or "
+            "save the file as UTF-8."
         ) from error
 
 
@@ -305,8 +310,8 @@ def temporary(path: str, write: Callable[[BinaryIO], None]) -> BinaryIO:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS):
             raise
         raise DataError(
-            f"{path} is unpacked to a temporary file, and {tempfile.gettempdir()} has no room for it ({error.strerror}). Make room "
-            "there, or name another folder by the environment variable TMPDIR."
+            f"{path} must be converted to a temporary file, but {tempfile.gettempdir()} has no room for it "
+            f"({error.strerror}). Free up space there, or set TMPDIR to another folder."
         ) from error
     return out
 
@@ -321,9 +326,9 @@ def _workbook(file: BinaryIO, path: str) -> Any:
     try:
         return python_calamine.CalamineWorkbook.from_filelike(file)
     except python_calamine.PasswordError as error:
-        raise DataError(f"{path} is locked with a password: save it without one, or as CSV.") from error
+        raise DataError(f"{path} is password-protected. Save it without a password, or as CSV.") from error
     except python_calamine.CalamineError as error:
-        raise DataError(f"{path} is no spreadsheet that can be read ({error}): save it as .xlsx or CSV.") from error
+        raise DataError(f"{path} cannot be read as a spreadsheet ({error}). Save it as .xlsx or CSV.") from error
 
 
 def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
@@ -332,16 +337,16 @@ def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
     names = list(book.sheet_names)
     if wanted:
         if wanted not in names:
-            raise ConfigError(f"{path} has no sheet {wanted!r}: it has {shortened(', '.join(names))}.")
+            raise ConfigError(f"{path} has no sheet {wanted!r}. Its sheets are: {shortened(', '.join(names))}.")
         return wanted
     sheets = {name: book.get_sheet_by_name(name) for name in names}
     tables = [name for name, sheet in sheets.items() if sheet.width > 1 and sheet.height > 1]
     filled = tables if len(tables) == 1 else [name for name, sheet in sheets.items() if sheet.height]
     if len(filled) != 1:
         raise DataError(
-            f"{path} has {len(filled)} sheets that hold something ({shortened(', '.join(filled))}): choose one with the option sheet=NAME."
+            f"{path} has {len(filled)} non-empty sheets ({shortened(', '.join(filled))}). Choose one with sheet=NAME."
             if filled
-            else f"{path} is empty: none of its sheets holds anything."
+            else f"{path} is empty: none of its sheets contains data."
         )
     return str(filled[0])
 

@@ -20,7 +20,8 @@ from weft.errors import DataError
 HTML, BACKSLASHES = "html", "backslashes"
 #: The first tag of an HTML or XML page, after any byte-order mark, comments and declarations.
 PAGE = re.compile(
-    rb"\s*(\xef\xbb\xbf)?(\s|<!--.*?-->|<[?].*?>)*<(!doctype html|html|head|meta|style|body|div|center|table|([a-z]+:)?workbook)\b",
+    rb"\s*(\xef\xbb\xbf)?(\s|<!--.*?-->|<[?].*?>)*"
+    rb"<(!doctype html|html|head|meta|style|body|div|center|table|([a-z]+:)?workbook)\b",
     re.IGNORECASE | re.DOTALL,
 )
 CHARSET = re.compile(rb"(?:charset|encoding)\s*=\s*[\"']?\s*([\w-]+)", re.IGNORECASE)
@@ -167,12 +168,13 @@ def _of_page(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
     title = f" ({page.title[:60]!r})" if page.title else ""
     if not tables:
         raise DataError(
-            f"{path} is a web page{title} without a table: look at it in a browser. A portal that asks for a login, or has found an error, gives such a page in place of "
-            "the file."
+            f"{path} is a web page{title} without a table. It may be a login or error page that was downloaded "
+            "instead of the data. Open it in a browser to check."
         )
     if len(tables) > 1 and sum(map(len, tables[0])) < ENOUGH * sum(map(len, tables[1])):
         raise DataError(
-            f"{path} is a web page{title} with {len(tables)} tables: open it in a spreadsheet program, and save the one that you mean as CSV."
+            f"{path} is a web page{title} with {len(tables)} tables. Open it in a spreadsheet program, and save the "
+            "table that you need as CSV."
         )
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows(tables[0])
@@ -187,4 +189,4 @@ def uncalculated(file: BinaryIO) -> str:
         sheets = [name for name in archive.namelist() if name.startswith("xl/worksheets/") and name.endswith(".xml")]
         if not any(UNCALCULATED.search(archive.read(name)) for name in sheets):
             return ""
-    return "its formulas were never calculated. Open the file in a spreadsheet program, and save it there"
+    return "The file has formulas that were never calculated. Open it in a spreadsheet program, and save it again"

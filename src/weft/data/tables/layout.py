@@ -45,8 +45,8 @@ TAIL = 1 << 16  # trailing bytes searched for rows of totals
 
 COMMENT = re.compile(r"\s*(#+|%+|//+|!+)(\s+(?=\S)|\s*$)")  # a comment marker at the start of a line
 TOTAL = re.compile(
-    r"(grand |sub)?-?total(e|s|es|en|i)?|sums?|summe|gesamt(summe)?|insgesamt|somme|suma|soma|average|mean|mittelwert|durchschnitt|moyenne|media"
-    r"|итого|всего|合计|总计|合計|総計|합계",
+    r"(grand |sub)?-?total(e|s|es|en|i)?|sums?|summe|gesamt(summe)?|insgesamt|somme|suma|soma"
+    r"|average|mean|mittelwert|durchschnitt|moyenne|media|итого|всего|合计|总计|合計|総計|합계",
     re.IGNORECASE,
 )
 
@@ -67,18 +67,18 @@ class TableOptions:
         separator = NAMED.get(self.separator, self.separator)
         if separator != AUTO and (len(separator) != 1 or separator.isalnum() or separator in '"\n\r.'):
             raise ConfigError(
-                f"separator={self.separator!r} is not possible: give one character, as ';' or ',' or tab."
+                f"separator={self.separator!r} is invalid. Use a single character such as ';' or ',', or tab."
             )
         object.__setattr__(self, "separator", separator)
         if self.decimal not in (AUTO, ".", ","):
-            raise ConfigError(f"decimal={self.decimal!r} is not possible: numbers have a '.' or a ','.")
+            raise ConfigError(f"decimal={self.decimal!r} is invalid. Use '.' or ','.")
         if self.decimal == separator != AUTO:
-            raise ConfigError(f"separator and decimal cannot both be {separator!r}: mend one of them.")
+            raise ConfigError(f"separator and decimal cannot both be {separator!r}. Change one of them.")
         if self.header not in (AUTO, "no") and not (self.header.isdecimal() and int(self.header)):
-            raise ConfigError(f"header={self.header!r} is not possible: give the number of its line, from 1, or no.")
+            raise ConfigError(f"header={self.header!r} is invalid. Use a line number starting at 1, or header=no.")
         if self.footer != AUTO and not self.footer.isdecimal():
             raise ConfigError(
-                f"footer={self.footer!r} is not possible: give how many lines at the end are no data, or 0."
+                f"footer={self.footer!r} is invalid. Use the number of lines to skip at the end of the file, or 0."
             )
 
 
@@ -228,8 +228,9 @@ def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, pa
     if header != AUTO:
         return []
     raise DataError(
-        f"{path}, line {row.line} ({shortened(row.text.strip())}) has {len(cells)} words above {len(names)} columns: put names with spaces in "
-        f"quotes, or say the option header={row.line}, and the columns go by their numbers from 0."
+        f"{path}, line {row.line} ({shortened(row.text.strip())}) has {len(cells)} words for {len(names)} columns. "
+        f"Quote the names that contain spaces, or set header={row.line} to refer to the columns by index, starting at "
+        "0."
     )
 
 
@@ -245,8 +246,9 @@ def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
 
 def wrong_quotes(path: str, first: int, last: int) -> DataError:
     return DataError(
-        f"{path}: its quotes are not those of RFC 4180 {f'somewhere in lines {first} to {last}' if last > first else f'on line {first}'}. A quote within a value is written "
-        '"", and the value stands in quotes.'
+        f"{path}: the quoting does not follow RFC 4180 "
+        f"{f'somewhere in lines {first} to {last}' if last > first else f'on line {first}'}. Enclose values that "
+        'contain a quote in quotes, and write the inner quote as "".'
     )
 
 
@@ -281,7 +283,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
             rows.append(Row(begin + start, begin + stop, first_line, text))
         start, first_line = stop, line
     if not rows:
-        raise DataError(f"{path} is empty: it holds blank lines only.")
+        raise DataError(f"{path} is empty: it contains only blank lines.")
     return rows
 
 
@@ -379,7 +381,8 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
     if len(steps) == 1 and steps != {0}:  # evenly spaced, so this is an index column followed by a value
         return False
     raise DataError(
-        f"{path}, line {rows[0].line}: {pairs[0]!r} is one number or two columns. Say the option decimal=',' for one, or separator=',' for two."
+        f"{path}, line {rows[0].line}: {pairs[0]!r} could be one number or two columns. Set decimal=',' for one "
+        "number, or separator=',' for two columns."
     )
 
 
@@ -400,8 +403,9 @@ def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) ->
     if is_text or (counts and not may_be_cut):
         return
     raise DataError(
-        f"{path}, line {row.line} ({shortened(row.text.strip())}) has {width} values under {width - 1} names. Is one of them a number with a decimal comma? Put it in quotes, "
-        "or ; between columns. If not, name all columns in the first line."
+        f"{path}, line {row.line} ({shortened(row.text.strip())}) has {width} values, but the header has {width - 1} "
+        "names. If a number has a decimal comma, quote it or separate the columns with ';'. Otherwise, name all "
+        "columns in the first line."
     )
 
 
@@ -446,8 +450,9 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
         end = len(data[:at].rstrip(blank))
     if doubtful:
         raise DataError(
-            f"{path}: {f'the last {num_left_out} lines' if num_left_out > 1 else 'the last line'} ({shortened(doubtful)}) may be a row of totals or a note. "
-            f"Say the option footer={num_left_out} to leave {'them' if num_left_out > 1 else 'it'} out, or footer=0 to keep {'them' if num_left_out > 1 else 'it'}."
+            f"{path}: {f'the last {num_left_out} lines' if num_left_out > 1 else 'the last line'} "
+            f"({shortened(doubtful)}) may be a row of totals or a note. Set footer={num_left_out} to skip "
+            f"{'them' if num_left_out > 1 else 'it'}, or footer=0 to keep {'them' if num_left_out > 1 else 'it'}."
         )
     if end == 0 and num_left_out:
         return begin

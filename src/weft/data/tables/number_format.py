@@ -45,14 +45,18 @@ def find_decimal(
     if len(sure) == 2:
         (line, cell), (line2, cell2) = sure["."], sure[","]
         raise DataError(
-            f"{path}: numbers have a point on line {line} ({cell}) and a comma on line {line2} ({cell2}): say the option decimal='.' or decimal=','."
+            f"{path} has a decimal point on line {line} ({cell}) and a decimal comma on line {line2} ({cell2}). Set "
+            "decimal='.' or decimal=','."
         )
     if sure:
         return next(iter(sure)), {}
     if separator == "," and len(kinds) > 1 and all(mark == "." for mark, _, _ in unclear.values()):
         return ".", {}
     return ".", {
-        column: f"{path}, line {line}: {cell} may be {cell.replace(mark, '')} or {cell.replace(mark, '.', 1)}. Say the option decimal='{_other(mark)}' or decimal='{mark}'."
+        column: (
+            f"{path}, line {line}: {cell} could mean {cell.replace(mark, '')} or {cell.replace(mark, '.', 1)}. Set "
+            f"decimal='{_other(mark)}' or decimal='{mark}'."
+        )
         for column, (mark, line, cell) in unclear.items()
     }
 

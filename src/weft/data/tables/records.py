@@ -59,7 +59,8 @@ def record_ends(
         yield ends
     if num_quotes % 2:
         raise DataError(
-            f'{path}: a quoted value has no end (the last quote is at byte {opened_at + 1}). Close it; a quote within a value is written "".'
+            f"{path}: a quoted value is not closed (the last quote is at byte {opened_at + 1}). Close it, and write "
+            'any quote within a value as "".'
         )
     if base > line_begin and not (quoted and base == line_begin + 1 and last_byte == RETURN):
         yield np.array([base])
@@ -109,6 +110,6 @@ def line_too_long(where: str, limit: int) -> DataError:
 def check_length(nbytes: int, most: int, path: str, what: str) -> None:
     if nbytes > most:
         raise DataError(
-            f"{path}: {what} takes {nbytes} bytes, and the shuffle buffer has room for pieces of {most}: give "
-            f"Shards(..., buffer_mb=...) of {nbytes / most:.3g} times as much, or write smaller ones."
+            f"{path}: {what} takes {nbytes} bytes, but the shuffle buffer allows at most {most}. Increase Shards(..., "
+            f"buffer_mb=...) by a factor of {nbytes / most:.3g}, or write smaller records."
         )

@@ -73,7 +73,7 @@ class _TopRows:
         """Return the header at the given line of the file."""
         if line not in self.lines:
             raise ConfigError(
-                f"header={line} is not possible: {self.path} has no such line among its first, or it is blank."
+                f"header={line} is invalid. That line is blank or is not among the first lines of {self.path}."
             )
         at = self.lines.index(line)
         return Header(self._after_units(at + 1) if at + 1 < len(self.cells) else at + 1, self._names(at))
@@ -139,7 +139,7 @@ class _TopRows:
         if len(candidates) > 1 and len(whole) != 1:
             lines = [self.lines[k] for k in (whole if len(whole) > 1 else candidates)]
             raise DataError(
-                f"{self.path}, lines {lines[0]} and {lines[1]} could both name the columns: say which by the option "
+                f"{self.path}, lines {lines[0]} and {lines[1]} could both be the header. Set "
                 + " or ".join(f"header={line}" for line in lines[:4])
                 + "."
             )
@@ -188,12 +188,12 @@ class _TopRows:
     def _doubt(self) -> DataError:
         line, row = self.lines[self.start], ", ".join(self.cells[self.start])
         return DataError(
-            f"{self.path}, line {line} ({shortened(row)}) may be names or values: say the option header={line} or header=no."
+            f"{self.path}, line {line} ({shortened(row)}) could be a header or data. Set header={line} or header=no."
         )
 
 
 def _beside_words(first: list[str], columns: list[list[str]], kinds: list[str], above: list[str]) -> bool | None:
-    """Return whether a first row that mixes words with the numbers ``above`` is a header, or None if it is ambiguous."""
+    """Return whether a first row that mixes words with the numbers ``above`` is a header, or None if ambiguous."""
     if any(cell and cell in column for cell, column, kind in zip(first, columns, kinds) if kind == "text"):
         return False  # a word that recurs in its column is a value, such as a label
     return True if _are_consecutive(above) else None

@@ -15,10 +15,11 @@ from weft.errors import DataError, UnknownName
 Values = npt.NDArray[np.float64]
 #: The names follow pandas.
 Missing = Literal["refuse", "ffill", "interpolate", "drop"]
-WAYS = "missing=ffill (the last one again), interpolate or drop"
+WAYS = "missing=ffill (repeat the last value), interpolate or drop"
 #: Common sentinels for missing values: -99, 999.9, -9999, -888.8, the limits of numeric types, and 1e20 or larger.
 MADE_UP = re.compile(
-    r"-?([789])\1*(\.\1+)?|-32768|-?32767|65535|-?2\.14748\de\+09|-?1e\+(20|3\d)|9\.96921e\+36|-?3\.40282\de\+38|-?1\.79769\de\+308"
+    r"-?([789])\1*(\.\1+)?|-32768|-?32767|65535|-?2\.14748\de\+09"
+    r"|-?1e\+(20|3\d)|9\.96921e\+36|-?3\.40282\de\+38|-?1\.79769\de\+308"
 )
 FAR = 2.5  # minimum ratio of a sentinel to the largest real value, such as 999 among angles up to 360
 FAR_BELOW = 1.5  # minimum ratio of a negative sentinel to the lowest real value, such as -99.9 among cold temperatures
@@ -26,7 +27,7 @@ FAR_BELOW = 1.5  # minimum ratio of a negative sentinel to the lowest real value
 
 def check_missing(missing: str) -> None:
     if missing not in get_args(Missing):
-        raise UnknownName.of("way to treat missing values:", missing, get_args(Missing))
+        raise UnknownName.of("missing-value strategy", missing, get_args(Missing))
 
 
 def fill(values: Values, missing: Missing) -> Values:
@@ -85,8 +86,10 @@ def check_none_made_up(values: Values, missing: Missing, where: str) -> None:
         return
     names, num = [f"{distinct[k]:.7g}" for k in far], int(counts[far].sum())
     raise DataError(
-        f"{where} holds {' and '.join(names)} ({num} time{'s' * (num > 1)}), and all else is from {others[0]:.4g} to {others[-1]:.4g}. If that means a missing value, say "
-        f"na_values={','.join(names)}{f' and {WAYS}' if missing == 'refuse' else ''}; if it was measured, na_values=no."
+        f"{where} contains {' and '.join(names)} ({num} time{'s' * (num > 1)}), but all other values are between "
+        f"{others[0]:.4g} and {others[-1]:.4g}. If this marks missing values, set "
+        f"na_values={','.join(names)}{f' and {WAYS}' if missing == 'refuse' else ''}. If it is real data, set "
+        "na_values=no."
     )
 
 

@@ -20,21 +20,21 @@ def cure_of(cell: str, missing: Missing, name: str, others: Sequence[str], *, is
     """
     cell = cell.strip()
     if cell == name:
-        return "the names come again there; leave that line out"
+        return "The header is repeated there. Remove that line"
     if is_only_column and len(cell.split()) > 1 and not any(map(is_word, cell.split())):
-        return "give a finite number there, or say the option separator=space if spaces stand between columns"
+        return "Replace it with a finite number, or set separator=space if the columns are separated by spaces"
     kind = kind_of_cells(others)
     if kind == "date":
-        return "the column holds dates or times; choose one with numbers, or save it as numbers"
+        return "The column contains dates or times. Choose a numeric column, or save this one as numbers"
     if kind == "text" and not any(cell[:1].isdecimal() for cell in others):
-        return "the column holds text; choose one with numbers"
+        return "The column contains text. Choose a numeric column"
     if INFINITE.fullmatch(cell):
-        return "give a finite number there"
+        return "Replace it with a finite number"
     if has_digit(cell) and not cell.startswith("#"):
-        return "save the column as plain numbers, without anything beside them"
+        return "Save the column as plain numbers, without units or other text"
     also = f" and {WAYS}" if missing == "refuse" else ""
     if cell in DASHES:
-        return f"write 0 if it is one, or for a missing value say na_values={cell}{also}"
+        return f"Write 0 if it means zero. If it marks a missing value, set na_values={cell}{also}"
     if len(cell) > LONGEST or "," in cell:
-        return "give a finite number there"
-    return f"give a finite number there, or for a missing value say na_values={cell!r}{also}"
+        return "Replace it with a finite number"
+    return f"Replace it with a finite number. If it marks a missing value, set na_values={cell!r}{also}"

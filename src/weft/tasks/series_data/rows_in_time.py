@@ -30,8 +30,10 @@ from weft.tasks.series_data.time_gaps import find_gaps
 MANY = 10_000  # leading records that are searched for repeated times
 #: Column names that suggest a time or an ID, in several languages.
 TIME_OR_ID = re.compile(
-    r"time|date|stamp|year|yr|month|week|day|hour|minute|sec|quarter|period|season|epoch|unix|id|index|idx|row|num|nr|no\b|#|seq|record|key|unnamed|^[tynik]$"
-    r"|zeit|datum|jahr|monat|woche|tag|stunde|ann[eé]e|mois|jour|heure|a[nñ]o|fecha|mes|d[ií]a|hora|anno|mese|giorno|jaar|maand|år|rok",
+    r"time|date|stamp|year|yr|month|week|day|hour|minute|sec|quarter|period|season|epoch|unix"
+    r"|id|index|idx|row|num|nr|no\b|#|seq|record|key|unnamed|^[tynik]$"
+    r"|zeit|datum|jahr|monat|woche|tag|stunde|ann[eé]e|mois|jour|heure|a[nñ]o|fecha|mes|d[ií]a|hora"
+    r"|anno|mese|giorno|jaar|maand|år|rok",
     re.IGNORECASE,
 )
 
@@ -62,7 +64,8 @@ class RowsInTime:
             if order := date_order(cells):
                 if order == "none":
                     raise DataError(
-                        f"{self.table.path}: the dates in column {self._name(column)!r} are in no order, and a series runs in time. Sort the rows by it, or leave out the column."
+                        f"{self.table.path}: the dates in column {self._name(column)!r} are not in order, but a "
+                        "series must be chronological. Sort the rows by this column, or remove it."
                     )
                 self._follow(column, order)
                 return order == "descending"
@@ -93,8 +96,9 @@ class RowsInTime:
         name = self._name(column)
         if self.table.has_header and all(map(is_number, cells)) and not (name.isdecimal() or TIME_OR_ID.search(name)):
             raise DataError(
-                f"{self.table.path}: column {name!r} falls from row to row. Do the rows stand with the newest first? Then sort them with the oldest first. If it counts down, leave that "
-                "column out."
+                f"{self.table.path}: column {name!r} decreases in every row, so the order of the rows is ambiguous. "
+                "If the newest row is first, sort the rows from oldest to newest. If the column is a countdown, "
+                "remove it."
             )
 
     def _check_one_series(self, column: str, order: Order) -> None:
@@ -103,14 +107,16 @@ class RowsInTime:
         times, name = self.cells(column), self._name(column)
         if other := told_apart_by(times, others):
             raise DataError(
-                f"{self.table.path} holds several series: times in column {name!r} come again for each {self._name(other)!r}. Keep the rows of one, as "
-                f"{shortened(others[other][0])!r}; or, if it tells the time of day, leave that column out."
+                f"{self.table.path} contains several series: the times in column {name!r} repeat for each "
+                f"{self._name(other)!r}. Keep the rows of one series, such as {shortened(others[other][0])!r}. If "
+                "that column is the time of day, remove it."
             )
         for some in ([time for time in times[:SAMPLE] if time], self._spread(column)):
             if jump := jump_back(some, order):
                 raise DataError(
-                    f"{self.table.path}: the times in column {name!r} jump back, {jump[1]} stands below {jump[0]}. If it holds several series, keep the rows of one; "
-                    "if not, sort the rows, or leave out the column."
+                    f"{self.table.path}: the times in column {name!r} jump back from {jump[0]} to {jump[1]}. If the "
+                    "file contains several series, keep the rows of one. Otherwise, sort the rows or remove the "
+                    "column."
                 )
 
     def _check_no_turns(self) -> None:
@@ -118,8 +124,9 @@ class RowsInTime:
         if column := named_in_turn({column: self.cells(column) for column in words}):
             one, other, *_ = dict.fromkeys(self.cells(column))
             raise DataError(
-                f"{self.table.path} holds several series: column {self._name(column)!r} has {shortened(one)!r}, {shortened(other)!r} and so on in turn. Keep the rows of one; or, if "
-                "they are of a single series, leave that column out."
+                f"{self.table.path} contains several series: column {self._name(column)!r} cycles through "
+                f"{shortened(one)!r}, {shortened(other)!r} and so on. Keep the rows of one series. If the rows are a "
+                "single series, remove that column."
             )
 
     def _name(self, column: str) -> str:

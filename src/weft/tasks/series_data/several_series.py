@@ -13,8 +13,8 @@ from weft.tasks.series_data.date_order import FEW, month_of
 #: Words that subdivide a date or a year, and so are part of the time rather than the name of a series.
 TIME_WORD = re.compile(
     r"(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec|mon|tue|wed|thu|fri|sat|sun)[^\W\d]*\.?"
-    r"|[ap]\.?m\.?|[QHWM]\d\d?|(day|week|month|quarter|period|shift|hour) ?\d*|\d\d? ?h(\d\d)?|night|morning|noon|afternoon|evening"
-    r"|spring|summer|autumn|fall|winter",
+    r"|[ap]\.?m\.?|[QHWM]\d\d?|(day|week|month|quarter|period|shift|hour) ?\d*|\d\d? ?h(\d\d)?"
+    r"|night|morning|noon|afternoon|evening|spring|summer|autumn|fall|winter",
     re.IGNORECASE,
 )
 TIDE = re.compile(r"h|l|high|low|h[wt]|l[wt]", re.IGNORECASE)

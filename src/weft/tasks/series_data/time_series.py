@@ -102,24 +102,25 @@ class _Column:
         if len(named) > 1 or ("%" in named and "" in self.units):
             one, other = list(self.units.values())[:2]
             raise DataError(
-                f"{self.table.path}, {self.label} holds {shortened(one)!r} and {shortened(other)!r}: write all its values in one unit."
+                f"{self.table.path}, {self.label} contains both {shortened(one)!r} and {shortened(other)!r}. Write "
+                "all its values in the same unit."
             )
 
     def _error(self, texts: Any, row: int, data: bytes, part: Part, *, is_missing: bool) -> DataError:
         value, first = text_at(texts, row), lines_before(self.file, part.begin)
         if not is_utf8(value):
             return not_utf8(self.table.path, data, first + 1)
-        what = f"holds {shortened(value)!r}" if value.strip() else "is empty"
+        what = f"contains {shortened(value)!r}" if value.strip() else "is empty"
         if is_missing and not value.strip() and (why := self.why_empty()):
             cure = why
         elif is_missing:
-            cure = f"give a finite number there, or say what becomes of missing values by the option {WAYS}"
+            cure = f"Fill in a finite number, or set {WAYS}"
         else:
             some = [text_at(texts, k).strip() for k in range(0, len(texts), 1 + len(texts) // SAMPLE)]
             is_only = len(self.table.columns) == 1
             cure = cure_of(value, self.missing, self.table.columns[self.at], some, is_only_column=is_only)
         line = first + line_of(data, self.numbered, self.key, value)
-        return DataError(f"{self.table.path}, line {line}, {self.label} {what}: {cure}.")
+        return DataError(f"{self.table.path}, line {line}, {self.label} {what}. {cure}.")
 
 
 def _check_no_total(values: Values, path: str) -> None:
@@ -134,5 +135,6 @@ def _check_no_total(values: Values, path: str) -> None:
         last, total, highest = float(values[-1]), float(before.sum()), float(abs(before).max())
     if abs(last - total) <= ROUNDED * abs(last) and abs(last) / 2 > highest:
         raise DataError(
-            f"{path}: the last value ({last:g}) is the sum of all before it. Say the option footer=1 to leave its row out, or footer=0 to keep it."
+            f"{path}: the last value ({last:g}) is the sum of all earlier values, so it may be a total. Set footer=1 "
+            "to skip its row, or footer=0 to keep it."
         )
