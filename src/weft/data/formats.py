@@ -1,8 +1,7 @@
-"""File formats of shards. One bounded pass counts a file's records and cuts it into parts of about equal bytes; afterwards
-any part is read by itself, so that memory follows the size of a part and never that of a file.
+"""File formats for ``Shards``.
 
-``cuts`` of a file are where its parts begin, and the end (bytes; for Parquet row groups); ``counts`` their records. What
-had to be found out to read it (``content``, ``table``) is kept beside them, for the workers and for a resume.
+A scan counts the records of a file and splits it into parts of about equal size. Each part can then be read on its own,
+so memory use depends on the size of a part and not on the size of the file.
 """
 
 from __future__ import annotations
@@ -43,7 +42,12 @@ from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One file as it was when its records were counted. (A default is left out of what is saved: ``Index.digest``.)"""
+    """The parts of one file, and its size and modification time when it was scanned.
+
+    ``cuts`` holds the start of each part and the end of the last, as byte offsets (row groups or batches for Parquet).
+    ``counts`` holds the number of records in each part. Defaults are not serialized, so they do not affect
+    ``Index.digest``.
+    """
 
     path: str
     size: int
@@ -58,54 +62,58 @@ class Scan(msgspec.Struct, frozen=True):
     schema: dict[str, Any]
     cuts: list[int]
     counts: list[int]
-    content: Content | None = None  # how to get at the text to which ``cuts`` refer
-    table: dict[str, Any] = {}  # what else ``read`` needs to know of this file, JSON-able
+    content: Content | None = None  # how to decode the file into the text that ``cuts`` refers to
+    table: dict[str, Any] = {}  # other JSON-serializable details that ``read`` needs
 
 
 class Block(Protocol):
-    """One part in memory."""
+    """One part of a file, loaded into memory."""
 
     def take(self, rows: Indices) -> Columns: ...
 
 
 class Format(ABC):
-    """How one kind of file is counted, cut and read. Files come open; all errors are DataErrors that name the file."""
+    """Base class for scanning and reading one kind of file.
+
+    The caller opens the files. Invalid content raises a ``DataError`` that names the file.
+    """
 
     name: ClassVar[str]
 
     @abstractmethod
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
-        """Parts of about ``part_bytes``; no record (or row group) may be longer than ``most`` bytes."""
+        """Split the file into parts of about ``part_bytes``. No record may be longer than ``most`` bytes."""
 
     @abstractmethod
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block: ...
 
     def plain(self, file: BinaryIO, entry: FileIndex) -> BinaryIO:
-        """What ``read`` reads: the file, or a temporary one with what was packed in it."""
+        """Return the file to pass to ``read``: ``file`` itself, or a decompressed and decoded temporary copy."""
         return file if entry.content is None else plain(file, entry.path, entry.content)
 
     def options(self, given: Mapping[str, str]) -> Format:
-        """This format with what the user says of the files (``weft.data.tables.layout.TableOptions``). ConfigError if it has no use for it."""
+        """Return this format with the ``given`` table options applied, or raise ConfigError if one does not apply."""
         if given:
             raise ConfigError(
-                f"Shards: {next(iter(given))}= is of text files and tables, and these are {self.name}: leave it out."
+                f"Shards: {next(iter(given))}= applies only to text files and tables, but the format is {self.name}. "
+                "Remove the option."
             )
         return self
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
-        """The schema of both files, or a DataError that says where they differ."""
+        """Return the common schema of two files, or raise a DataError that describes how they differ."""
         for what in one:
             if one[what] != other[what]:
                 raise DataError(
-                    f"the shards differ: {what} is {one[what]} in {paths[0]} and {other[what]} in {paths[1]}. "
-                    "Shards of one set hold records of one kind: write them alike, or leave one out."
+                    f"The shards have different schemas: {what} is {one[what]} in {paths[0]} and {other[what]} in "
+                    f"{paths[1]}. Write all shards with the same schema, or exclude one of these files."
                 )
         return one
 
 
 @dataclass(frozen=True)
 class Rows:
-    """An array, or arrays by column, in memory."""
+    """A block backed by an array, or by one array per column."""
 
     columns: Columns
 
@@ -117,7 +125,7 @@ class Rows:
 
 @dataclass(frozen=True)
 class Npy(Format):
-    """A record is a row of the array: all but its first axis."""
+    """NumPy ``.npy`` files. Each record is a slice along the first axis."""
 
     name = "npy"
 
@@ -130,18 +138,19 @@ class Npy(Format):
             header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
             shape, by_column, dtype = header(file)
         except ValueError as error:
-            raise DataError(f"{path} is not a .npy file that can stream: {error}.") from error
+            raise DataError(f"{path} is not a .npy file that can be streamed: {error}.") from error
         if not shape or by_column or dtype.hasobject or dtype.names:
-            what = "a single number" if not shape else "in Fortran order" if by_column else f"of dtype {dtype}"
+            what = "a scalar" if not shape else "in Fortran order" if by_column else f"of dtype {dtype}"
             raise DataError(
-                f"{path} cannot stream: its array is {what}. Save rows of plain numbers, "
+                f"{path} cannot be streamed because its array is {what}. Save a C-contiguous numeric array with "
                 "np.save(path, np.ascontiguousarray(array))."
             )
         begin, row = file.tell(), dtype.itemsize * math.prod(shape[1:])
         if begin + shape[0] * row != size:
             raise DataError(
-                f"{path} is truncated or damaged: its header promises {shape[0]} rows of {row} bytes after the first "
-                f"{begin}, {begin + shape[0] * row} bytes in all, and it has {size}. Write it again."
+                f"{path} is truncated or corrupt. Its header declares {shape[0]} rows of {row} bytes at offset "
+                f"{begin} ({begin + shape[0] * row} bytes in total), but the file has {size} bytes. Write the file "
+                "again."
             )
         check_length(row, most, path, "a row")
         counts = _equal_parts(shape[0], max(1, part_bytes // max(row, 1)))
@@ -157,10 +166,21 @@ class Npy(Format):
 
 @dataclass(frozen=True)
 class Windows(Format):
-    """A record is a window of ``size`` bytes; one begins every ``stride`` bytes, and only whole ones count.
+    """A format that reads a file as fixed-size windows of bytes. An incomplete last window is dropped.
 
-    ``end``: from a file's size to where its windows must end, for those who keep its tail for other purposes. With an
-    ``encoding``, or "auto", the file must be text, and the bytes are those of its UTF-8.
+    Args:
+        size: Length of a window in bytes.
+        stride: Distance in bytes between the starts of consecutive windows, from 1 to ``size``.
+        end: Function that maps the size of a file to the offset at which its windows must end. Use it to reserve the
+            tail of each file for validation.
+        encoding: ``"raw"`` reads the bytes unchanged. With an encoding name or ``"auto"``, the file must be text, and
+            the windows hold its UTF-8 bytes.
+
+    Raises:
+        ConfigError: If ``stride`` is not between 1 and ``size``.
+
+    Example:
+        >>> corpus = Shards("books/*.txt", format=Windows(size=129, stride=128))
     """
 
     name = "windows"
@@ -172,14 +192,14 @@ class Windows(Format):
     def __post_init__(self) -> None:
         if not 1 <= self.stride <= self.size:
             raise ConfigError(
-                f"windows of size={self.size} every stride={self.stride} bytes are not possible: both at least 1, and "
-                "stride at most size, or bytes would be left out."
+                f"Windows with size={self.size} and stride={self.stride} are invalid. Both must be at least 1, and "
+                "stride must not exceed size, or bytes would be skipped."
             )
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
         content, begin = None, 0
         if self.encoding != RAW:
-            cure = f"Give a text file, or say the option encoding={RAW} for its bytes as they are."
+            cure = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
             content = identify(file, path, encoding=self.encoding, cure=cure)
             check_no_sheet(content, path)
             file = plain(file, path, content)
@@ -201,14 +221,19 @@ class Windows(Format):
 
 @dataclass(frozen=True)
 class Lines(Format):
-    """A record is a line of text, without its end. Without a word on its ``encoding`` it is UTF-8, or UTF-16 with a mark."""
+    """Text files in which each line, without its line ending, is a record.
+
+    By default, the encoding is UTF-8 unless the first bytes indicate UTF-16 or UTF-32.
+    """
 
     name = "lines"
     encoding: str = AUTO
 
     def options(self, given: Mapping[str, str]) -> Format:
         if strange := sorted(set(given) - {"encoding"}):
-            raise ConfigError(f"Shards: {strange[0]}= is of tables, and these are lines of text: leave it out.")
+            raise ConfigError(
+                f"Shards: {strange[0]}= applies only to tables, but these files are lines of text. Remove the option."
+            )
         return replace(self, **given) if given else self
 
     def scan(self, file: BinaryIO, path: str, part_bytes: int, most: int) -> Scan:
@@ -226,7 +251,7 @@ class Lines(Format):
         return Scan({}, cuts, counts, content.unless_plain())
 
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
-        """How many records the part has, whose lines are all read once."""
+        """Validate the lines of one part, and return its number of records."""
         if not is_valid(data):
             raise not_utf8(path, data, lines_before(text, part.begin) + 1)
         return part.lines
@@ -244,14 +269,14 @@ class Lines(Format):
 
 @dataclass(frozen=True)
 class JsonLines(Lines):
-    """Lines that are each a JSON value: blank ones are no records, and a bad one is found before the training begins."""
+    """JSON Lines files. Blank lines are skipped, and invalid JSON is reported before training starts."""
 
     def check(self, data: bytes, part: Part, text: BinaryIO, path: str) -> int:
         super().check(data, part, text, path)
         try:
             if not has_too_deep_line(data):
                 return len(JSON_LINES.decode_lines(data))
-        except (msgspec.DecodeError, RecursionError):  # a value may span lines
+        except (msgspec.DecodeError, RecursionError):  # check line by line to locate the error
             pass
         count, before = 0, lines_before(text, part.begin)
         for number, line in enumerate(data.split(b"\n"), before + 1):
@@ -265,14 +290,14 @@ class JsonLines(Lines):
         if is_too_deep(line):
             raise DataError(f"{path}, line {number}: {TOO_DEEP}. Flatten the record, or remove the line.")
         try:
-            json.loads(line)  # takes NaN, which others write too
+            json.loads(line)  # unlike msgspec, json accepts NaN, which many programs write
         except ValueError as error:
             why = f"{error.msg}, column {error.colno}" if isinstance(error, json.JSONDecodeError) else str(error)
-            cure = "Mend the line."
+            cure = "Fix the line."
             if number == 1 and line.strip()[:1] in (b"[", b"{"):
-                cure = "Each line must be a whole JSON value: write the records so (jq -c '.[]' does it for an array)."
+                cure = "Each line must be a complete JSON value. To convert a JSON array, use jq -c '.[]'."
             raise DataError(
-                f"{path}, line {number} is not JSON ({why}): {shortened(line.decode().strip())!r}. {cure}"
+                f"{path}, line {number} is not valid JSON ({why}): {shortened(line.decode().strip())!r}. {cure}"
             ) from error
 
 
@@ -284,7 +309,7 @@ class TextLines:
     data: bytes
     bounds: Indices  # (lines, 2)
     path: str
-    first: int  # records of the file before this part
+    first: int  # number of records in the file before this part
 
     def take(self, rows: Indices) -> Columns:
         out = np.empty(len(rows), object)
@@ -298,22 +323,23 @@ class TextLines:
         return out
 
 
-# -- what pyarrow reads
+# -- formats read with pyarrow
 
 
 class _Table(Format):
-    """Records are rows with columns by name; numbers come as arrays of their type, all else as Python objects.
+    """Base class for formats with named columns. Numeric columns become typed arrays, and others Python objects.
 
-    The schema has a type for each column, with a ? if values are missing where the type knows no such thing (it becomes
-    double), or else REASON and why the column cannot be used.
+    The schema maps each column to its type. A trailing ``?`` marks an integer or boolean column with missing values,
+    which is read as float64. An unusable column has ``REASON`` followed by an error message instead of a type.
     """
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
         if list(one) != list(other):
             only = ", ".join(sorted(set(one) ^ set(other))) or "their order"
             raise DataError(
-                f"the shards have different columns: {paths[0]} has {shortened(', '.join(one))}; {paths[1]} has "
-                f"{shortened(', '.join(other))} (the difference: {shortened(only)}). Shards of one set hold records of one kind: write them alike."
+                f"The shards have different columns: {paths[0]} has {shortened(', '.join(one))}, but {paths[1]} has "
+                f"{shortened(', '.join(other))} (difference: {shortened(only)}). Write all shards with the same "
+                "columns."
             )
         return {name: self.join_types(name, one[name], other[name], paths) for name in one}
 
@@ -321,17 +347,21 @@ class _Table(Format):
         for this, that in ((one, other), (other, one)):
             if this == that or this.startswith(REASON) or this == that + "?":
                 return this
-        return f"{REASON}the shards differ: column {name!r} is {one} in {paths[0]} and {other} in {paths[1]}. {self.cure(name)}"
+        return (
+            f"{REASON}The shards have different types: column {name!r} is {one} in {paths[0]} and {other} in "
+            f"{paths[1]}. {self.cure(name)}"
+        )
 
     def cure(self, name: str) -> str:
-        return "Write them with one type."
+        return "Write the column with the same type in every file."
 
 
 @dataclass(frozen=True)
 class Csv(_Table):
-    """Tables in text files and spreadsheets. ``weft.data.tables.layout`` finds out how they are written; ``stated`` says what it cannot.
+    """Delimited text files and spreadsheets.
 
-    A column's type is that of all its values; ``types`` says it instead: Csv(types={"id": "string"}).
+    The layout is detected by ``weft.data.tables.layout``, and ``stated`` overrides it. The type of a column is inferred
+    from all its values unless ``types`` specifies it, as in ``Csv(types={"id": "string"})``.
     """
 
     name = "csv"
@@ -348,10 +378,13 @@ class Csv(_Table):
         names = table.names
         if len(set(names)) < len(names):
             twice = next(name for name in names if names.count(name) > 1)
-            raise DataError(f"{path} names a column twice: {shortened(twice)!r}. Give each column a name of its own.")
+            raise DataError(
+                f"{path} has more than one column named {shortened(twice)!r}. Give each column a unique name."
+            )
         if strange := sorted(set(self.types) - set(names)):
             raise DataError(
-                f"types name the column {strange[0]!r}, and {path} has: {shortened(', '.join(names), 200)}."
+                f"types= refers to the column {strange[0]!r}, which is not in {path}. Its columns are: "
+                f"{shortened(', '.join(names), 200)}."
             )
         types = ColumnTypes(table, self.types, text)
         cuts, counts = [table.begin], []
@@ -367,19 +400,19 @@ class Csv(_Table):
         )
         schema = types.result()
         if content.packed == "spreadsheet" and "null" in schema.values() and (why := uncalculated(file)):
-            told = {name: f"{REASON}{path}: column {name!r} is empty: {why}." for name in schema}
+            told = {name: f"{REASON}{path}: column {name!r} is empty. {why}." for name in schema}
             schema = {name: told[name] if kind == "null" else kind for name, kind in schema.items()}
         return Scan(schema, cuts, counts, content.unless_plain(), kept)
 
     def join_types(self, name: str, one: str, other: str, paths: tuple[str, str]) -> str:
-        if "null" in (one, other):  # no value there by which to tell
+        if "null" in (one, other):  # an empty column is compatible with any type
             return one if other == "null" else other
         if {one, other} == {"int64", "double"}:
             return "double"
         return super().join_types(name, one, other, paths)
 
     def cure(self, name: str) -> str:
-        return f'Say which: format=Csv(types={{"{name}": "string"}}).'
+        return f'Specify the type with format=Csv(types={{"{name}": "string"}}).'
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> Block:
         table = TableFormat(entry.path, **({"columns": list(schema)} | entry.table))
@@ -389,9 +422,10 @@ class Csv(_Table):
 
 @dataclass(frozen=True)
 class Parquet(_Table):
-    """A part is a row group, unless one is too large once decoded.
+    """Parquet files. Each row group is a part, unless one is too large once decoded.
 
-    The rows are then rewritten to a temporary file in smaller batches, because a row group has no random access.
+    In that case the rows are rewritten to a temporary file in smaller batches, because a row group has no random
+    access.
     """
 
     name = "parquet"
@@ -447,14 +481,14 @@ class Parquet(_Table):
 WIDTHS = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 12}
 #: Encodings that store a repeated string or prefix once, so the metadata does not bound the decoded size.
 SHARED_STRINGS = {"PLAIN_DICTIONARY", "RLE_DICTIONARY", "DELTA_BYTE_ARRAY"}
-SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # per batch while strings are measured: at first, and at most
+SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch when measuring strings
 
 
 def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
-    """Return the rows and decoded bytes of consecutive stretches of a row group.
+    """Return the number of rows and decoded bytes for consecutive chunks of a row group.
 
-    Parquet states only the encoded size, which can be thousands of times smaller. The size of numbers follows from
-    their count, but dictionary-encoded strings have to be read.
+    Parquet stores only the encoded size, which can be thousands of times smaller. The size of numeric columns follows
+    from their length, but dictionary-encoded strings have to be read.
     """
     group, known, strings = parquet.metadata.row_group(index), 0, list[str]()
     for k in range(group.num_columns):
@@ -501,7 +535,7 @@ def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
 
 
 class ArrowRows:
-    """Rows of an Arrow table; a column becomes an array, or Python objects, when it is asked for."""
+    """A block backed by an Arrow table. Each column is converted when it is accessed."""
 
     def __init__(self, table: Any, schema: Mapping[str, str], path: str, first: int) -> None:
         self.table, self.schema, self.path, self.first = table, schema, path, first
@@ -522,7 +556,7 @@ class ArrowRows:
         column = column.take(arrow().array(rows))
         try:
             out[:] = column.to_pylist()
-        except ValueError:  # Python's times know no nanoseconds
+        except ValueError:  # Python's datetime does not support nanoseconds
             out[:] = list(column.to_numpy())
         return out
 
@@ -533,14 +567,14 @@ class ArrowRows:
                 column = (column.cast(pa.int8()) if kind == "bool?" else column).cast(pa.float64())
             except pa.ArrowInvalid as error:
                 raise DataError(
-                    f"{self.path}: column {name!r} has missing values and whole numbers too long for NaN to stand beside them ({error}). "
-                    "Fill the missing ones in, or store the column as text."
+                    f"{self.path}: column {name!r} has missing values, but its integers are too large to convert to "
+                    f"float64 ({error}). Fill in the missing values, or store the column as text."
                 ) from error
         elif column.null_count and _knows_no_missing(column.type):
             row = int(np.flatnonzero(column.is_null().to_numpy())[0])
             raise DataError(
-                f"{self.path}, record {self.first + row + 1}: column {name!r} is empty there, and {kind} "
-                "knows no missing value. Fill it in, or store the column as floating point (it becomes NaN)."
+                f"{self.path}, record {self.first + row + 1}: column {name!r} is empty, but {kind} cannot represent "
+                "missing values. Fill in the value, or store the column as floating point to read it as NaN."
             )
         values: npt.NDArray[Any] = column.to_numpy()
         return values
@@ -552,7 +586,7 @@ def _knows_no_missing(kind: Any) -> bool:
 
 
 def arrow() -> Any:
-    import pyarrow  # late: it takes a tenth of a second, and most runs need none
+    import pyarrow  # imported lazily: it takes 0.1 s, and most runs do not need it
 
     return pyarrow
 
@@ -562,7 +596,7 @@ def _arrow_type(name: str) -> Any:
         return arrow().type_for_alias(name)
     except ValueError as error:
         raise ConfigError(
-            f"{name!r} is no type of a column: give for example string, int64, float, double or bool."
+            f"{name!r} is not a column type. Use a type such as string, int64, float, double or bool."
         ) from error
 
 
@@ -570,7 +604,7 @@ def _parquet(file: BinaryIO) -> Any:
     arrow()
     from pyarrow import parquet
 
-    # otherwise a column of a whole row group is read at once
+    # Without buffering, pyarrow reads a column of an entire row group at once.
     return parquet.ParquetFile(file, buffer_size=CHUNK, pre_buffer=False)
 
 
@@ -583,14 +617,16 @@ class _parquet_errors:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and isinstance(error, (arrow().ArrowException, OSError)):
-            raise DataError(f"{self.where} is damaged, or no Parquet: {error}. Write it again.") from error
+            raise DataError(
+                f"{self.where} is corrupt or is not in Parquet format: {error}. Write the file again."
+            ) from error
 
 
-# -- of equal size
+# -- helpers
 
 
 def _equal_parts(records: int, largest: int) -> list[int]:
-    """Sizes that add up to ``records``, none over ``largest``, no two differing by more than 1."""
+    """Return sizes that sum to ``records``, are at most ``largest``, and differ by at most 1."""
     parts = -(-records // largest)
     return [records * (k + 1) // parts - records * k // parts for k in range(parts)]
 
@@ -613,7 +649,7 @@ def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex) -> None:
 
 
 def _shorter(entry: FileIndex) -> DataError:
-    return DataError(f"{entry.path} ended early: it had {entry.size} bytes when its records were counted.")
+    return DataError(f"{entry.path} ended unexpectedly. It had {entry.size} bytes when it was scanned.")
 
 
 BY_SUFFIX: dict[str, Format] = {

@@ -1,5 +1,8 @@
-"""The shipped tasks by name, on data that every machine has (real, or generated and said to be so), or on the user's own.
-This table imports none of them, and not torch."""
+"""Registry of the built-in tasks.
+
+The tasks use generated data, data that is installed with Python or scikit-learn, or the user's files. Importing this
+module imports neither the tasks nor torch.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Any, NamedTuple
 
 
 class Shipped(NamedTuple):
-    """``target``: "module:Class"; ``summary``: one line for people; ``file``: its option that names a file of the user's."""
+    """A built-in task: its "module:Class" path, a one-line summary, and the option that takes a data file, if any."""
 
     target: str
     summary: str
@@ -17,55 +20,58 @@ class Shipped(NamedTuple):
 
 TASKS: dict[str, Shipped] = {
     "digits": Shipped(
-        "weft.tasks.digits:Digits", "a small CNN reads 1,797 scanned handwritten digits (scikit-learn's)"
+        "weft.tasks.digits:Digits", "A small CNN that classifies scikit-learn's 1,797 handwritten digits."
     ),
-    "digits-mlp": Shipped("weft.tasks.digits:DigitsMLP", "a multi-layer perceptron on the same digits"),
+    "digits-mlp": Shipped(
+        "weft.tasks.digits:DigitsMLP", "A multilayer perceptron that classifies the same handwritten digits."
+    ),
     "codelm": Shipped(
-        "weft.tasks.codelm:CodeLM", "a byte-level transformer on the source text of Python's standard library"
+        "weft.tasks.codelm:CodeLM", "A byte-level transformer trained on the source of Python's standard library."
     ),
     "field": Shipped(
-        "weft.tasks.field:Field", "16 sensors see a patch each of a photograph (scikit-learn's), and learn the whole"
+        "weft.tasks.field:Field", "A neural field that fits a scikit-learn photograph from 16 sensors, one per patch."
     ),
     "fraud": Shipped(
         "weft.tasks.fraud:Fraud",
-        "1 fraudulent card transaction in 100, by embeddings of card and merchant (generated data, not real)",
+        "Card fraud detection with card and merchant embeddings (generated data, 1% fraud).",
     ),
     "diabetes": Shipped(
-        "weft.tasks.diabetes:Diabetes", "regression: how far diabetes went in 442 patients (scikit-learn's)"
+        "weft.tasks.diabetes:Diabetes", "Regression of diabetes progression on scikit-learn's 442 patients."
     ),
     "hospitals": Shipped(
-        "weft.tasks.hospitals:Hospitals", "five hospitals tell malignant tumours, by records that stay with them"
+        "weft.tasks.hospitals:Hospitals",
+        "Tumor classification across five simulated hospitals that do not share their records.",
     ),
     "keyboard": Shipped(
         "weft.tasks.keyboard:Keyboard",
-        "which word comes next? Each package of the standard library writes in its own way",
+        "Next-word prediction, with each package of the standard library as a client.",
     ),
     "synthetic": Shipped(
         "weft.tasks.synthetic:Synthetic",
-        "clients that each label examples by a model of their own (generated; Synthetic(alpha, beta) of the FedProx paper)",
+        "The FedProx paper's Synthetic(alpha, beta), with one labeling model per client (generated data).",
     ),
     "series": Shipped(
         "weft.tasks.series:Series",
-        "a GRU forecasts the Mackey-Glass series (generated), or a column of your own CSV file",
+        "A GRU that forecasts the Mackey-Glass series (generated) or a column of your CSV file.",
         file="data",
     ),
     "wordvec": Shipped(
         "weft.tasks.wordvec:WordVec",
-        "word vectors (skip-gram) of Python's standard library, or of your own text",
+        "Skip-gram word vectors trained on Python's standard library or on your own text.",
         file="text",
     ),
     "recommend": Shipped(
         "weft.tasks.recommend:Recommend",
-        "which functions will a file of the standard library call? Matrix factorisation",
+        "Matrix factorization that predicts which functions a standard library file calls.",
     ),
     "text": Shipped(
-        "weft.tasks.text:Text", "the same transformer on your own text files, streamed: --data FILE", file="data"
+        "weft.tasks.text:Text", "The codelm transformer, streaming your own text files (--data FILE).", file="data"
     ),
 }
 
 
 def check_file(task: str, options: Mapping[str, Any]) -> None:
-    """DataError if a shipped task is given a file that is not there: told before anything is started that takes time."""
+    """Raise DataError if a built-in task's data file is missing, so that the run fails before any slow setup."""
     file = str(options.get(TASKS[task].file, "none")) if task in TASKS else "none"
     if file != "none":
         from weft.data.shards import check_there

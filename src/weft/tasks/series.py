@@ -1,8 +1,8 @@
-"""Forecasting: a GRU (Cho et al. 2014), or several, one upon the other, reads a window of a series and says what comes next.
+"""Time series forecasting with a stacked GRU (Cho et al. 2014).
 
-By default the series is that of Mackey & Glass (1977, a model of blood cell production; chaotic at a delay of 17), which
-is computed here and labelled as generated; with ``data=FILE`` it is a column of a table of the user's own. The held-out part is
-the last fifth in time; its windows share no value with the training part, and what is standardised, is by the latter.
+The default data is a generated Mackey-Glass series (Mackey & Glass 1977), which is chaotic at a delay of 17. With
+``data=FILE``, the series is a column of the user's table. The last fifth is used for validation and shares no values
+with the training windows. Both splits are standardized with training statistics.
 """
 
 from __future__ import annotations
@@ -29,24 +29,25 @@ from weft.tasks.regression import mean_squares, squares
 from weft.tasks.series_data.missing_values import Missing, check_missing
 from weft.tasks.series_data.time_series import read_series
 
-HELD_OUT = 0.2  # of the series, its end
-LENGTH = 5000  # of the generated series, in units of time, one value each
+HELD_OUT = 0.2  # final fraction of the series that is used for validation
+LENGTH = 5000  # length of the generated series, at one value per unit of time
 DELAY = 17
-SETTLE = 500  # values dropped at the start: from the constant past onto the attractor
+SETTLE = 500  # initial values that are dropped while the series converges to the attractor
 
-# -- the generated series
+# -- generated series
 
 
 def rate(x: float, delayed: float) -> float:
-    """Mackey & Glass's equation: dx/dt from x(t) and x(t - tau)."""
+    """Return dx/dt of the Mackey-Glass equation, given x(t) and x(t - tau)."""
     return 0.2 * delayed / (1 + delayed**10) - 0.1 * x
 
 
 def mackey_glass(length: int, *, delay: int = DELAY, substeps: int = 10, past: float = 1.2) -> list[float]:
-    """x(0), x(1), ... x(length - 1), where x(t) = ``past`` for t <= 0; by RK4 with ``substeps`` steps per unit of time.
+    """Return x(0), ..., x(length - 1) of the Mackey-Glass series, where x(t) = ``past`` for t <= 0.
 
-    The step divides the delay, so that x(t - tau) is a value kept, but for half steps: these take the cubic through two
-    kept values and their slopes (Hermite), whose error is of RK4's order.
+    The equation is integrated by RK4 with ``substeps`` steps per unit of time. The step divides the delay, so x(t -
+    tau) is a stored value at full steps. Half steps use cubic Hermite interpolation, whose error has the same order as
+    RK4.
     """
     h, lag = 1 / substeps, delay * substeps
     x = [past] * (lag + 1)  # x[lag + n] is x(n h)
@@ -54,7 +55,7 @@ def mackey_glass(length: int, *, delay: int = DELAY, substeps: int = 10, past: f
     slope[-1] = rate(past, past)
     for n in range((length - 1) * substeps):
         x0, d0, d1 = x[-1], x[n], x[n + 1]
-        # at time 0 the slope jumps: of the stretch that ends there, it is the past's
+        # The slope is discontinuous at t = 0. The interval that ends there uses the slope of the constant past.
         end_slope = slope[n + 1] if n != lag - 1 else 0.0
         half = (d0 + d1) / 2 + h / 8 * (slope[n] - end_slope)
         k1 = slope[-1]
@@ -71,7 +72,7 @@ def generated() -> Tensor:
     return torch.tensor(mackey_glass(SETTLE + LENGTH)[SETTLE:], dtype=torch.float64)
 
 
-# -- the user's series
+# -- series from a file
 
 
 def read_column(
@@ -81,15 +82,16 @@ def read_column(
     missing: Missing = "refuse",
     na_values: str = AUTO,
 ) -> Tensor:
-    """One column of a table in a file, (T,) float64; DataError or UnknownName with file, line and column.
+    """Read one column of a table as a float64 tensor of shape (T,).
 
-    ``column`` is its name, or else its number from 0; it may be empty if there is only one.
+    ``column`` is a name or a zero-based index, and may be empty if the table has one column. Raises DataError for
+    invalid data and UnknownName for an unknown column.
     """
     return torch.cat(read_stretches(path, column, stated, missing, na_values))
 
 
 def read_stretches(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
-    """``read_column`` in stretches without a gap in time."""
+    """Read a column like ``read_column``, but split it into segments at gaps in time."""
     found = read_series(str(path), stated, lambda table: _position(table, column), missing, na_values)
     return list(map(torch.from_numpy, found))
 
@@ -99,38 +101,41 @@ def _position(table: TableFormat, column: str) -> int:
     if column and column in names:
         if names.count(column) > 1:
             raise DataError(
-                f"{table.path}, line 1: {names.count(column)} columns are named {column!r}: give its number, from 0."
+                f"{table.path}, line 1: {names.count(column)} columns are named {column!r}. Use the column number "
+                "instead, starting at 0."
             )
         return names.index(column)
     width = len(table.columns)
     if width > 1 and table.num_sampled == 1 and not table.has_header:
         raise DataError(
-            f"{table.path} is one row of {width} values, and a series is a column: write one value a line, or say the option separator=."
+            f"{table.path} has a single row of {width} values, but a series must be a column. Write one value per "
+            "line, or set separator=."
         )
     if not column and len(table.names) == 1:
         return table.columns.index(table.names[0])
     shown = shortened(", ".join(table.names), 200)
     if not column:
         raise ConfigError(
-            f"{table.path} has {len(table.names)} columns: choose one with the option column=NAME or its number from 0. They are: {shown}."
+            f"{table.path} has {len(table.names)} columns. Choose one with column=NAME or by its number, starting at "
+            f"0. The columns are: {shown}."
         )
     if column.isdecimal() and int(column) < width:
         return int(column)
     alike = [k for k, name in enumerate(names) if _letters(name) == _letters(column)]
     if len(alike) == 1:
         return alike[0]
-    numbers = f"Or give its number, from 0 to {width - 1}."
+    numbers = f"You can also use a column number from 0 to {width - 1}."
     if width == 1:
-        numbers = "It is the only one."
+        numbers = "The table has only one column."
         if not names or " " in names[0]:
-            numbers = "If spaces stand between its columns, say the option separator=space."
+            numbers = "If its columns are separated by spaces, set separator=space."
         elif set(names[0]) & set(SEPARATORS):
-            numbers = "Its lines stand in quotes as a whole: take these away."
+            numbers = "Each line is enclosed in quotes, so it is read as one column. Remove the quotes."
     raise UnknownName.of(f"column of {table.path}:", column, filter(None, names), numbers, [shown] if names else [])
 
 
 def _letters(name: str) -> str:
-    """load_mw is Load MW."""
+    """Normalize a column name, so that ``load_mw`` matches ``Load MW``."""
     return re.sub(r"[\W_]+", "", name.casefold())
 
 
@@ -138,7 +143,7 @@ def _letters(name: str) -> str:
 
 
 class Forecaster(nn.Module):
-    """The top GRU's last state, mapped to how far the next values are from the last one seen."""
+    """A stacked GRU whose final state predicts the next values as offsets from the last input value."""
 
     def __init__(self, hidden: int, ahead: int, layers: int = 1) -> None:
         super().__init__()
@@ -154,46 +159,58 @@ class Forecaster(nn.Module):
 
 
 class Series(Task):
-    """An example is a window of ``window`` values and the ``ahead`` that follow. ``nrmse`` is the root mean squared error
-    over the standard deviation of what was to be predicted: 1 is predicting the mean."""
+    """Time series forecasting. An example is ``window`` input values followed by ``ahead`` targets.
+
+    ``nrmse`` is the root mean squared error divided by the standard deviation of the targets, so predicting their mean
+    scores 1.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=64, epochs=10)
     metric_goals = {"nrmse": "min"}
 
     def __init__(
         self,
-        data: Annotated[str, "a table with a series of yours (CSV, Excel); none: Mackey-Glass, generated"] = "none",
-        column: Annotated[str, "of that file: its name or its number from 0; needed where there are several"] = "",
-        window: Annotated[int, "values that the model sees"] = 32,
-        ahead: Annotated[int, "values that it predicts, the next ones"] = 1,
-        hidden: Annotated[int, "width of a GRU's state"] = 32,
-        layers: Annotated[int, "GRUs, one upon the other"] = 1,
-        lr: Annotated[float, "highest learning rate of Adam; a cosine brings it to 0"] = 1e-2,
-        encoding: Annotated[str, "of that file, as cp1252; auto: UTF-8, or by its byte-order mark"] = AUTO,
-        separator: Annotated[str, "between its columns, as ; or tab"] = AUTO,
-        decimal: Annotated[str, "its numbers have a . or a ,"] = AUTO,
-        header: Annotated[str, "the line that names its columns, from 1; no: none does"] = AUTO,
-        footer: Annotated[str, "lines below its data that are none, as a total"] = AUTO,
-        sheet: Annotated[str, "of a spreadsheet, by name; needed where several hold something"] = "",
+        data: Annotated[
+            str, "CSV or Excel file that contains your series. none uses a generated Mackey-Glass series."
+        ] = "none",
+        column: Annotated[str, "Column name, or number starting at 0. Required if the file has several columns."] = "",
+        window: Annotated[int, "Number of past values that the model sees."] = 32,
+        ahead: Annotated[int, "Number of future values to predict."] = 1,
+        hidden: Annotated[int, "Hidden size of the GRU."] = 32,
+        layers: Annotated[int, "Number of GRU layers."] = 1,
+        lr: Annotated[float, "Peak learning rate of Adam, with cosine decay to 0."] = 1e-2,
+        encoding: Annotated[str, "File encoding, such as cp1252. auto uses the byte-order mark or UTF-8."] = AUTO,
+        separator: Annotated[str, "Column separator, such as ; or tab."] = AUTO,
+        decimal: Annotated[str, "Decimal separator, either '.' or ','."] = AUTO,
+        header: Annotated[str, "Line number of the header, starting at 1, or no if there is no header."] = AUTO,
+        footer: Annotated[str, "Number of lines to skip at the end of the file, such as totals."] = AUTO,
+        sheet: Annotated[str, "Name of the sheet to read. Required if several sheets contain data."] = "",
         missing: Annotated[
             Missing,
-            "of values that are missing; ffill: the last one again; interpolate: between neighbours; drop: leave rows out",
+            (
+                "How to handle missing values: raise an error (refuse), repeat the last value (ffill), interpolate "
+                "linearly, or drop the rows."
+            ),
         ] = "refuse",
         na_values: Annotated[
             str,
-            "what stands for a missing value, as -999.9 or n.a.; auto: asked about if it seems to be there; no: nothing does",
+            (
+                "Markers for missing values, such as -999.9 or 'n.a.'. With auto, a likely marker raises an error. Use "
+                "no to disable that check."
+            ),
         ] = AUTO,
     ) -> None:
         for name, value in (("window", window), ("ahead", ahead), ("hidden", hidden), ("layers", layers), ("lr", lr)):
             check_positive(name, value)
         if column and data == "none":
-            raise ConfigError(f"column={column!r} is of a file, and none is given: add data=FILE.csv, or leave it out.")
+            raise ConfigError(f"column={column!r} requires a data file. Add data=FILE.csv, or remove the option.")
         check_missing(missing)
         self.stated = TableOptions(encoding, separator, decimal, header, footer, sheet)
-        self.missing, self.na_values = missing, str(na_values)  # in Python it may be a number
+        self.missing, self.na_values = missing, str(na_values)  # Python callers may pass a number
         if data == "none" and (self.stated != TableOptions() or missing != "refuse" or na_values != AUTO):
             raise ConfigError(
-                "encoding, separator, decimal, header, footer, sheet, missing and na_values are of a file, and none is given: add data=FILE."
+                "encoding, separator, decimal, header, footer, sheet, missing and na_values require a data file. Add "
+                "data=FILE."
             )
         self.path = None if data == "none" else Path(data)
         self.column, self.window, self.ahead, self.lr = column, window, ahead, lr
@@ -207,7 +224,7 @@ class Series(Task):
         return TensorDataset(train), TensorDataset(test)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """Mean over the values predicted, of which all examples have as many: the mean over examples."""
+        """Return the mean squared error. All examples have ``ahead`` targets, so it is also the mean over examples."""
         return F.mse_loss(*self._predict(model, batch))
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -233,12 +250,12 @@ class Series(Task):
         return notes
 
     def _predict(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """(predicted, target), each (B, ahead)."""
+        """Return the predictions and the targets, each of shape (B, ahead)."""
         seen, following = batch[0].split([self.window, self.ahead], 1)
         return model(seen), following
 
     def _windows(self, stretches: list[Tensor]) -> Tensor:
-        """(N, window + ahead) float32; none crosses a gap in time."""
+        """Return the float32 windows (N, window + ahead) that do not cross a gap in time."""
         width = self.window + self.ahead
         windows = [some.unfold(0, width, 1).float() for some in stretches if len(some) >= width]
         return windows[0] if len(windows) == 1 else torch.cat(windows)
@@ -249,7 +266,7 @@ class Series(Task):
         return read_stretches(self.path, self.column, self.stated, self.missing, self.na_values)
 
     def _split(self) -> tuple[list[Tensor], list[Tensor]]:
-        """(train, test), each in stretches of the series, standardised by the former."""
+        """Return the training and validation segments, standardized with training statistics."""
         name = self.path or "the generated series"
         stretches = self._stretches()
         series = torch.cat(stretches)
@@ -258,24 +275,28 @@ class Series(Task):
         need = self.window + self.ahead
         if num_test < need or cut < need:
             raise DataError(
-                f"{name} has {len(series)} values, of which the last {num_test} are held out, and window={self.window} with "
-                f"ahead={self.ahead} takes {need} on each side: give a smaller window, or at least {math.ceil(need / HELD_OUT)} values."
+                f"{name} has {len(series)} values, and the last {num_test} are used for validation, but "
+                f"window={self.window} with ahead={self.ahead} needs {need} values in each split. Use a smaller "
+                f"window, or provide at least {math.ceil(need / HELD_OUT)} values."
             )
         deviation, mean = series[:cut].std(correction=0), series[:cut].mean()
         if not deviation > 0:
-            raise DataError(f"{name} is constant in its first {cut} values: there is nothing to learn; choose another.")
+            raise DataError(
+                f"{name} is constant in its first {cut} values, so there is nothing to learn. Choose another series."
+            )
         parts = _cut([(some - mean) / deviation for some in stretches], cut)
         for part, where in zip(parts, (f"first {cut}", f"last {num_test}")):
             if (longest := max(map(len, part))) < need:
                 raise DataError(
-                    f"{name} has gaps in time, and between them at most {longest} of its {where} values, where window={self.window} with ahead={self.ahead} takes {need}: "
-                    "give a smaller window, or missing=drop to join what is on both sides of a gap."
+                    f"{name} has gaps in time, and the longest segment in its {where} values has length {longest}, "
+                    f"but window={self.window} with ahead={self.ahead} needs {need}. Use a smaller window, or set "
+                    "missing=drop to join the segments."
                 )
         return parts
 
 
 def _cut(stretches: list[Tensor], at: int) -> tuple[list[Tensor], list[Tensor]]:
-    """What stands before that value of all, and what from there on."""
+    """Split the segments into those before and after position ``at`` of the concatenated series."""
     before, after = list[Tensor](), list[Tensor]()
     for some in stretches:
         before.append(some[:at])

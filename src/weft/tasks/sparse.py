@@ -1,6 +1,6 @@
-"""Optimizers for embeddings with sparse gradients: a step reads and moves the rows that a batch touched, and no others.
+"""Optimizers for embeddings with sparse gradients, which update only the rows that a batch uses.
 
-None of these has momentum or weight decay, which would move all rows.
+They use neither SGD momentum nor weight decay, because those would update every row.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from torch import nn
 
 from weft.errors import UnknownName
 
-#: Adagrad (Duchi et al. 2011) keeps one number beside each parameter, Adam (torch's SparseAdam) two, SGD none.
+#: Adagrad (Duchi et al. 2011) keeps one state value per parameter, Adam (torch's SparseAdam) two, and SGD none.
 Rule = Literal["adagrad", "adam", "sgd"]
 
 
 def check_rule(rule: str) -> None:
     if rule not in get_args(Rule):
-        raise UnknownName.of("optimizer for sparse gradients:", rule, get_args(Rule))
+        raise UnknownName.of("sparse optimizer", rule, get_args(Rule))
 
 
 def make_optimizer(rule: Rule, params: Iterable[nn.Parameter], lr: float) -> torch.optim.Optimizer:

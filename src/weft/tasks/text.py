@@ -1,6 +1,6 @@
-"""The byte-level language model of ``codelm`` on the user's own files, which need not fit into memory.
+"""The byte-level language model of ``codelm``, trained on the user's files, which need not fit in memory.
 
-The end of every file is held out, so that the model is judged on text that it never saw.
+The end of each file is used for validation.
 """
 
 from __future__ import annotations
@@ -23,21 +23,23 @@ from weft.errors import DataError
 from weft.task import Defaults
 from weft.tasks.codelm import LEARNED, VOCABULARY, ByteLM, entropy
 
-HELD_OUT = 10  # of each file the last one part in so many
-HELD_OUT_MAX = 16 << 20  # bytes of all files together: reading more would tell nothing new
-SPLIT = 64  # workers that one file can serve
+HELD_OUT = 10  # the last tenth of each file is used for validation
+HELD_OUT_MAX = 16 << 20  # maximum validation bytes across all files
+SPLIT = 64  # shards per file, and so the maximum number of workers for one file
 
 
 class Text(ByteLM):
-    """Files of any size are read as bytes, whatever their encoding; what is packed is unpacked, and UTF-16 becomes UTF-8. Windows
-    overlap by one byte, so that every byte but the first is predicted; what at the end of a file does not fill a window is
-    left out."""
+    """Byte-level language modeling on text files of any size.
+
+    Compressed files are decompressed, and UTF-16 is converted to UTF-8. Windows overlap by one byte, so every byte
+    except the first is a target. An incomplete window at the end of a file is dropped.
+    """
 
     defaults: ClassVar[Defaults] = Defaults(batch=32, epochs=None, steps=1000)
 
     def __init__(
         self,
-        data: Annotated[str, "your text: a file, or a glob in quotes ('books/*.txt')"],
+        data: Annotated[str, "Text file to train on, or a quoted glob such as 'books/*.txt'."],
         size: Literal["tiny", "small", "medium", "large", "wire"] = "tiny",
         layers: int = 0,
         positions: Literal["learned", "rotary"] = LEARNED,
@@ -46,7 +48,10 @@ class Text(ByteLM):
         test_windows: int = 256,
         encoding: Annotated[
             str,
-            "of your text, to be learned as UTF-8; raw: the file's bytes, whatever they mean; auto: by its byte-order mark",
+            (
+                "Encoding of the text, which is converted to UTF-8. raw reads the bytes unchanged, and auto uses the "
+                "byte-order mark."
+            ),
         ] = AUTO,
         weight_decay: float = 0.01,
     ) -> None:
@@ -74,7 +79,7 @@ class Text(ByteLM):
         return {"unigram entropy of the held-out text (nats/byte)": entropy(counts)}
 
     def _test_windows(self, files: list[str], share: int) -> Tensor:
-        """At most ``test_windows`` of them, (N, seq_len + 1), spread evenly over the held-out text."""
+        """Return up to ``test_windows`` windows (N, seq_len + 1), spaced evenly over the validation text."""
         begins, sizes = [], []
         for path in files:
             with self._opened(path) as (_, nbytes):
@@ -87,8 +92,9 @@ class Text(ByteLM):
         ]
         if not places:
             raise DataError(
-                f"{self.paths!r} is too little text for seq_len={self.seq_len}: the last tenth of each file is held out, and none of "
-                f"these is longer than {self.seq_len} bytes. Give more text, or a smaller -t seq_len."
+                f"{self.paths!r} has too little text for seq_len={self.seq_len}. The last tenth of each file is used "
+                f"for validation, and at least one of these parts must be longer than {self.seq_len} bytes. Add more "
+                "text, or use a smaller -t seq_len."
             )
         num = min(self.test_windows, len(places))
         chosen = [places[k * len(places) // num] for k in range(num)]
@@ -102,17 +108,17 @@ class Text(ByteLM):
 
     @contextmanager
     def _opened(self, path: str) -> Iterator[tuple[BinaryIO, int]]:
-        """(its text, the number of its bytes). Whether it is text at all, is seen when the training windows are counted."""
+        """Yield the decoded file and its size in bytes. Binary files are rejected later, when ``Shards`` scans them."""
         with open_file(path) as file:
             text = plain(file, path, identify(file, path, encoding=self.encoding, cure=""))
             yield text, os.fstat(text.fileno()).st_size
 
     @staticmethod
     def _predict(model: Any, batch: Any) -> tuple[Tensor, Tensor]:
-        # training batches come as one array, held-out ones as TensorDataset gives them
+        # Training batches are a single tensor, but validation batches come from a TensorDataset as a sequence.
         return ByteLM._predict(model, [batch] if isinstance(batch, Tensor) else batch)
 
 
 def held_out(nbytes: int, share: int) -> int:
-    """Bytes at the end of a file that are not trained on."""
+    """Return the number of bytes at the end of a file that are reserved for validation."""
     return min(nbytes // HELD_OUT, share)

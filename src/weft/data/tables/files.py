@@ -1,8 +1,7 @@
-"""What a file is by its first bytes, and its content as people and programs save it: packed, from a spreadsheet, in another
-encoding than UTF-8, with the line ends of old Macs.
+"""Detection and conversion of compressed files, spreadsheets, text encodings and classic Mac line endings.
 
-``identify`` says it in a small ``Content``, which can be kept; ``plain`` gives the text by it. A file that is plain already
-is read where it lies. Of any other a copy is written once to a temporary file, which vanishes with the process.
+``identify`` inspects the first bytes of a file and returns a serializable ``Content``. ``plain`` uses it to provide the
+file as UTF-8 text. Plain files are read in place, and all others are converted into an anonymous temporary file.
 """
 
 from __future__ import annotations
@@ -32,30 +31,28 @@ from weft.data.tables.encodings import AUTO, check_encoding, is_surely_utf8, mar
 from weft.data.tables.foreign_tables import as_csv
 from weft.errors import ConfigError, DataError
 
-CHUNK = 1 << 20  # bytes of a file that are looked at together
-RAW = "raw"  # in place of an encoding: the bytes as they are, whatever they mean
+CHUNK = 1 << 20  # bytes read at a time
+RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
 MARK = codecs.BOM_UTF8
 
-#: How files begin that are no text, and what they are.
+#: Magic numbers of common binary formats, for error messages.
 OTHERS = {
     b"%PDF": "a PDF document",
     b"\x89PNG": "a PNG image",
     b"\xff\xd8\xff": "a JPEG image",
-    b"\x7fELF": "a program",
+    b"\x7fELF": "an executable",
     b"SQLite format 3": "an SQLite database",
     b"PAR1": "a Parquet file",
-    b"\x93NUMPY": "a numpy array",
+    b"\x93NUMPY": "a NumPy array",
     b"\x80\x04": "a Python pickle",
     b"\x80\x05": "a Python pickle",
 }
 PACKED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
-#: Suffixes that tell nothing of what is inside.
+#: Compression suffixes, which do not indicate the format of the content.
 PACKED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
 SPREADSHEETS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 OLD_OFFICE = b"\xd0\xcf\x11\xe0"
-CONTROLS = bytes(
-    {*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"}
-)  # a NUL or two stand in exports with fields of fixed width
+CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"})  # fixed-width exports may contain a few NULs
 DAMAGED = (
     EOFError,
     OSError,
@@ -69,13 +66,13 @@ DAMAGED = (
 
 
 class Content(msgspec.Struct, frozen=True, omit_defaults=True):
-    """How to get from a file's bytes to text in UTF-8 whose lines end with a newline."""
+    """The steps that convert a file's bytes to UTF-8 text with newline-terminated lines."""
 
-    packed: str = ""  # gzip, bz2, xz, zstd, zip; spreadsheet
-    encoding: str = ""  # a name that Python knows; none: UTF-8
-    returns: bool = False  # lines, or some of them, end with a carriage return alone
+    packed: str = ""  # gzip, bz2, xz, zstd, zip or spreadsheet
+    encoding: str = ""  # a Python codec name; empty for UTF-8
+    returns: bool = False  # whether some lines end with a bare carriage return
     sheet: str = ""
-    form: str = ""  # of a table that is neither CSV nor a spreadsheet: weft.data.tables.foreign_tables
+    form: str = ""  # a non-CSV table format; see weft.data.tables.foreign_tables
 
     @property
     def is_plain(self) -> bool:
@@ -86,19 +83,22 @@ class Content(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def open_file(path: str) -> BinaryIO:
-    """For reading; DataError with the cause and a cure if that is impossible."""
+    """Open a file for binary reading, or raise a DataError with the cause and a remedy."""
     try:
         return open(path, "rb")
     except OSError as error:
-        cure = f"Give a file that can be read{_near(path) if isinstance(error, FileNotFoundError) else ''}."
+        cure = f"Check the path and its permissions{_near(path) if isinstance(error, FileNotFoundError) else ''}."
         if os.path.isdir(path):
             kinds = sorted({os.path.splitext(name)[1] for name in os.listdir(path)} - {""})
-            cure = f"Give its files: '{path.rstrip('/')}/*{kinds[0] if len(kinds) == 1 else '.txt'}'."
+            cure = (
+                "Use a glob to select its files, such as "
+                f"'{path.rstrip('/')}/*{kinds[0] if len(kinds) == 1 else '.txt'}'."
+            )
         raise DataError(f"{path} cannot be read: {error.strerror}. {cure}") from error
 
 
 def _near(path: str) -> str:
-    """What stands beside it under almost this name."""
+    """Return a "did you mean" hint if the same folder has a file with a similar name."""
     folder, name = os.path.split(path)
     with contextlib.suppress(OSError):
         if near := difflib.get_close_matches(name, os.listdir(folder or "."), n=1):
@@ -112,12 +112,13 @@ def identify(
     *,
     encoding: str = AUTO,
     sheet: str = "",
-    cure: str = "Give a text file, or save it as one.",
+    cure: str = "Use a text file, or save this file as text.",
 ) -> Content:
-    """``encoding``: as the user says, or by the file's byte-order mark, else UTF-8 (which nothing here checks).
+    """Detect the compression, encoding and line endings of a file.
 
-    Raises DataError for what holds no text, with this ``cure`` (without one it is let pass), and ConfigError for an encoding or
-    a sheet that there is not.
+    With ``encoding="auto"``, the file is assumed to be UTF-8 unless its first bytes indicate UTF-16 or UTF-32. Binary
+    content raises a DataError that ends with ``cure``, and an empty ``cure`` skips that check. An unknown encoding or
+    sheet raises ConfigError.
     """
     if encoding == RAW:
         return Content()
@@ -125,19 +126,19 @@ def identify(
     file.seek(0)
     head = file.read(CHUNK)
     if not head:
-        raise DataError(f"{path} is empty (0 bytes): look at what wrote it.")
+        raise DataError(f"{path} is empty (0 bytes). Check the program that wrote it.")
     packed = _packing(head, file)
     if packed == "spreadsheet":
         return Content(packed, sheet=_sheet(file, path, sheet))
     if sheet:
-        raise ConfigError(f"sheet={sheet!r} is of a spreadsheet, and {path} is none: leave it out.")
+        raise ConfigError(f"sheet={sheet!r} applies only to spreadsheets, but {path} is not one. Remove the option.")
     if packed:
         head = next(_unpacked(file, path, packed), b"")
     if not head:
-        raise DataError(f"{path} holds an empty file: look at what wrote it.")
+        raise DataError(f"{path} contains an empty file. Check the program that wrote it.")
     found = marked_encoding(head) if encoding == AUTO else unless_utf8(encoding)
     if encoding != AUTO and found and not found.startswith("utf") and is_surely_utf8(head):
-        raise ConfigError(f"{path} is in UTF-8, and encoding={encoding} would spoil its text: leave it out.")
+        raise ConfigError(f"{path} is UTF-8, and encoding={encoding} would garble its text. Remove the option.")
     text = head.decode(found, "replace").encode() if found else head
     if cure:
         _check_is_text(text, path, cure)
@@ -145,7 +146,7 @@ def identify(
 
 
 def _ends_with_returns(text: bytes) -> bool:
-    """Do lines end with a carriage return alone, if only those that were written on an old Mac? Within quotes it is a part of the value."""
+    """Return True if a significant fraction of lines end with a bare carriage return outside quotes."""
     text = re.sub(rb'"[^"]*"', b"", text) if b"\r" in text else text
     windows = text.count(b"\r\n")
     alone = text.count(b"\r") - windows - text.count(b"\r\r\n")
@@ -153,7 +154,7 @@ def _ends_with_returns(text: bytes) -> bool:
 
 
 def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
-    """The text in UTF-8: ``file`` itself if it is that already, or a temporary file."""
+    """Return the content as UTF-8 text: ``file`` itself if it needs no conversion, and otherwise a temporary file."""
     if content.is_plain:
         return file
     if content.packed == "spreadsheet":
@@ -168,13 +169,13 @@ def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
 
 
 def begin_of_text(file: BinaryIO) -> int:
-    """Where the text begins, after a byte-order mark."""
+    """Return the offset of the text after any UTF-8 byte-order mark."""
     file.seek(0)
     return len(MARK) if file.read(len(MARK)) == MARK else 0
 
 
 def read_text(path: str, encoding: str = AUTO) -> str:
-    """All of a text file that fits into memory."""
+    """Read an entire text file into memory, decompressing and decoding it as needed."""
     with open_file(path) as file:
         content = identify(file, path, encoding=encoding)
         check_no_sheet(content, path)
@@ -190,12 +191,12 @@ def read_text(path: str, encoding: str = AUTO) -> str:
 def check_no_sheet(content: Content, path: str) -> None:
     if content.packed == "spreadsheet":
         raise DataError(
-            f"{path} is a spreadsheet or another office document, and text is wanted: save it as a .txt file."
+            f"{path} is a spreadsheet or another office document, but text is required. Save it as a .txt file."
         )
 
 
 def shortened(text: str, most: int = 60) -> str:
-    """For messages: a line may be a file of megabytes, and not in UTF-8."""
+    """Truncate ``text`` and replace undecodable characters, for use in a message."""
     text = text[: most + 1].encode(errors="replace").decode()
     return text if len(text) <= most else f"{text[: most - 4]} ..."
 
@@ -225,20 +226,20 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
         yield from _chunks(openers[packed](file))
     except DAMAGED as error:
         locked = "encrypted" in str(error)
-        why = "it is locked with a password" if locked else f"it is damaged or cut short ({error})"
-        raise DataError(f"{path} cannot be unpacked: {why}. Unpack it yourself, or fetch it again.") from error
+        why = "it is password-protected" if locked else f"it is corrupt or truncated ({error})"
+        raise DataError(f"{path} cannot be decompressed: {why}. Extract it manually, or download it again.") from error
 
 
 def _zstd(file: BinaryIO) -> BinaryIO:
     import pyarrow
 
-    own = os.fdopen(os.dup(file.fileno()), "rb")  # as pyarrow closes what it has read
+    own = os.fdopen(os.dup(file.fileno()), "rb")  # pyarrow closes the file that it reads
     own.seek(0)
     return cast(BinaryIO, pyarrow.CompressedInputStream(pyarrow.PythonFile(own), "zstd"))
 
 
 def _only_member(archive: zipfile.ZipFile, path: str) -> str:
-    """macOS adds folders and hidden files of its own."""
+    """Return the name of the archive's only file, ignoring folders, hidden files and macOS metadata."""
     names = [
         name
         for name in archive.namelist()
@@ -246,13 +247,14 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
     ]
     if len(names) != 1:
         raise DataError(
-            f"{path} holds {len(names)} files ({shortened(', '.join(names))}), and one is wanted: unpack it, and give those you mean."
+            f"{path} contains {len(names)} files ({shortened(', '.join(names))}), but exactly one is required. "
+            "Extract the archive, and pass the files that you need."
         )
     return names[0]
 
 
 def packed_name(path: str) -> str:
-    """The name of what is inside: clicks.csv of clicks.csv.gz, and the file in a .zip."""
+    """Return the name of a compressed file's content, such as clicks.csv for clicks.csv.gz, or the member of a ZIP."""
     stem, suffix = os.path.splitext(path)
     if suffix.lower() not in PACKED_SUFFIXES:
         return path
@@ -272,11 +274,11 @@ def _check_is_text(text: bytes, path: str, cure: str) -> None:
     known = next((what for magic, what in OTHERS.items() if text.startswith(magic)), "")
     strange = len(text) - len(text.translate(None, CONTROLS)) + max(0, text.count(0) - len(text) // 100)
     if known or strange > 0.02 * len(text):
-        raise DataError(f"{path} is no text: it {f'is {known}' if known else 'holds binary data'}. {cure}")
+        raise DataError(f"{path} is not a text file: it {f'is {known}' if known else 'contains binary data'}. {cure}")
 
 
 def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[bytes]:
-    errors = "strict" if content.encoding else "surrogateescape"  # what is not UTF-8, is told where it is used
+    errors = "strict" if content.encoding else "surrogateescape"  # invalid UTF-8 is reported when it is used
     decoder: Any = codecs.getincrementaldecoder(content.encoding or "utf-8")(errors)
     if content.returns:
         decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
@@ -289,7 +291,8 @@ def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[b
         yield decoder.decode(b"", True).encode(errors=errors)
     except UnicodeError as error:
         raise DataError(
-            f"{path} is not {content.encoding} after line {lines + 1} ({error}): say another by the option encoding=, or save it as UTF-8."
+            f"{path} is not valid {content.encoding} after line {lines + 1} ({error}). Set a different encoding=, or "
+            "save the file as UTF-8."
         ) from error
 
 
@@ -298,7 +301,7 @@ def _copy(chunks: Iterator[bytes], path: str) -> BinaryIO:
 
 
 def temporary(path: str, write: Callable[[BinaryIO], None]) -> BinaryIO:
-    """A file without a name, which vanishes with the process. ``path``: what it is made of."""
+    """Return an anonymous temporary file filled by ``write``. ``path`` names the source file in error messages."""
     out = cast(BinaryIO, tempfile.TemporaryFile())  # noqa: SIM115, the caller's
     try:
         write(out)
@@ -307,8 +310,8 @@ def temporary(path: str, write: Callable[[BinaryIO], None]) -> BinaryIO:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS):
             raise
         raise DataError(
-            f"{path} is unpacked to a temporary file, and {tempfile.gettempdir()} has no room for it ({error.strerror}). Make room "
-            "there, or name another folder by the environment variable TMPDIR."
+            f"{path} must be converted to a temporary file, but {tempfile.gettempdir()} has no room for it "
+            f"({error.strerror}). Free up space there, or set TMPDIR to another folder."
         ) from error
     return out
 
@@ -323,27 +326,27 @@ def _workbook(file: BinaryIO, path: str) -> Any:
     try:
         return python_calamine.CalamineWorkbook.from_filelike(file)
     except python_calamine.PasswordError as error:
-        raise DataError(f"{path} is locked with a password: save it without one, or as CSV.") from error
+        raise DataError(f"{path} is password-protected. Save it without a password, or as CSV.") from error
     except python_calamine.CalamineError as error:
-        raise DataError(f"{path} is no spreadsheet that can be read ({error}): save it as .xlsx or CSV.") from error
+        raise DataError(f"{path} cannot be read as a spreadsheet ({error}). Save it as .xlsx or CSV.") from error
 
 
 def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
-    """The one that is wanted, or the only one that holds a table (beside which notes may stand), or anything."""
+    """Return the name of the sheet to read: ``wanted``, the only sheet with a table, or the only non-empty sheet."""
     book = _workbook(file, path)
     names = list(book.sheet_names)
     if wanted:
         if wanted not in names:
-            raise ConfigError(f"{path} has no sheet {wanted!r}: it has {shortened(', '.join(names))}.")
+            raise ConfigError(f"{path} has no sheet {wanted!r}. Its sheets are: {shortened(', '.join(names))}.")
         return wanted
     sheets = {name: book.get_sheet_by_name(name) for name in names}
     tables = [name for name, sheet in sheets.items() if sheet.width > 1 and sheet.height > 1]
     filled = tables if len(tables) == 1 else [name for name, sheet in sheets.items() if sheet.height]
     if len(filled) != 1:
         raise DataError(
-            f"{path} has {len(filled)} sheets that hold something ({shortened(', '.join(filled))}): choose one with the option sheet=NAME."
+            f"{path} has {len(filled)} non-empty sheets ({shortened(', '.join(filled))}). Choose one with sheet=NAME."
             if filled
-            else f"{path} is empty: none of its sheets holds anything."
+            else f"{path} is empty: none of its sheets contains data."
         )
     return str(filled[0])
 
@@ -353,7 +356,8 @@ def _sheet_as_csv(file: BinaryIO, path: str, sheet: str) -> Iterator[bytes]:
     writer = csv.writer(text, lineterminator="\n")
     for row in _workbook(file, path).get_sheet_by_name(sheet).to_python(skip_empty_area=False):
         cells = [_cell(value) for value in row]
-        writer.writerow(cells if any(cells) or len(cells) > 1 else [])  # a blank line, as spreadsheets save it
+        # match how spreadsheet programs export blank rows
+        writer.writerow(cells if any(cells) or len(cells) > 1 else [])
         if text.tell() > CHUNK:
             yield text.getvalue().encode()
             text.seek(0)
