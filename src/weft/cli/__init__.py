@@ -1,4 +1,4 @@
-"""The command line. Every command is a thin call of what Python users call; nothing here imports torch unless it must."""
+"""The command-line interface. Commands are thin wrappers around the Python API and import torch only if needed."""
 
 from __future__ import annotations
 

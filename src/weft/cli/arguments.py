@@ -1,4 +1,4 @@
-"""Arguments and options that several commands have."""
+"""Arguments and options shared by several commands."""
 
 from __future__ import annotations
 
@@ -63,6 +63,6 @@ def data_option(data: str) -> str:
     """
     from weft.data.shards import check_there
 
-    path = os.path.abspath(data)  # a resume may start elsewhere
+    path = os.path.abspath(data)  # the run may be resumed from another directory
     check_there(path)
     return f"data={path}"

@@ -1,4 +1,4 @@
-"""What commands print: a run while it goes on, and JSON."""
+"""Console output of the commands: the live view of a run, and JSON."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
 from weft.utils.safe_text import escape_controls
 
-READER_GONE = 141  # exit status, as shells tell of SIGPIPE
+READER_GONE = 141  # the exit status that shells report for SIGPIPE
 
 
 class PipedConsole(SafeConsole):
-    """Where the reader goes away (`weft run ... | head`), the command ends; a run stops as after Ctrl-C, and saves."""
+    """A console that ends the command on a broken pipe (`weft run ... | head`). A run saves a checkpoint first."""
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
@@ -30,7 +30,11 @@ class PipedConsole(SafeConsole):
 
 
 class Terminal(RunDisplay):
-    """Shows a run on the console: on stderr where stdout is for JSON. ``quiet``: another process of the run does."""
+    """The console display of a run.
+
+    With ``as_json``, it writes to stderr to keep stdout for the JSON. ``quiet`` is True if another process of the run
+    prints the output.
+    """
 
     def __init__(self, as_json: bool, quiet: bool) -> None:
         super().__init__(PipedConsole(stderr=as_json))
@@ -46,7 +50,7 @@ class Terminal(RunDisplay):
         from weft.codecs.selection import advice
         from weft.report.probe import render_probe
 
-        with self.console.status("measuring") as status:  # nothing where nobody looks
+        with self.console.status("measuring") as status:  # shown only on a terminal
             found = measure(lambda what: status.update(f"measuring: {what}"))
         if self.as_json:
             self.print_json({**msgspec.to_builtins(found), "advice": advice(found)})
@@ -54,7 +58,7 @@ class Terminal(RunDisplay):
             self.console.print(render_probe(found))
 
     def print_json(self, value: dict[str, Any]) -> None:
-        """If it was asked for, and unless another process of the run does."""
+        """Print ``value`` if JSON output was requested and this process is the one that prints."""
         if self.as_json and not self.quiet:
             print_json(value)
 
@@ -82,5 +86,5 @@ def print_json(value: dict[str, Any]) -> None:
 
 
 def discard_output() -> None:
-    """Nobody reads it any more, and Python would complain when it ends."""
+    """Redirect stdout to the null device, so that Python does not report the broken pipe at exit."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

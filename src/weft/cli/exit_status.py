@@ -1,4 +1,4 @@
-"""How a command ends: what a user can mend is told in words, on stderr, and the exit status says what kind it is (errors.py)."""
+"""Error reporting for commands. User errors are printed to stderr, and errors.py defines their exit statuses."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.errors import ConfigError, RunFolderError, WeftError, cure_of
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
 
-FIRST_WORD_S = 5.0  # rank 0's, before another rank tells of an error
+FIRST_WORD_S = 5.0  # how long other ranks wait, so that rank 0 reports an error first
 
 
 def exit_status_of(app: typer.Typer) -> int:
@@ -27,7 +27,7 @@ def exit_status_of(app: typer.Typer) -> int:
         status = app(standalone_mode=False) or 0
         sys.stdout.flush()
         return int(status)
-    except typer.TyperException as error:  # of the command line itself
+    except typer.TyperException as error:  # a usage error
         return _refuse(error)
     except WeftError as error:
         if not error.told:
@@ -53,10 +53,10 @@ def exit_status_of(app: typer.Typer) -> int:
 
 
 def _refuse(error: typer.TyperException) -> int:
-    """What is wrong with the command line, with the value at fault."""
+    """Print a usage error that names the invalid value, and return the exit status."""
     from weft.settings.options import wanted
 
-    if len(sys.argv) == 1 or sys.argv[1:] == ["ckpt"]:  # it is the help
+    if len(sys.argv) == 1 or sys.argv[1:] == ["ckpt"]:  # without a command, the message is the help text
         print(error.format_message(), file=sys.stderr)
         return error.exit_code
     text = error.format_message().rstrip(".")
@@ -74,7 +74,7 @@ def _refuse(error: typer.TyperException) -> int:
 
 
 def _value_of(names: list[str]) -> str | None:
-    """What stands on the command line behind one of these options."""
+    """Return the command-line value of the option with one of these ``names``, or None if it was not given."""
     for arg, following in zip(sys.argv, [*sys.argv[1:], ""], strict=True):
         name, equals, value = arg.partition("=")
         if name in names:
@@ -83,7 +83,7 @@ def _value_of(names: list[str]) -> str | None:
 
 
 def _find_own_packages() -> None:
-    """Those in the working directory, as `python -m weft` does."""
+    """Make packages in the working directory importable, as `python -m weft` does."""
     if (here := os.getcwd()) not in sys.path:
         sys.path.append(here)
 
@@ -94,15 +94,18 @@ def _print_error(message: str, kind: str) -> None:
 
 
 def _follows() -> bool:
-    """Whether the user hears of this run from another process of torchrun's."""
+    """Return True if another torchrun process prints the output of this run."""
     from weft.clusters import follows
 
     return follows("torchrun")
 
 
 def _tell(error: WeftError) -> None:
-    """Once for a run: the processes of torchrun often meet the same error, and when the first ends, torchrun ends all. Who
-    is still here after a while has something of its own to say."""
+    """Print an error, normally once per run.
+
+    Under torchrun, all ranks often hit the same error, and torchrun kills them when the first one exits. Ranks other
+    than 0 therefore wait, and print their error only if they are still alive.
+    """
     from weft.clusters import rank_here
     from weft.report.terminal import render_error
 
@@ -114,7 +117,7 @@ def _tell(error: WeftError) -> None:
 
 
 def _let_speak() -> None:
-    """Rank 0: torchrun ends it when another process ends."""
+    """Give rank 0 time to print its error, because torchrun kills it as soon as another rank exits."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     time.sleep(FIRST_WORD_S)

@@ -1,4 +1,4 @@
-"""Commands that tell what Weft has: tasks, patterns, version."""
+"""The informational commands: tasks, patterns and version."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
-    """List the tasks that come with Weft, and their options."""
+    """List the built-in tasks and their options."""
     from weft.report.terminal import render_tasks
     from weft.settings.options import describe
     from weft.task_loading import load_class
@@ -28,7 +28,7 @@ def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = No
 
 
 def patterns(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
-    """List the patterns: what each is for, and its options."""
+    """List the training patterns and their options."""
     from weft.patterns.registry import PATTERNS
     from weft.report.terminal import render_patterns
     from weft.settings.options import describe
@@ -62,7 +62,7 @@ def common(
 
 
 def _chosen(name: str | None, what: str, entries: Mapping[str, T]) -> Mapping[str, T]:
-    """One of them, or all."""
+    """Return only the entry called ``name``, or all entries if ``name`` is None."""
     if name is None:
         return entries
     if name not in entries:

@@ -1,4 +1,4 @@
-"""Commands that make many runs and judge them: compare, tune."""
+"""The commands that start and evaluate many runs: compare and tune."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def compare(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Train a task under several patterns, and say which to take."""
+    """Train a task with several patterns and recommend one."""
     from weft.comparison.api import WORKERS
     from weft.comparison.api import compare as race
     from weft.comparison.folder import PAGE
@@ -157,7 +157,10 @@ def tune(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Search for the best settings. Of a task, its pattern and its codec; on one machine or many."""
+    """Search for the best hyperparameters.
+
+    Searches the settings of a task, its pattern and its codec, on one machine or many.
+    """
     from weft.driver import Interrupts
     from weft.settings.options import parse_assignments
     from weft.tuning.api import tune as search

@@ -1,4 +1,4 @@
-"""Commands that read the folder of a run: diff, export, suggest, report, trace, ckpt."""
+"""The commands that read a run folder: diff, export, suggest, report, trace and ckpt."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def diff(
     run_b: RunArgument,
     json_: Json = False,
 ) -> None:
-    """Compare the final parameters of two runs. Prints the largest difference, also relative to their global norm."""
+    """Compare the final parameters of two runs.
+
+    Prints the largest difference, both absolute and relative to the global parameter norm of the first run.
+    """
     from weft.finished_run.difference import diff_runs
 
     found = diff_runs(run_a, run_b)
@@ -46,8 +49,8 @@ def export(
     force: Annotated[bool, typer.Option("--force", help="overwrite the file if it exists")] = False,
     json_: Json = False,
 ) -> None:
-    """Write the model of a run to one file that plain torch reads."""
-    RunFolder.open(run_dir)  # before torch is imported, which takes seconds
+    """Export a run's model to a file that plain PyTorch can load."""
+    RunFolder.open(run_dir)  # fail before the slow torch import
     from weft.finished_run.model_export import export as write
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
@@ -63,7 +66,7 @@ def suggest(
     run_dir: RunArgument,
     text: Annotated[str | None, typer.Argument(help="what was typed [default: line by line, as you type]")] = None,
 ) -> None:
-    """Type, and see which word a `keyboard` model suggests next."""
+    """Suggest the next word with a trained `keyboard` model."""
     from weft.finished_run.text_suggestions import suggester
 
     ask = suggester(run_dir)
@@ -83,7 +86,10 @@ def report(
         Path | None, typer.Option(help="the page to write [default: report.html in the run's folder]")
     ] = None,
 ) -> None:
-    """Write a page that explains a run. Curves, where time went, what travelled, what happened; it opens offline."""
+    """Write an HTML report of a run.
+
+    The report shows learning curves, timings, network traffic and events, and works offline.
+    """
     from weft.report.html import write_report
 
     echo(write_report(run_dir, out))
@@ -95,7 +101,10 @@ def trace(
         Path | None, typer.Option(help="the file to write [default: trace.json in the run's folder]")
     ] = None,
 ) -> None:
-    """Write the trace of a run whose launcher was killed. Other runs with --trace do it by themselves when they end."""
+    """Write the trace of a run whose launcher was killed.
+
+    Other runs with --trace write their trace automatically when they end.
+    """
     from weft.config import SPANS, TRACE
     from weft.events import read_events
     from weft.report.trace import merge
@@ -105,7 +114,10 @@ def trace(
 
 
 def ckpt_list(run_dir: RunArgument) -> None:
-    """The checkpoints of a run, oldest first. With their held-out metrics, and which is the best."""
+    """List the checkpoints of a run, oldest first.
+
+    Shows their validation metrics and marks the best one.
+    """
     folder = RunFolder.open(run_dir)
     from weft.finished_run.checkpoint_list import describe_checkpoints
 
@@ -113,7 +125,10 @@ def ckpt_list(run_dir: RunArgument) -> None:
 
 
 def ckpt_verify(run_dir: RunArgument) -> None:
-    """Read every byte of every checkpoint. The exit status is 1 if one is damaged."""
+    """Verify the integrity of every checkpoint.
+
+    Exits with status 1 if a checkpoint is damaged.
+    """
     from weft.resilience import checkpoint
 
     paths = checkpoint.list_checkpoints(RunFolder.open(run_dir).checkpoints)

@@ -1,4 +1,4 @@
-"""The command that starts a script with a loop of its own: launch."""
+"""The launch command, which starts a script that has its own training loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.settings.run_settings import SETTINGS
 
 
 class LaunchCommand(TyperCommand):
-    """An option of `weft run` is no typing mistake here."""
+    """A command that explains why an option of `weft run` does not apply to scripts."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
@@ -79,7 +79,10 @@ def launch(
     tolerance: Annotated[float | None, typer.Option(help=f"{SETTINGS['tolerance'].help} [default: by dtype]")] = None,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m")] = False,
 ) -> None:
-    """Start a training script on several workers. It keeps its own loop: docs/scripts.md."""
+    """Run a training script on several workers.
+
+    The script keeps its own training loop. See docs/scripts.md.
+    """
     from weft.scripts import launcher
     from weft.scripts.request import Request
     from weft.settings.options import parse_assignments

@@ -1,4 +1,4 @@
-"""Commands that train a task, or prepare for that: run, explain, resume, join, key, probe."""
+"""The commands that train a task or prepare for training: run, explain, resume, join, key and probe."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class TrainingCommand(TyperCommand):
-    """Typer has no options whose value may be left out."""
+    """A command that lets ``--check-equivalence`` omit its value, which Typer does not support."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         for here, arg in enumerate(args):
@@ -44,7 +44,7 @@ class TrainingCommand(TyperCommand):
 
 
 def _training_command(act: Callable[[Config, Session, Terminal, Path | None], None]) -> Callable[..., None]:
-    """A command that takes everything that describes a run."""
+    """Wrap ``act`` in a command that accepts all run settings."""
 
     @takes_settings()
     def command(
@@ -75,14 +75,17 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
 
 
 def _run(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
-    """Train a task, and print what came out."""
+    """Train a task and print the result."""
     from weft import driver
 
     terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))
 
 
 def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
-    """Print the plan of a run, and stop. It tells who does what, bytes per step and link, memory per worker."""
+    """Print the plan of a run without training.
+
+    The plan shows the role of each process, the bytes sent per step and link, and the memory per worker.
+    """
     from weft import driver
 
     if run_dir is not None:
@@ -111,7 +114,10 @@ def resume(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Go on with a run from its newest good checkpoint. Also under another pattern, or with other settings; what is not given stays as it was."""
+    """Resume a run from its latest intact checkpoint.
+
+    The pattern and many settings can be changed. Settings that are not given keep their values.
+    """
     from weft import driver
     from weft.clusters import follows
     from weft.settings.options import parse_assignments
@@ -126,7 +132,7 @@ def resume(
             pattern_options=options,
             cluster=cluster,
             observer=terminal,
-            quiet=True,  # the terminal shows it already
+            quiet=True,  # the terminal already shows the progress
             interrupts=driver.Interrupts(lasting=True),
             **settings,
         )
@@ -151,7 +157,10 @@ def join(
     ] = "",
     json_: Json = False,
 ) -> None:
-    """Work for a run that others began. Until it ends, or Ctrl-C: then the worker leaves after the share under way."""
+    """Join a running job as a worker.
+
+    The worker stays until the run ends. After Ctrl-C, it finishes its current local batch and leaves.
+    """
     import dataclasses
 
     from weft.driver import Interrupts
@@ -169,7 +178,10 @@ def join(
 
 
 def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="FILE")]) -> None:
-    """Make a key file, for runs that workers on other hosts join. Copy it to them: with --key only who holds it gets in, and all that travels is encrypted."""
+    """Create a key file for runs that other hosts join.
+
+    Copy the file to each host. With --key, only workers that have the file can join, and all traffic is encrypted.
+    """
     from weft.comm.tls import make_key
 
     make_key(file)
@@ -195,7 +207,10 @@ def probe(
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Measure links and codecs. It tells what an exchange takes, and which --compress pays here."""
+    """Benchmark the links and compression codecs.
+
+    Reports how long an exchange takes, and which --compress codec is worthwhile on this setup.
+    """
     from weft.clusters import PRELOAD, follows, pick_cluster
 
     place = pick_cluster(cluster)
@@ -211,7 +226,7 @@ def probe(
 def _open(
     task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
 ) -> tuple[Any, Any]:
-    """Start the cluster first: it imports torch while we import what we need and read the rest of the request."""
+    """Open the cluster and build the config. The cluster starts first, so that it imports torch in the meantime."""
     from weft.clusters import PRELOAD, pick_cluster
     from weft.settings.options import parse_assignments
     from weft.tasks import check_file

@@ -1,6 +1,6 @@
-"""The launcher's side of a run: request, facts, choices, plan, start; then supervision to the end.
+"""The launcher side of a run: validate the request, run the preflight, plan, then start and supervise workers.
 
-It does not import torch: models live in the processes that it starts.
+The launcher does not import torch. Models exist only in the processes that it starts.
 """
 
 from weft.driver.api import explain, probe, resume, run

@@ -1,4 +1,4 @@
-"""What Python users call: each function makes a request of its arguments, opens the cluster, and hands both on."""
+"""The Python entry points. Each builds a ``Config`` from its arguments and runs it on a cluster."""
 
 from __future__ import annotations
 
@@ -76,32 +76,67 @@ def run(
     observer: Observer | None = None,
     quiet: bool = False,
 ) -> RunResult:
-    """Train ``task`` under ``pattern`` on ``cluster`` and return the result. The same as ``weft run``.
+    """Train a task with a distributed pattern. This is the Python equivalent of ``weft run``.
 
-    ``cluster`` "auto": torchrun where torchrun started this program, else local. Under torchrun every process calls this
-    and gets the same result; ``workers`` is then what torchrun started (elsewhere 1 by default), and ``insecure`` says that
-    its hosts may talk in the clear.
+    Under torchrun, every process must call this function, and all of them get the same result.
 
-    ``steps`` or ``epochs`` (one of them; default: the task's) count global batches of ``batch`` examples over all
-    workers. ``save_every``: steps between checkpoints (None: a tenth of the run, 0: only at the end). ``deadline_s``
-    bounds every wait of one process for another. ``restarts``: how often the run may begin anew from its newest checkpoint after a failure (None: only
-    after a server of ``ps`` was killed, a few times; 0: never, and no server is started again). ``balance="auto"``: each worker's share of a batch follows its measured
-    speed, with the same update. ``collective``: how an exchange by messages travels (direct, tree, ring, halving; auto chooses by
-    size, world and speed). ``max_workers``: others may join (``weft.join``), up to so many at once, where the run says (``join_at``: HOST or
-    HOST:PORT, by default on this host alone); with fewer than ``min_workers`` it waits; ``key``: the file that all must hold, from `weft key`. ``attack``: the last ``attackers`` workers or clients lie in this way, to try a robust rule. ``trace``: record what each process does when, into trace.json;
-    ``metrics_port``: serve Prometheus (0: any free port, -1: no). ``check_equivalence``: compare the gradients of so many steps
-    (True: 3) with those of one process first, to ``tolerance`` (None: by dtype). ``faults``: from weft.testing, for trials of recovery.
+    Args:
+        task: A ``weft.Task`` instance, the name of a built-in task, or "path/to/file.py:Class".
+        pattern: A pattern instance or name.
+        cluster: Where the workers run. "auto" means torchrun if it started this program, and local processes otherwise.
+        task_options: Options for a task that is given by name.
+        pattern_options: Options for a pattern that is given by name.
+        workers: The number of workers. Defaults to 1, or to the number that torchrun started.
+        steps: The number of training steps. Pass ``steps`` or ``epochs``, or neither to use the task's default.
+        epochs: The number of passes over the training set.
+        batch: The global batch size, summed over all workers. Defaults to the task's.
+        seed: The random seed.
+        dtype: "float32", "float64", or "auto" to keep the task's dtypes.
+        device: "auto", "cpu" or "cuda".
+        partition: How examples are assigned to workers, such as "shuffle" or "dirichlet:0.3".
+        balance: "auto" sizes each local batch by the worker's measured speed. The update stays the same.
+        link: The transport: "auto", "shm", "tcp", "gloo" or "nccl".
+        port: With ``link="tcp"``, worker r listens on ``port + r``. 0 picks free ports.
+        collective: The all-reduce algorithm over TCP: "direct", "tree", "ring", "halving" or "auto".
+        threads: Compute threads per worker.
+        deadline_s: The timeout for every wait of one process on another.
+        save_every: Steps between checkpoints. None means about a tenth of the run, and 0 saves only at the end.
+        eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
+        keep: The number of checkpoints to keep.
+        keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
+        stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".
+        restarts: The maximum number of restarts from the latest checkpoint. None allows a few, but only after a
+            parameter server was killed. 0 disables all restarts, including those of servers.
+        min_workers: With ``max_workers``, wait while there are fewer workers than this.
+        max_workers: Let workers join with ``weft.join``, up to this many in total. 0 disables joining.
+        join_at: The "HOST" or "HOST:PORT" that joining workers connect to. Defaults to the loopback address.
+        key: A key file from ``weft key`` that joining workers must have.
+        attack: The Byzantine attack to simulate, for testing robust aggregation.
+        attackers: The number of attackers. They are the last workers or clients.
+        trace: Record a timeline of every process in trace.json.
+        tensorboard: Shorthand for ``track="tensorboard"``.
+        track: Trackers to log to, as a list or separated by commas: "wandb", "mlflow", "tensorboard".
+        metrics_port: The port for Prometheus metrics. 0 picks a free port, and -1 disables them.
+        insecure: Allow unencrypted, unauthenticated traffic between hosts.
+        check_equivalence: First compare the gradients of this many steps with a single process. True means 3.
+        tolerance: The largest relative gradient difference that the check accepts. None chooses it by dtype.
+        run_dir: The run folder. Defaults to a new folder in runs/.
+        faults: Faults from ``weft.testing`` to inject.
+        observer: A ``weft.Observer`` that receives every event. Without one, warnings are issued as Python warnings.
+        quiet: Hide the progress display, which otherwise appears in notebooks and when stderr is a terminal.
 
-    ``keep_best="accuracy"``: keep the checkpoint at which this held-out metric was best. ``stop_early="accuracy:patience=5"``: end
-    the run when it has not improved in so many evaluations. Both go by the evaluations that ``eval_every`` asks for.
+    Returns:
+        The metrics of the run and access to the trained model.
 
-    ``track``: show the run in "wandb", "mlflow" or "tensorboard"; several as a list, or with commas between them
-    (``tensorboard=True`` is short for the last). ``observer``: a ``weft.Observer`` that hears every event; without one, the run's
-    warnings are Python warnings. Progress is shown in a notebook, and on stderr if that is a terminal, unless ``quiet``.
+    Raises:
+        ConfigError: If the settings are invalid.
+        TaskError: If the task cannot be loaded or fails in the preflight step.
+        DataError: If the task's data is invalid.
+        NotEquivalent: If the equivalence check finds a difference.
+        MemberFailed: If a process fails and no restarts remain.
+        Interrupted: If the user stops the run. It can be resumed.
 
-    Raises ConfigError, TaskError or DataError before any worker starts; NotEquivalent before the first step; MemberFailed when a process fails and no restart
-    is left; Interrupted when the user stopped it (the run can be resumed).
-
+    Example:
         result = weft.run("digits", workers=2, epochs=3)
         print(result.metrics["accuracy"], result.run_dir)
     """
@@ -157,15 +192,29 @@ def resume(
     quiet: bool = False,
     interrupts: Interrupts | None = None,
 ) -> RunResult:
-    """Go on with a run from its newest good checkpoint: bit for bit, or with another number of workers, or under another pattern.
+    """Resume a run from its latest intact checkpoint. This is the Python equivalent of ``weft resume``.
 
-    What is None stays as it was, but under torchrun there are as many workers as it started. ``pattern_options`` are those of
-    ``pattern``; without it, or with the run's own, they change what they name, and its other options stay. The plan says what of
-    the old pattern's state the new one has no place for. ``task`` is needed where the run was started with a live object: only
-    names are saved. Trackers go on with the runs that they have; ``track="none"`` turns them off. ``observer``, ``quiet``: see ``run``.
-    Raises RunFolderError if there is no such run or it has ended; CheckpointError if no checkpoint of it is good, or it is of
-    another model.
+    With unchanged settings, training continues bit for bit. The worker count and the pattern may also change, and the
+    plan then lists any state that is dropped. Settings left at None keep their saved values. See ``weft.run`` for those
+    not described here.
 
+    Args:
+        run_dir: The run folder.
+        task: The task instance. Required if the run was started with an instance, because only task names are saved.
+        pattern: A pattern to switch to.
+        pattern_options: Options for ``pattern``. If the pattern stays the same, options not listed keep their values.
+        workers: The new number of workers. Under torchrun, it is the number that torchrun started.
+        track: The trackers to log to. Existing tracker runs are continued, and "none" turns tracking off.
+        interrupts: The signal handler to use. This is meant for the command line.
+
+    Returns:
+        The metrics of the run and access to the trained model.
+
+    Raises:
+        RunFolderError: If the folder holds no run, or the run has already finished.
+        CheckpointError: If every checkpoint is damaged, or the checkpoint is for a different model.
+
+    Example:
         weft.resume("runs/digits-allreduce-...", pattern=weft.Sharded(replicas=2), workers=4)
     """
     settings = {
@@ -191,12 +240,12 @@ def resume(
 
 
 def explain(config: Config, session: Session, observer: Observer) -> Plan:
-    """The plan, and nothing else."""
+    """Return the plan of a run without training."""
     request = fingerprint("explain", config)
     return together(config, session, request, lambda _: prepare(config, session, observer, None).plan, Plan)
 
 
 def probe(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
-    """Every link and codec measured, and what pays. ``say``: hears what is being measured."""
+    """Measure the links and codecs, and recommend a codec. ``say`` receives progress messages."""
     request = fingerprint("probe", config)
     return together(config, session, request, lambda _: survey(config, session, observer, say), Probe)

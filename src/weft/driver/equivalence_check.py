@@ -1,7 +1,8 @@
-"""`--check-equivalence`: before a run begins, are the first steps of its layout those of one process?
+"""`--check-equivalence`: verify before training that the first steps match those of a single process.
 
-Temporary workers, connected as the run's will be, take them, and rank 0 leaves the summed gradient of each, whole, in the run's folder.
-Then one process takes the same global batches in a plain loop and compares (``weft.runtime.equivalence``). Nothing of this is left afterwards.
+Temporary workers with the run's layout take the steps, and rank 0 writes each full gradient to the run folder. A single
+process then computes the same global batches in a plain loop and compares the gradients (``weft.runtime.equivalence``).
+The files are deleted afterwards.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ from weft.report.formatting import format_bytes
 
 
 def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Observer) -> Equivalence:
-    """Raises NotEquivalent, MemberFailed, TaskError. Where a member fails, what it did before is compared: a gradient that is wrong may
-    be why."""
+    """Run the equivalence check. Raises NotEquivalent, MemberFailed or TaskError.
+
+    If a worker fails, the steps it completed are still compared, because a wrong gradient may be the cause.
+    """
     facts = prepared.facts
     config = msgspec.structs.replace(prepared.config, faults=[], balance="none", trace=False)
     loop = loop_of(prepared.pattern, microbatches_of(facts))
@@ -53,7 +56,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
                 links,
                 on_message=lambda _: None,
                 doing="in the steps that are compared with one process's",
-                silence_s=math.inf,  # a model may be slow; the user sees it, and can interrupt
+                silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
             )
         except MemberFailed as error:
             lost, kept = error, len(list(place.glob("*.json")))
@@ -69,7 +72,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
             who="comparing",
         )
     except BaseException:
-        session.kill()  # nobody writes there any more
+        session.kill()  # stop all writers before the folder is removed
         raise
     finally:
         shutil.rmtree(place, ignore_errors=True)
@@ -82,9 +85,9 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
 
 
 def make_room(place: Path, nbytes: int) -> None:
-    """For the gradients of all steps, until each is compared."""
+    """Create an empty folder for the recorded gradients, and check that the disk has ``nbytes`` free."""
     try:
-        shutil.rmtree(place, ignore_errors=True)  # of a check that was killed
+        shutil.rmtree(place, ignore_errors=True)  # left over from a check that was killed
         place.mkdir()
         free = shutil.disk_usage(place).free
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The launcher's side of one who joins a run that others began: ask, start the member here, and say there what it says."""
+"""The client side of `weft join`: request a place in a run, start a local worker, and forward its events."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 
 CONNECT_S = 10.0
 AGAIN_S = 0.5
-VERDICT_S = 10.0  # after it has lost the others: to hear how the run goes on
-LEAVE_S = 30.0  # beyond the deadline: to end the share that it is at
+VERDICT_S = 10.0  # how long to wait for the run's status after the worker loses its peers
+LEAVE_S = 30.0  # added to the timeout, so that a leaving worker can finish its local batch
 
 
 @dataclass(frozen=True)
 class Stay:
-    """The outcome for a process that joined a run. ``ended``: it stayed to the end; else it was asked to leave."""
+    """The result of ``weft.join``. ``ended`` is True if the worker stayed to the end, and False if it left early."""
 
     member: int
     run: str
@@ -59,16 +59,29 @@ def join(
     say: Callable[[str], None] = lambda line: None,
     interrupts: Interrupts | None = None,
 ) -> Stay:
-    """Join the run that listens at ``address`` (HOST:PORT), and work for it until it ends. The same as ``weft join``.
+    """Join a running job as a worker and train until it ends. This is the Python equivalent of ``weft join``.
 
-    What role it is depends on the run (under ``ps`` a worker). Its task is found here by the name that the run has for it; ``task``: where the run
-    was started with an object. ``threads``: compute threads (None: as many as the run's own). ``key``: the run's key file, if it has one. Ctrl-C leaves after the share under way.
+    After Ctrl-C, the worker finishes its current local batch and leaves.
 
-    Under ``gossip`` others may then join through this machine, too: at ``join_at`` (HOST or HOST:PORT), by default at a free port of the address by which it
-    reaches the run. ``say`` is told the command for that.
+    Args:
+        address: The "HOST:PORT" that the run listens on.
+        task: The task instance, if the run was started with one. Otherwise the task is loaded by its name.
+        threads: Compute threads. Defaults to the run's setting.
+        key: The run's key file, if it has one.
+        join_at: With ``gossip``, the "HOST" or "HOST:PORT" at which others can join through this machine. Defaults to a
+            free port on the interface that reaches the run.
+        say: A callback for status messages and the worker's output.
+        interrupts: The signal handler to use. This is meant for the command line.
 
-    Raises ConfigError if the run cannot be joined, and says why; CommError if it cannot be reached or is lost; what the member raises.
+    Returns:
+        The worker's number, the name of the run, and whether the worker stayed to the end.
 
+    Raises:
+        ConfigError: If the run rejects the request.
+        CommError: If the run cannot be reached or the connection is lost.
+        WeftError: If the worker fails.
+
+    Example:
         weft.join("127.0.0.1:41234")
     """
     interrupts = interrupts or Interrupts()
@@ -82,7 +95,7 @@ def join(
                 visit = Visit(session, address, task, threads, say, interrupts, key)
                 if (stay := visit.run(signpost)) is not None:
                     return stay
-                address = visit.address  # the run's own: who sent us there may have left
+                address = visit.address  # reconnect to the run directly, because the redirecting peer may have left
                 signpost.answer()
                 time.sleep(AGAIN_S)
         finally:
@@ -90,7 +103,10 @@ def join(
 
 
 class Signpost:
-    """Sends newcomers on to the run, so that any peer's address will do. It keeps its address when the run begins anew."""
+    """A listener that redirects join requests to the run, so that workers can join through any peer.
+
+    It keeps its address when the run restarts.
+    """
 
     def __init__(self, join_at: str, key: str, say: Callable[[str], None]) -> None:
         self.at = join_address(join_at) if join_at else None
@@ -99,7 +115,7 @@ class Signpost:
         self.run_address = ""
 
     def open(self, to_run: Pipe, place: Place) -> None:
-        """Listen, if the members of this run are peers."""
+        """Start listening if the run's workers are peers, as in gossip."""
         config, has_peers = place.job.config, place.link.open_from is not None
         if self.at is not None and not has_peers:
             raise Incompatible(
@@ -111,7 +127,7 @@ class Signpost:
             self.say(f"others may join here, too: {join_command(self.entrance.address, self.key)}")
 
     def answer(self) -> None:
-        """All who have asked; without waiting."""
+        """Redirect all pending requests without blocking."""
         if self.entrance is not None:
             for pipe, _ in self.entrance.poll():
                 send_away(pipe, Redirect(self.run_address))
@@ -122,7 +138,7 @@ class Signpost:
 
 
 class Visit:
-    """From asking to the end of one attempt of the run."""
+    """One connection to a run, from the join request to the end of the run's current attempt."""
 
     def __init__(
         self,
@@ -137,14 +153,14 @@ class Visit:
         self.key = key
         self.session, self.address, self.task, self.threads = session, address, task, threads
         self.say, self.interrupts = say, interrupts
-        self.lines = Lines()  # of what the worker prints
+        self.lines = Lines()  # buffers the worker's output
         self.exited: Exited | None = None
         self.over: Over | None = None
         self.over_s = 0.0
-        self.left_s: float | None = None  # when it was asked to leave
+        self.left_s: float | None = None  # when the user asked the worker to leave
 
     def run(self, signpost: Signpost, redirected: bool = False) -> Stay | None:
-        """None: the run begins anew."""
+        """Join and train. Return None if the caller should join again, as after a restart of the run."""
         pipe = self.connect()
         with contextlib.closing(pipe):
             answer = self.ask(pipe)
@@ -200,11 +216,11 @@ class Visit:
         self.say(f"joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
         signpost.open(pipe, place)
         around = place.job.surroundings
-        if self.task is not None:  # made here, and so are its paths
+        if self.task is not None:  # a local task instance resolves paths against this working directory
             around = msgspec.structs.replace(around, folder="")
         for note in self.session.surround(around):
             self.say(note)
-        key = self.key and os.path.abspath(self.key)  # the worker runs in the run's folder
+        key = self.key and os.path.abspath(self.key)  # the worker uses the run's working directory
         self.session.start([spec], [dataclasses.replace(place.link, key=key)])
         while self.exited is None:
             self.hear(pipe)
@@ -220,12 +236,12 @@ class Visit:
             if self.interrupts.count > 1 or too_late or lost:
                 self.session.kill()
         failure = failure_of(self.exited, place.role)
-        if failure.is_echo and self.over is None and pipe.ready(VERDICT_S):  # how does the run go on?
+        if failure.is_echo and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
             self.hear(pipe)
         return self.end(place, failure, self.left_s is not None)
 
     def own(self, config: Config) -> Config:
-        """With what is ours. Nothing that came over the network is unpickled."""
+        """Apply the local task and thread count to ``config``. Data from the network is never unpickled."""
         task = refer(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
             raise ConfigError(f"cannot join the run at {self.address}: it does not say where its task is found.")

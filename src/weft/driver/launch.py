@@ -1,6 +1,7 @@
-"""From a request to a result: which process leads, in which folder, and there the stages of a run.
+"""Starting and resuming runs: choose the leading process and the run folder, then prepare and supervise.
 
-Where an outer launcher (torchrun, Slurm, MPI) started this program several times, all of its processes come here with the same request.
+If an outer launcher (torchrun, Slurm, MPI) started several copies of the program, each of them calls these functions
+with the same request.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from weft.report.exporters import Observer, exported
 from weft.utils.run_origin import Launch, Origin, Surroundings
 
 T = TypeVar("T")
-_begun = itertools.count(1)  # a program may make several runs; started anew, it makes them in the same order
+_begun = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
 
 
 def this_launch(agents: tuple[str, ...] = ()) -> Launch:
-    """The ``Launch`` that identifies this program's next run. For ``agents`` see ``Session``."""
+    """Return the ``Launch`` that identifies this program's next run. See ``Session`` for ``agents``."""
     return launched_by(os.environ, agents, next(_begun))
 
 
@@ -50,7 +51,7 @@ def start(
     run_dir: str | Path | None = None,
     interrupts: Interrupts | None = None,
 ) -> RunResult:
-    """A new run, from preflight to result. One that an outer launcher has restarted goes on where it was."""
+    """Start a new run and return its result. If an outer launcher restarted the job, resume its run instead."""
     launch = this_launch()
     request = fingerprint("run", config, str(run_dir or ""))
 
@@ -77,7 +78,7 @@ def start(
 def start_job_again(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
-    """The same command again, of a job that was started anew, and the folder of the run that it began."""
+    """Resume the run that a restarted job had started, or return its result if it had already finished."""
     if (found := folder.result()) is not None:
         result = RunResult.from_json(found)
         figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
@@ -86,7 +87,7 @@ def start_job_again(
         return result
     before = folder.config()
     config = msgspec.structs.replace(before, task=config.task, workers=config.workers, faults=[])
-    if config.workers == 1 < before.workers:  # it has nobody to be joined with, whatever joined those that were
+    if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
     return go_on(config, folder, session, observer, interrupts, origin, origin.surroundings)
@@ -102,10 +103,10 @@ def resume_with(
     notes: Sequence[str],
     brings_task: bool,
 ) -> RunResult:
-    """Go on with the run in ``folder`` because a user asked for it. ``brings_task``: the task was made in this program."""
+    """Resume the run in ``folder`` at the user's request. ``brings_task`` is True if a task instance was passed."""
     origin = folder.origin()
     around = origin.surroundings
-    if brings_task:  # and so were its paths
+    if brings_task:  # the instance resolves paths against this working directory
         around = msgspec.structs.replace(around, folder="")
 
     def lead(interrupts: Interrupts) -> RunResult:
@@ -118,9 +119,9 @@ def resume_with(
 
 
 def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
-    """The result of a finished run, if the resume that finished it has been restarted; None if it is unfinished.
+    """Return the result of a finished run if the job that finished it was restarted, or None if it is unfinished.
 
-    Any other resume of a finished run raises RunFolderError.
+    Any other attempt to resume a finished run raises RunFolderError.
     """
     if (result := folder.result()) is None:
         return None
@@ -142,7 +143,7 @@ def go_on(
     around: Surroundings,
     notes: Sequence[str] = (),
 ) -> RunResult:
-    """With a run that was begun before: its processes find ``around`` them what the first ones found, and its folder as they see it from there."""
+    """Continue an existing run, with the working directory and hash seed given by ``around``."""
     if around.folder not in ("", here()):
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.surround(around)]
@@ -158,7 +159,7 @@ def together(
     kind: type[T],
     interrupts: Interrupts | None = None,
 ) -> T:
-    """Run ``lead`` in one process of the session while the others follow; all get the same result or error."""
+    """Call ``lead`` in one process of the session while the others follow. All get the same result or error."""
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
     try:
@@ -167,7 +168,7 @@ def together(
             session.finish({"result": msgspec.to_builtins(result)})
             return result
     except BaseException as error:
-        interrupts.over = True  # the others end as soon as they hear of it, and then torchrun ends us
+        interrupts.over = True  # the followers exit on this error, and torchrun then signals this process
         session.finish({"error": to_wire(error)})
         raise
     with interrupts:
@@ -186,8 +187,10 @@ def train(
     resumes: bool = False,
     notes: Sequence[str] = (),
 ) -> RunResult:
-    """In a folder that is ours: prepare, and run to the end, from the newest checkpoint if it ``resumes``. ``notes``: for the
-    plan."""
+    """Prepare and supervise a run in a locked folder.
+
+    If ``resumes`` is True, training starts from the latest checkpoint. ``notes`` are added to the plan.
+    """
     with exported(config, folder, observer) as observers:
         found = find_checkpoint(session, folder, observers) if resumes else None
         prepared = prepare(config, session, observers, folder, found, notes)
@@ -204,6 +207,6 @@ def train(
 
 
 def new_name(config: Config, launch: str) -> str:
-    """``launch`` is found again after a restart; where nobody restarts us, the time and chance name the run."""
+    """Return a folder name that ends in ``launch``, which survives restarts, or else in a timestamp and random id."""
     launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     return f"{config.task.name}-{config.pattern}-{launch}"

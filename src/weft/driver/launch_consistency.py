@@ -1,4 +1,4 @@
-"""What this process would run, as names and short words, so that processes started apart can be compared before they begin."""
+"""Fingerprints of a request, by which separately started processes verify that they would run the same job."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from weft.version import __version__
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
-    """``command``: run, explain or resume. Paths do not count (a task may lie elsewhere on another host), contents do."""
+    """Summarize ``command`` (such as "run" or "resume"), its settings and the code versions as strings.
+
+    Source files are identified by content, because their paths may differ between hosts.
+    """
     settings = {
         name: repr(value) for name, value in msgspec.to_builtins(config, enc_hook=str).items() if name != "task"
     }
@@ -33,7 +36,7 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
 
 
 def _source(task: TaskRef) -> Path | None:
-    """The file in which the task stands; for a live object, the program that made it. None: not found."""
+    """Return the task's source file, or the main program for a task instance. Return None if it is not found."""
     if not task.target:
         main = getattr(sys.modules["__main__"], "__file__", None)
         return Path(main) if main else None
@@ -42,10 +45,11 @@ def _source(task: TaskRef) -> Path | None:
 
 
 def _find(module: str) -> Path | None:
-    """Without importing anything: packages may import torch, or the user's whole program."""
+    """Locate a module without importing its packages, which might import torch or run the user's program."""
     path, spec = None, None
     for part in module.split("."):
-        spec = PathFinder.find_spec(part, path)  # with its full name, a namespace package needs its parent imported
+        # looking up a namespace package by its full name would require importing its parent
+        spec = PathFinder.find_spec(part, path)
         if spec is None:
             return None
         path = list(spec.submodule_search_locations or ())

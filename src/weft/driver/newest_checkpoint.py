@@ -1,4 +1,4 @@
-"""The checkpoint that a run goes on from, and what of it cannot be taken along."""
+"""Lookup of the checkpoint to resume from, and notes on the state that cannot be carried over."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from weft.utils.run_origin import HASH_SEED, Sample, differing
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``world``, ``pattern``, ``pattern_options``: of the run that saved it; ``model``: shapes by name; ``sampler``: the data's cursor."""
+    """A summary of the checkpoint to resume from.
+
+    ``world``, ``pattern`` and ``pattern_options`` describe the run that saved it. ``model`` maps tensor names to
+    shapes, and ``sampler`` holds the position in the data.
+    """
 
     path: str
     step: int
@@ -31,7 +35,7 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> NewestCheckpoint | None:
-    """The newest good one; None if none was ever saved. Damaged ones are told and skipped."""
+    """Return the latest intact checkpoint, or None if none was saved. Damaged ones are skipped with a warning."""
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", {"run_dir": str(folder.path)})
     skipped = reply.pop("skipped")
     for reason in skipped:
@@ -55,7 +59,7 @@ def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
 
 
 def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
-    """What a run of another pattern or another number of workers goes on with, and what not, for the plan."""
+    """Return a plan note on a change of pattern or worker count, including any state that is dropped."""
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
     lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
@@ -66,7 +70,7 @@ def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
 
 
 def about_samples(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -> str:
-    """Whether the task gives other data than when the run began, in words; empty if not."""
+    """Return a warning if the task's data has changed since the run started, or "" otherwise."""
     others, compared = differing(then, now)
     if not others:
         return ""

@@ -1,4 +1,4 @@
-"""From what a user asks for to a complete, checked Config; the task itself is not touched yet."""
+"""Construction of a validated ``Config`` from the user's arguments, without importing the task."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def make_config(
     workers: int | None,
     **settings: Any,
 ) -> Config:
-    """Everything a run needs, checked as far as the task need not be touched. ``settings``: fields of Config."""
+    """Build a config and validate what can be checked without loading the task. ``settings`` are its fields."""
     from weft.task_loading import check_not_imported
 
     check_not_imported()
@@ -62,7 +62,11 @@ def make_config(
 
 
 def with_room(config: Config) -> Config:
-    """A batch is cut into as many shares as workers there may be, if nobody says into how many: so that its numbers do not depend on who comes."""
+    """Fill in the pattern's default options for an elastic run.
+
+    By default, a batch is split into ``max_workers`` local batches, so that results do not depend on which workers
+    join.
+    """
     pattern = registry.build(config.pattern, {})
     room = pattern.recovery.elastic_options(max(config.workers, config.max_workers)) if config.max_workers else {}
     chosen = {name: value for name, value in config.pattern_options.items() if value}
@@ -70,7 +74,7 @@ def with_room(config: Config) -> Config:
 
 
 def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Name and options, checked."""
+    """Validate a pattern, given by name or as an instance, and return its name and options."""
     if isinstance(pattern, str):
         registry.build(pattern, options)
         return pattern, dict(options)
@@ -84,7 +88,7 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
 def make_probe_config(
     task: str | None, cluster: Cluster, task_options: Mapping[str, Any], workers: int | None, **settings: Any
 ) -> Config:
-    """The config for `weft probe`: an allreduce of the task's gradients or, without a task, of 25 MB.
+    """Build the config for `weft probe`, which all-reduces the task's gradients, or 25 MB if there is no task.
 
     The default is two workers, except under torchrun.
     """
@@ -107,7 +111,10 @@ def make_probe_config(
 
 
 def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
-    """Where members find the task. Its class is not imported here: it may import torch, or raise."""
+    """Return a reference from which workers can load the task.
+
+    The task is not imported here, because that might import torch or raise an error.
+    """
     if not isinstance(task, str):
         if options:
             raise ConfigError("task_options are for a task given by name: set them on the task itself.")
@@ -131,7 +138,7 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
             f"task {task!r} cannot be found by the workers, which do not run this program: give an instance, {name}()."
         )
     if place.endswith(".py"):
-        place = str(check_file(place).resolve())  # a resume may start elsewhere
+        place = str(check_file(place).resolve())  # the run may be resumed from another directory
     return TaskRef(name=name, target=f"{place}:{name}", options=dict(options), from_text=from_text)
 
 

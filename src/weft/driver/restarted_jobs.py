@@ -1,4 +1,4 @@
-"""A job that is started anew, by torchrun or out of the queue, gives its commands again: which run had each begun?"""
+"""Matching of a job that torchrun restarted, or the scheduler requeued, to the run that it had started."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from weft.config import Config, RunFolder
 from weft.utils.run_origin import Launch, Origin
 
 RUNS = Path("runs")
-#: While a job waits, these may change.
+#: Fingerprint entries that may change while a job waits in the queue.
 MAY_CHANGE = ("weft", "torch", "python", "task source")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
-    """What was asked for, to be known again. ``request``: as processes compare theirs before they begin."""
+    """Return the entries of the fingerprint ``request`` that identify the same command after a restart."""
     command = {name: value for name, value in request.items() if name not in MAY_CHANGE}
-    if config.cluster == "torchrun":  # as many as there are: hosts come and go
+    if config.cluster == "torchrun":  # the worker count changes as hosts join and leave
         del command["workers"]
-    if not config.task.target:  # an object: what it is made of follows from the program and its arguments
+    if not config.task.target:  # a task instance is determined by the program and its arguments
         command["arguments"] = repr(sys.argv[1:])
     return command
 
@@ -28,9 +28,9 @@ def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
 def find_place(
     config: Config, run_dir: str | Path | None, name: str, now: Launch, command: Mapping[str, str]
 ) -> tuple[Path, Origin | None]:
-    """The folder for a run; with its Origin if this very command has begun it. ``name``: of a new one in runs/.
+    """Return the folder for a run, and its ``Origin`` if this same command already started a run there.
 
-    Raises RunFolderError where ``run_dir`` holds another run.
+    ``name`` is the name for a new folder in runs/. Raises RunFolderError if ``run_dir`` holds a different run.
     """
     if run_dir:
         path = Path(run_dir)
@@ -51,7 +51,7 @@ def find_place(
 
 
 def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
-    """Out of the queue a job cannot know what the time was when it began."""
+    """Yield candidate folders. A requeued job does not know its first timestamp, so it tries existing runs first."""
     if now.requeued:
         yield from (p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern}-*")) if RunFolder.holds_run(p))
     yield RUNS / name
@@ -59,7 +59,7 @@ def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
 
 
 def another(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
-    """None: the run there is the one that this command began. Else whose it is, as far as that explains something."""
+    """Return None if this command started the run in ``path``. Otherwise return a description of that run, or ""."""
     before = origin.begun_by
     if before is None or not now.is_again(before, finished=RunFolder(path).result() is not None):
         return ""

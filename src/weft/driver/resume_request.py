@@ -1,4 +1,4 @@
-"""From what a user asks of a run that is to go on, to its complete, checked Config: what he does not name stays as it was."""
+"""Construction of the ``Config`` for a resumed run. Settings that the user does not pass keep their values."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def place_to_resume(config: Config, cluster: str | None) -> Cluster:
-    """Where torchrun is or was involved, it is as it is now, not where the run began."""
+    """Return the cluster to resume on. If torchrun is or was involved, the current environment decides."""
     if cluster is None and (config.cluster == "torchrun" or under_torchrun()):
         return pick_cluster("auto")
     return pick_cluster(cluster or config.cluster)
@@ -37,7 +37,7 @@ def resumed_config(
     pattern_options: Mapping[str, Any],
     settings: Mapping[str, Any],
 ) -> tuple[Config, list[str]]:
-    """``config`` as the run goes on at ``place``, and notes for the plan. ``settings``: fields of Config that the user names."""
+    """Return the config for resuming on ``place``, and notes for the plan. ``settings`` are the changed fields."""
     config, notes = with_pattern(config, pattern, pattern_options)
     changed = {**settings, **tracking(config, settings)}
     if (
@@ -50,8 +50,8 @@ def resumed_config(
     if place.name == "torchrun" or "workers" in changed:
         changed["workers"] = place.world(changed.get("workers"))
     if "cluster" in changed and place.name != config.cluster:
-        changed.setdefault("link", "auto")  # as it is there
-    if changed.get("workers") == 1:  # the old ones have nobody to join, nobody to share with
+        changed.setdefault("link", "auto")  # the saved transport may not suit the new cluster
+    if changed.get("workers") == 1:  # reset the settings that require several workers
         changed = {"link": "auto", "balance": "none", "collective": cost.AUTO} | changed
     if changed.get("link", "tcp") != "tcp":
         changed.setdefault("port", 0)
@@ -66,7 +66,7 @@ def resumed_config(
 
 
 def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """``track`` names all trackers from now on; ``tensorboard`` adds or removes that one, however the run had asked for it."""
+    """Return the tracker settings. ``track`` replaces all trackers, and ``tensorboard`` adds or removes that one."""
     names = parse_trackers(settings.get("track", config.track))
     if settings.get("tensorboard") is False and "tensorboard" in names:
         if "track" in settings:
@@ -76,12 +76,12 @@ def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
     return {"track": ",".join(names), "tensorboard": settings.get("tensorboard", kept)}
 
 
-#: Options of patterns that belong to the training itself, and what they are where nobody sets them.
+#: Pattern options that carry over to another pattern because they affect the optimization, with their defaults.
 OF_TRAINING = {"clip_norm": None, "autocast": "none"}
 
 
 def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping[str, Any]) -> tuple[Config, list[str]]:
-    """The config of a resumed run with another pattern or other pattern ``options``, and notes on what is dropped.
+    """Apply a new pattern or new pattern ``options`` to ``config``. Also return notes on options that are dropped.
 
     If the pattern stays the same, options that are not given keep their values.
     """
@@ -100,7 +100,7 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
 
 
 def with_training(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """``options`` of the pattern ``name``, with those of the run's own pattern that belong to the training."""
+    """Add the old pattern's ``OF_TRAINING`` options to ``options``. Also return notes on those that ``name`` lacks."""
     old, new = registry.build(config.pattern, config.pattern_options), registry.PATTERNS[name]
     result, notes = dict(options), []
     for option, unset in OF_TRAINING.items():
@@ -122,7 +122,7 @@ def nested(pattern: Pattern) -> list[Pattern]:
 
 
 def changed(options: Mapping[str, Any], by: Mapping[str, Any]) -> dict[str, Any]:
-    """``outer.lr=0.5`` changes one option of ``outer``, ``outer=slowmo`` all of it."""
+    """Merge ``by`` into ``options``. ``outer.lr=0.5`` changes one nested option, and ``outer=slowmo`` resets all."""
     result = dict(options)
     for name, value in by.items():
         old = result.get(name)

@@ -1,4 +1,4 @@
-"""A digest of a task's source, by which studies and comparisons notice that it has changed."""
+"""A digest of a task's source, which lets studies and comparisons detect changes to it."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from weft.tasks import TASKS
 if TYPE_CHECKING:
     from weft.task import Task
 
-#: What a script does when it is run, which workers never do.
+#: A script's main block, which workers never run.
 MAIN = re.compile(r"^if __name__ == .__main__.:.*(\n([ \t].*)?$)*", re.MULTILINE)
 
 
 def code_of(task: Task | str) -> str:
-    """A digest of the file or class that defines it; empty: it comes with Weft, or nobody can tell."""
+    """Return a digest of the file or class that defines ``task``, or "" for a built-in name or unavailable source."""
     try:
         if not isinstance(task, str):
             text = inspect.getsource(type(task))
@@ -32,7 +32,7 @@ def code_of(task: Task | str) -> str:
 
 
 def _file_of(task: str) -> Path | None:
-    """The source file of a task given as "path/to/file.py" or "package.module", with or without ":Class".
+    """Return the source file of "path/to/file.py" or "package.module", with or without ":Class".
 
     The task is not imported.
     """

@@ -1,4 +1,4 @@
-"""A live task on its way to the workers: pickled, or, where that fails, what in it cannot be sent, by the name it has in the user's program."""
+"""Pickling of task instances for the workers, with an error that names any unpicklable attribute or variable."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 from weft.errors import TaskError
 from weft.task import Task
 
-SHOWN = 3  # of what cannot be sent
+SHOWN = 3  # the most unpicklable objects to name in the error
 
 
 def pickled(task: Task) -> bytes:
-    """Raises TaskError."""
+    """Pickle ``task``. Raises TaskError if it holds or uses an object that cannot be pickled."""
     import cloudpickle
 
     try:
@@ -35,7 +35,7 @@ def kind_of(value: Any) -> str:
 
 
 def culprits(value: Any, name: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """The innermost parts of ``value`` that cannot be pickled, by name."""
+    """Yield the innermost parts of ``value`` that cannot be pickled, with their names."""
     seen.add(id(value))
     failing = [(n, part) for n, part in parts(value, name) if id(part) not in seen and not can_pickle(part)]
     if not failing and not isinstance(value, type | types.FunctionType):
@@ -56,7 +56,7 @@ def can_pickle(value: Any) -> bool:
 
 
 def parts(value: Any, name: str) -> Iterator[tuple[str, Any]]:
-    """What travels with it: attributes and items; of classes and functions that are sent as code, the global names that they use."""
+    """Yield what is pickled with ``value``: its attributes and items, or the globals and closure of a function."""
     if isinstance(value, types.FunctionType):
         for used in names_in(value.__code__):
             if used in value.__globals__:
@@ -80,6 +80,6 @@ def parts(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 
 
 def names_in(code: types.CodeType) -> list[str]:
-    """Those of functions within it, too."""
+    """Return the names that ``code`` and its nested functions use."""
     inner = [name for const in code.co_consts if isinstance(const, types.CodeType) for name in names_in(const)]
     return [*code.co_names, *inner]

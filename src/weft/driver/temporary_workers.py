@@ -1,4 +1,4 @@
-"""Temporary workers: one that answers a question, or one in each worker's place, joined as the workers will be."""
+"""Temporary workers that run an entry point before training, either in one process or on every rank."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from weft.report.exporters import Observer
 from weft.resilience.failure_policy import Failure, culprit
 from weft.utils.tracebacks import for_user
 
-GRACE_S = 1.0  # for the culprit of a failure to speak after its echoes
-SILENCE_S = 30.0  # beyond the deadline: every wait of a member has one of its own
+GRACE_S = 1.0  # how long to wait for the root cause after secondary failures
+SILENCE_S = 30.0  # added to the timeout, which already bounds every wait inside a worker
 
 
 def call(
@@ -26,7 +26,7 @@ def call(
     doing: str = "in its first step",
     who: str = "preflight",
 ) -> dict[str, Any]:
-    """Run an entry in a temporary worker; its error is raised here."""
+    """Run ``entry`` in one temporary worker and return its reply. The worker's error is raised here."""
     ask = Call(session, lambda output: observer.on_output(output.member, output.text))
     ended = ask(entry, payload)
     if ended.error is not None:
@@ -50,9 +50,10 @@ def call_all(
     doing: str = "while the link was measured",
     silence_s: float = SILENCE_S,
 ) -> None:
-    """Run an entry in a temporary worker for each of the first link's, and hear what they say until all have ended.
+    """Run ``entry`` in one temporary worker per rank of the first link, and pass their messages to ``on_message``.
 
-    Raises MemberFailed, naming the culprit; DeadlineExceeded where nobody says anything for ``silence_s`` beyond the deadline.
+    Raises MemberFailed for the worker that caused a failure, and DeadlineExceeded if all workers are silent for
+    ``silence_s`` longer than the link's timeout.
     """
     world, deadline_s = links[0].world, links[0].deadline_s
     session.start([MemberSpec(m, "worker", entry, payload) for m in range(world)], links)

@@ -1,4 +1,4 @@
-"""The model that a run has left: which checkpoint holds it, and the module made of that. This imports torch, so a launcher does not import it."""
+"""Loading of a run's trained model from its checkpoints. This module imports torch, so the launcher avoids it."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from weft.task_loading import load_task
 
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
-    """See RunResult.model. ``task``: None is the one that the folder names."""
+    """Implement ``RunResult.model``. If ``task`` is None, use the task named in the run folder."""
     check_whole(folder)
     found, skipped = pick(folder, best_step(folder) if best else None)
-    if skipped:  # an older model is not the one that the result tells of
+    if skipped:  # an older checkpoint would not match the result
         raise CheckpointError(skipped[0])
     config, state = folder.config(), model_of(found)
     model = new_model(folder, config.task if task is None else task, config.seed).cpu()
-    if config.dtype != "auto":  # also buffers that no checkpoint holds
+    if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
         place_model(model, None, Casting(dtype=config.dtype))
-    enter_training(model)  # as it was saved
+    enter_training(model)  # the mode in which it was saved
     checkpoint.check_same_model(state, model)
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and tensor.dtype != state[name].dtype:
@@ -45,8 +45,12 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) ->
 
 
 def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
-    """As a worker makes it: ``model()`` may need what ``data()`` has found. The caller's random numbers go on as they were."""
-    gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)  # an old driver counts unusable GPUs
+    """Build the model as a worker does, and leave the caller's random state unchanged.
+
+    ``data()`` is called first, because ``model()`` may depend on it.
+    """
+    # with an outdated driver, device_count() includes unusable GPUs
+    gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)
     with contextlib.ExitStack() as at_end, host_state_kept(), torch.random.fork_rng(gpus):
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
@@ -54,7 +58,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
                     f"the task of {str(folder.path)!r} was a live object: give it, as in result.model(task=...)."
                 )
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
-                at_end.enter_context(contextlib.chdir(begun_in))  # its relative paths start there
+                at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
             task = load_task(task)
         seed_everything(key_int(seed, "data"))
         task.data()
@@ -63,7 +67,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
 
 
 def best_of(folder: RunFolder) -> Best | None:
-    """As the newest checkpoint has it whose manifest can be read."""
+    """Return the best evaluation recorded in the latest readable manifest, or None."""
     for path in reversed(checkpoint.list_checkpoints(folder.checkpoints)):
         with contextlib.suppress(CheckpointError):
             return Scores.saved_in(checkpoint.read_manifest(path).meta).best
@@ -71,7 +75,7 @@ def best_of(folder: RunFolder) -> Best | None:
 
 
 def best_step(folder: RunFolder) -> int:
-    """Raises CheckpointError if no checkpoint is the best."""
+    """Return the step of the best checkpoint. Raises CheckpointError if there is none."""
     if (best := best_of(folder)) is not None:
         return best.step
     metric = folder.config().keep_best
@@ -82,14 +86,17 @@ def best_step(folder: RunFolder) -> int:
 
 
 def check_whole(folder: RunFolder) -> None:
-    """Raises Incompatible where a run leaves no model that could be used by itself."""
+    """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
     if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
         raise Incompatible(f"the run {str(folder.path)!r} leaves no whole model: {why}.")
 
 
 def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
-    """The newest good checkpoint, or the newest of ``step``, with what all workers hold alike; why newer ones were passed over."""
+    """Load the shared part of the latest intact checkpoint, or of the checkpoint at ``step``.
+
+    Also returns the reasons why newer checkpoints were skipped.
+    """
     paths = checkpoint.list_checkpoints(folder.checkpoints)
     if not paths:
         when = "every --save-every steps, when it is stopped, and at the end"
@@ -97,7 +104,7 @@ def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
             when = "where its script calls run.save()"
         raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint yet: it saves one {when}.")
     if step is not None:
-        steps = {checkpoint.step_of(path): path for path in paths}  # the later of two of a step
+        steps = {checkpoint.step_of(path): path for path in paths}  # if a step has two checkpoints, the later one wins
         if step not in steps:
             have = ", ".join(map(str, steps))
             raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint of step {step}: it has {have}.")

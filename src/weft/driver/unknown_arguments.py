@@ -1,4 +1,4 @@
-"""What to write in place of a keyword that ``weft.run`` and its like do not have: ``every=5`` is ``weft.LocalSGD(every=5)``."""
+"""Suggestions for unknown keyword arguments of the public API, such as ``weft.LocalSGD(every=5)`` for ``every=5``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from weft.task import Task
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Our names for the arguments of Lightning, Transformers and torchrun.
+#: Weft's equivalents of arguments from Lightning, Transformers and torchrun.
 OUR_NAMES = {
     "batch_size": "batch",
     **dict.fromkeys(("max_epochs", "num_epochs", "num_train_epochs"), "epochs"),
@@ -52,7 +52,7 @@ def explains_unknown_arguments(function: Callable[P, T]) -> Callable[P, T]:
 
 
 class _Call:
-    """``arguments``: all that the function has, with their values in this call."""
+    """A call of a public function. ``arguments`` maps each of its parameters to the value in this call."""
 
     def __init__(self, function: str, arguments: Mapping[str, Any]) -> None:
         self.function, self.arguments = function, arguments
@@ -97,7 +97,7 @@ class _Call:
         return ""
 
     def _patterns(self) -> list[type[Pattern]]:
-        """The patterns that the call names, or that of the run to be resumed."""
+        """Return the patterns named in the call, or the pattern of the run being resumed."""
         if "patterns" in self.arguments:
             return [pattern for name, pattern in PATTERNS.items() if name in str(self.arguments["patterns"])]
         given = self.arguments.get("pattern")

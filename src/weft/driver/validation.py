@@ -1,4 +1,4 @@
-"""May these go together? If not, one sentence why and the nearest that works. Pure: called before any worker starts."""
+"""Validation of a run's settings before any worker starts. Each error suggests a valid alternative."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ DEVICES = ("auto", "cpu", "cuda")
 LINKS = ("auto", "shm", "tcp", "gloo", "nccl", "inproc", "hierarchical")
 BALANCES = ("none", "auto")
 MAX_PROCESSES = 4096
-MANY_THREADS = 16  # of a worker: allowed on any machine, so that a run can go on on a smaller one
-MIN_DEADLINE_S = 0.01  # below it a worker that computes at all is late
+MANY_THREADS = 16  # threads per worker allowed on any machine, so that a run can resume on a smaller one
+MIN_DEADLINE_S = 0.01  # with a shorter timeout, any computation would make a worker late
 
 
 def check(config: Config) -> None:
-    """Every field that can be judged without looking at the task."""
+    """Validate every setting that can be checked without loading the task."""
     for what, value, choices in (
         ("dtype", config.dtype, DTYPES),
         ("device", config.device, DEVICES),
@@ -126,7 +126,7 @@ def check(config: Config) -> None:
 
 
 def _check_processes(config: Config, pattern: Pattern) -> None:
-    """Those that begin the run, and those that may join it."""
+    """Check the total number of processes, including workers that may join later."""
     counts = {f"{role.name}s": role.count for role in pattern.roles(config.workers)}
     if config.max_workers > config.workers:
         counts["workers"], counts["max-workers"] = 0, config.max_workers
@@ -136,7 +136,7 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
 
 
 def _check_room(config: Config) -> None:
-    """For workers that join."""
+    """Validate the settings that let workers join a run."""
     if not config.max_workers:
         for name, value in (("min-workers", config.min_workers > 1), ("join-at", config.join_at), ("key", config.key)):
             if value:
@@ -164,7 +164,7 @@ def _check_room(config: Config) -> None:
 
 
 def join_address(text: str) -> tuple[str, int]:
-    """Parses "HOST" or "HOST:PORT", where an IPv6 host stands in brackets. Empty text means a free port of the loopback address."""
+    """Parse "HOST" or "HOST:PORT", with an IPv6 host in brackets. The defaults are the loopback address and port 0."""
     host, port = text, ""
     if text.startswith("["):
         host, _, port = text[1:].partition("]")
@@ -179,7 +179,7 @@ def join_address(text: str) -> tuple[str, int]:
 
 
 def check_collective(collective: str, transport: str) -> None:
-    """``transport``: the one asked for, or chosen; ``auto`` is judged again when it has become one."""
+    """Check that ``transport`` supports ``collective``. An "auto" transport is checked again once it is resolved."""
     if collective == AUTO or transport in (AUTO, HIERARCHICAL, *MESSAGE_TRANSPORTS):
         return
     if transport == "none":
@@ -236,7 +236,7 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
 
 def _check_nesting(config: Config) -> None:
     if config.pattern not in registry.PATTERNS:
-        return  # building it says what is possible
+        return  # registry.build reports the unknown pattern
     for option, (allowed, reason) in registry.PATTERNS[config.pattern].nests.items():
         given = config.pattern_options.get(option)
         kind = given.get("kind") if isinstance(given, Mapping) else given

@@ -1,1 +1,1 @@
-"""What can be done with a run that has finished: compare it with another, take its model elsewhere, ask the model."""
+"""Tools for finished runs: compare parameters, list checkpoints, and export or query the model."""

@@ -1,4 +1,4 @@
-"""What `weft ckpt list` prints."""
+"""The output of `weft ckpt list`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from weft.resilience.scoreboard import Scores, as_numbers
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
-    """A line for each, with the metrics of those that were evaluated; one more if the run has ended early."""
+    """Yield one line per checkpoint, with its validation metrics if any, and a last line if the run stopped early."""
     summary, best, end = Summary(), best_of(folder), ""
     for event in read_events(folder.events) if folder.events.is_file() else ():
         if event.kind in ("eval", "resumed", "restarted"):

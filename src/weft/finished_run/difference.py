@@ -1,4 +1,4 @@
-"""How far apart two runs ended."""
+"""The difference between the final parameters of two runs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from weft.resilience.checkpoint import Difference, largest_difference
 
 
 def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
-    """Model state by name from the newest good checkpoint of a run."""
+    """Return the floating-point model state from the latest intact checkpoint of a run."""
     folder = RunFolder.open(run_dir)
     found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
     if found is None:
@@ -27,5 +27,5 @@ def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
 
 
 def diff_runs(run_a: str | Path, run_b: str | Path) -> Difference:
-    """Largest absolute difference of the final parameters, and relative to the first run's global norm."""
+    """Return the largest difference of the final parameters, absolute and relative to the first run's global norm."""
     return largest_difference(final_parameters(run_a), final_parameters(run_b))

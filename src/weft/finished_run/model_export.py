@@ -1,8 +1,8 @@
-"""The model of a run as one ordinary file, for programs that do not know Weft: its state_dict, by the names of the plain torch model.
+"""Export of a run's model as a plain ``state_dict`` file that loads without Weft.
 
-safetensors holds each tensor once: of a parameter with several names (a head tied to an embedding) the first, the others stand in the
-metadata, as safetensors.torch.save_model writes it. safetensors.torch.load_model reads any such file; where no parameter is tied,
-model.load_state_dict(safetensors.torch.load_file(path)) does too. torch keeps all names: model.load_state_dict(torch.load(path)).
+A safetensors file stores each tensor once. A tied parameter is stored under its first name, and its other names go into
+the metadata, as with ``safetensors.torch.save_model``. Load it with ``safetensors.torch.load_model``, or with
+``load_file`` and ``load_state_dict`` if nothing is tied. The torch format keeps all names.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from weft.errors import CheckpointError, ConfigError, UnknownName
 from weft.resilience.checkpoint import writing
 from weft.version import __version__
 
-#: Format -> the end of the file's name.
+#: The file extension of each format.
 FORMATS = {"safetensors": ".safetensors", "torch": ".pt"}
 
 
 @dataclass(frozen=True)
 class Exported:
-    """``skipped``: why newer checkpoints than that of ``step`` were passed over."""
+    """The result of ``export``. ``skipped`` explains why checkpoints newer than ``step`` were not used."""
 
     path: Path
     step: int
@@ -48,15 +48,27 @@ def export(
     best: bool = False,
     force: bool = False,
 ) -> Exported:
-    """Write the model of a run, of any pattern, to one file: from its newest good checkpoint, from that of ``step``, or from the ``best``
-    that ``keep_best`` has kept.
+    """Export the model of a run to a single file. This is the Python equivalent of ``weft export``.
 
-    ``to``: "safetensors" or "torch" (a state_dict saved by torch.save). ``output``: model.safetensors or model.pt in the run's
-    folder by default; a file that stands there is overwritten with ``force`` only. The safetensors file's metadata hold task, step
-    and Weft's version.
-    Raises CheckpointError where there is no good checkpoint, none of that step, or the disk refuses; ConfigError for what cannot
-    be asked.
+    By default, the latest intact checkpoint is exported. A safetensors file records the task, the step and Weft's
+    version in its metadata.
 
+    Args:
+        run_dir: The run folder.
+        to: "safetensors", or "torch" for a ``state_dict`` saved with ``torch.save``.
+        output: The output file. Defaults to model.safetensors or model.pt in the run folder.
+        step: Export the checkpoint of this step.
+        best: Export the checkpoint kept by ``keep_best``.
+        force: Overwrite ``output`` if it exists.
+
+    Returns:
+        The path, step, number of tensors and size of the exported file.
+
+    Raises:
+        CheckpointError: If the checkpoint is missing or damaged, or the file cannot be written.
+        ConfigError: If the arguments are invalid, or the file exists and ``force`` is False.
+
+    Example:
         weft.export("runs/digits-sharded-...", output="digits.safetensors")
         safetensors.torch.load_model(model, "digits.safetensors")
     """
@@ -84,16 +96,16 @@ def export(
                 tensors, further = once_each(model)
                 save_file(tensors, partial, further | metadata)
             partial.replace(path)
-    except (SafetensorError, RuntimeError) as error:  # as the two libraries tell of a disk that refuses
+    except (SafetensorError, RuntimeError) as error:  # how safetensors and torch report write errors
         raise CheckpointError(f"cannot write {path}: {error}. Free space, or choose another output.") from error
     finally:
-        with contextlib.suppress(OSError):  # its folder may be what could not be created
+        with contextlib.suppress(OSError):  # the folder may not have been created
             partial.unlink()
     return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
 
 
 def once_each(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """The tensors, each under its first name, and {further name: first}."""
+    """Return each tensor under its first name, and a mapping from the other names of tied tensors to that name."""
     kept: dict[int, str] = {}
     tensors: dict[str, Tensor] = {}
     further: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""A trained model, asked by hand."""
+"""Text suggestions from a trained model, for `weft suggest`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from weft.task_loading import load_task
 
 
 def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:
-    """From a text to what may follow it, by the newest good checkpoint of a run whose task has a method ``suggest(model, text)``."""
+    """Load a run's latest intact checkpoint, and return a function that suggests continuations of a text.
+
+    The run's task must define ``suggest(model, text)``.
+    """
     folder = RunFolder.open(run_dir)
     task = load_task(folder.config().task)
     suggest = getattr(task, "suggest", None)

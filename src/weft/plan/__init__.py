@@ -1,4 +1,7 @@
-"""The plan: who runs what, what travels, what it takes. Printed before step 1, saved with the run, plain data."""
+"""The plan of a run: its processes, network traffic, and predicted time and memory.
+
+The plan is plain data. It is printed before the first step and saved in the run folder.
+"""
 
 from __future__ import annotations
 
@@ -11,38 +14,38 @@ class MemberPlan(msgspec.Struct, frozen=True, kw_only=True):
     role: str
     member: int
     device: str
-    does: str  # one sentence
+    does: str  # a one-sentence description of the role
     examples_per_step: int
     memory: dict[str, int]  # predicted bytes by purpose: parameters, gradients, optimizer, activations, buffers
 
 
 class LinkPlan(msgspec.Struct, frozen=True, kw_only=True, rename={"transport": "carrier"}):
-    members: str  # "worker 0 -> worker 1", or "4 workers"
+    members: str  # the endpoints, such as "worker 0 -> worker 1" or "4 workers"
     transport: str
-    bytes_per_step: int  # sent by one member
-    what: str  # "gradients (float32)"
-    group: str = "world"  # whose link it is
+    bytes_per_step: int  # sent by one process
+    what: str  # the payload, such as "gradients (float32)"
+    group: str = "world"  # the process group that uses the link
 
 
 class Alternative(msgspec.Struct, frozen=True, kw_only=True):
-    """Another way to train on the same global batch, as predicted."""
+    """The predicted cost of another pattern or worker count, with the same global batch."""
 
     pattern: str
     workers: int
-    options: list[str] = []  # of the pattern, as "key=value"
+    options: list[str] = []  # pattern options, as "key=value"
     step_s: float
-    bytes_on_host: int  # the memory that its workers take on one host
+    bytes_on_host: int  # total memory of its workers on one host
 
 
 class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
-    seconds: dict[str, float]  # predicted, by what they go into
-    link: str  # "link 16 Gbit/s assumed"
-    alternatives: list[Alternative] = []  # what the plan's advice chooses from
-    tried_s: float = 0.0  # what a step has taken in a trial before the run; 0: nobody tried
+    seconds: dict[str, float]  # predicted time per step, by phase
+    link: str  # the link speed behind the prediction, such as "link 16 Gbit/s assumed"
+    alternatives: list[Alternative] = []  # candidates for the plan's advice
+    tried_s: float = 0.0  # step time measured in a trial before the run, or 0 if there was none
 
     @property
     def whole_s(self) -> float:
-        """As predicted."""
+        """The total predicted time per step, in seconds."""
         return sum(self.seconds.values())
 
 
@@ -50,11 +53,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     task: str
     pattern: str
     tier: str
-    #: the five questions: where do parameters live, who talks to whom, when, what travels, how combined
+    #: The pattern's design in five entries: where parameters are stored, which processes communicate, when they do,
+    #: what they send, and how updates are combined.
     answers: dict[str, str]
     cluster: str
     steps: int
-    epochs: float | None  # None: a stream that does not tell its length
+    epochs: float | None  # None for a stream of unknown length
     batch: int
     num_parameters: int
     num_trainable: int
@@ -63,12 +67,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     dtype: str
     members: list[MemberPlan]
     links: list[LinkPlan]
-    step: StepPlan | None = None  # of a pattern that predicts it
-    checkpoints: str  # "every 100 steps, the last 3 are kept"
-    advice: str = ""  # said first: where fewer workers would be quicker, with the command
-    period: int = 1  # steps from one moment at which all copies of the model are equal to the next
+    step: StepPlan | None = None  # None if the pattern does not predict its step time
+    checkpoints: str  # the checkpoint policy, as text
+    advice: str = ""  # shown first if fewer workers are predicted to be faster
+    period: int = 1  # steps between two points at which all replicas are equal
     fitting: dict[str, Any] = {}  # options that suit a run of this length better than the defaults
-    metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known
-    choices: dict[str, str] = msgspec.field(default_factory=dict)  # what `auto` became, and why
+    metric_goals: dict[str, str] = {}  # whether each metric is minimized or maximized, where known
+    choices: dict[str, str] = msgspec.field(default_factory=dict)  # how each "auto" setting was resolved, and why
     notes: list[str] = msgspec.field(default_factory=list)  # policies that apply to this model
     config: dict[str, Any] = msgspec.field(default_factory=dict)

@@ -1,1 +1,1 @@
-"""Training scripts that have a loop of their own: `weft launch` starts them, and they call `weft.attach`."""
+"""Support for scripts with their own training loop. `weft launch` starts them, and they call `weft.attach`."""

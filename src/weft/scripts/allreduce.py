@@ -1,4 +1,4 @@
-"""A script under `allreduce`: when backward returns, the gradients are those of the global batch."""
+"""The `allreduce` pattern for scripts. When backward returns, the gradients are those of the global batch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ from weft.scripts.synchronous import Synchronous
 
 
 class AllReduceTraining(Synchronous):
-    """What earlier backwards have added up is the same on all workers, and so is its mean: gradients may be averaged after each."""
+    """Training that averages the gradients after each backward pass.
+
+    This is correct under gradient accumulation, because the gradients accumulated earlier are equal on all workers and
+    averaging leaves them unchanged.
+    """
 
     def start(self) -> None:
         super().start()
@@ -36,7 +40,7 @@ class AllReduceTraining(Synchronous):
 
     def _make_exchange(self) -> None:
         self.replica = replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
-        for name in replica.params.keys() - self._hooked:  # before the hooks that send buckets
+        for name in replica.params.keys() - self._hooked:  # must be registered before the hooks that send buckets
             self.handles.append(replica.params[name].register_post_accumulate_grad_hook(self._on_gradient))
         self._hooked |= replica.params.keys()
         pattern = cast(AllReduce, replica.ctx.pattern)
@@ -55,7 +59,7 @@ class AllReduceTraining(Synchronous):
         self.weight.set(factor, self.replica.params.values())
 
     def _on_gradient(self, parameter: Tensor) -> None:
-        """Called by autograd for each parameter."""
+        """Schedule the all-reduce for the end of this backward pass. Autograd calls this for each parameter."""
         if self._in_backward:
             return
         self._unjoined = True
@@ -71,14 +75,15 @@ class AllReduceTraining(Synchronous):
 
     @torch.no_grad()
     def _join(self) -> None:
-        """At the end of backward."""
+        """All-reduce the gradients at the end of a backward pass."""
         self._in_backward = self._unjoined = False
         replica = self.replica
         replica.check_none_thawed()
         replica.step = self.lockstep.steps
         update = replica.gradients()
         if self.compresses and not all(self.lockstep.agree(Call.BACKWARD, all_finite(update.tensors()))):
-            for tensor in update.tensors():  # a codec would keep an overflow for ever; GradScaler has to see it
+            # a non-finite value would stay in the codec's state, and GradScaler must see the overflow
+            for tensor in update.tensors():
                 tensor.fill_(math.nan)
             return
         put_back(self.exchange.gradients(update), replica.params)

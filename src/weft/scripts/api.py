@@ -1,4 +1,4 @@
-"""`weft.attach`: a script takes its place among the workers of a run, until it ends."""
+"""`weft.attach`, which connects a script's process to the other workers of a run."""
 
 from __future__ import annotations
 
@@ -41,13 +41,30 @@ def attach(
     deadline_s: float | None = None,
     insecure: bool = False,
 ) -> AttachedRun:
-    """Join the workers that `weft launch`, torchrun, srun or mpirun have started; a script that was started alone is one process.
+    """Connect this script to the other workers started by `weft launch`, torchrun, srun or mpirun.
 
+    A script started without a launcher runs as a single process. Call this before the script uses random numbers,
+    because all workers adopt the random state of worker 0. A second call returns the same run. The arguments mirror the
+    options of `weft launch`, for scripts that are started another way.
+
+    Args:
+        pattern: A pattern instance or name: "allreduce" (the default), "localsgd", "gossip" or "sharded".
+        pattern_options: Options for a pattern that is given by name.
+        run_dir: The run folder. Defaults to a new folder in runs/.
+        track: Trackers to log to, separated by commas: "wandb", "mlflow", "tensorboard".
+        keep: The number of checkpoints to keep. Defaults to 3.
+        deadline_s: The timeout for a worker waiting on another. Defaults to 1800.
+        insecure: Allow unencrypted, unauthenticated traffic between hosts.
+
+    Returns:
+        This worker's handle on the run.
+
+    Raises:
+        ConfigError: If the arguments are invalid, conflict with the launcher's options, or differ between workers.
+
+    Example:
         run = weft.attach()
         model, optimizer, loader = run.prepare(model, optimizer, loader)
-
-    Call it before the script draws random numbers: all workers go on with those of worker 0. The arguments are the options of `weft launch`, for scripts that
-    are started otherwise; ``insecure``: several hosts may talk in the clear. A second call returns the same run.
     """
     name, options = (
         name_pattern(pattern or "allreduce", pattern_options or {}) if pattern or pattern_options else (None, {})
@@ -58,10 +75,10 @@ def attach(
 
 
 class Process:
-    """Its run, and how its end is told."""
+    """The per-process state of a script: its attached run, and the hooks that report errors and exit."""
 
     def __init__(self) -> None:
-        told = os.environ.pop(LAUNCH, None)  # programs that the script starts are no workers
+        told = os.environ.pop(LAUNCH, None)  # removed, so that the script's subprocesses do not act as workers
         self.launched = None if told is None else msgspec.json.decode(told, type=Launched)
         self.run: AttachedRun | None = None
         self.asked, self.world = Request(), 1
@@ -117,7 +134,7 @@ class Process:
         os._exit(0 if isinstance(verdict, str) else verdict.code)
 
     def end_first(self) -> None:
-        """Before the libraries that have been loaded until now end."""
+        """Register the exit hook again, so that it runs before those of the libraries loaded so far."""
         atexit.unregister(self.on_exit)
         atexit.register(self.on_exit)
 
@@ -127,15 +144,15 @@ class Process:
                 notes.write(msgspec.json.encode(Note(self.launched.rank, **told)) + b"\n")
 
     def on_error(self, kind: type[BaseException], error: BaseException, stack: TracebackType | None) -> None:
-        """In the place of sys.excepthook. Weft's own errors take one line, which `weft launch` prints once for all workers."""
-        if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child, or a prompt at which the user goes on
+        """Replace ``sys.excepthook``. Weft's own errors become one line, which `weft launch` prints only once."""
+        if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
             self.print_error(kind, error, stack)
             return
         if self.run is not None and self.world > 1 and (hint := hint_for(error)):
             error.add_note(f"weft: {hint}")
         wire = to_wire(error, "".join(traceback.format_exception(error)))
         if isinstance(error, WeftError):
-            if isinstance(error, Mismatch) and error.ranks:  # a link's, which knows nothing of scripts
+            if isinstance(error, Mismatch) and error.ranks:  # raised by a link, whose message has no advice for scripts
                 wire["message"] += f". {DECIDE_TOGETHER}"
             if line := line_of_script(traceback.extract_tb(stack)):
                 wire["message"] = f"{line}: {wire['message']}"
@@ -150,7 +167,8 @@ class Process:
     def on_exit(self) -> None:
         if self.run is None or os.getpid() != self.pid:
             return
-        with contextlib.suppress(WeftError):  # the others raise it too; this one keeps the script's exit status
+        # the other workers report the error, and this one keeps the script's exit status
+        with contextlib.suppress(WeftError):
             self.run.finish()
 
 

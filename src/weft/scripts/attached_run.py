@@ -1,4 +1,4 @@
-"""What `weft.attach` returns: all that a script calls."""
+"""The object that `weft.attach` returns, which is the entire API for scripts."""
 
 from __future__ import annotations
 
@@ -37,9 +37,15 @@ SCALED_SCHEDULE = (
 
 
 class AttachedRun:
-    """One worker's part in the run of a script. All workers call each method together, but for ``log``, ``print`` and ``no_sync``.
+    """One worker's handle on the run of a script.
 
-    ``rank``: 0 to ``workers`` - 1. ``is_main``: this is worker 0, which should write files. ``device``: a GPU of its own if there is one, else the CPU.
+    All workers must call each method together, except for ``log``, ``print`` and ``no_sync``.
+
+    Attributes:
+        rank: This worker's rank, from 0 to ``workers - 1``.
+        is_main: True on worker 0, which should be the one that writes files.
+        device: This worker's GPU if every worker can have one, and otherwise the CPU.
+        run_dir: The run folder.
     """
 
     def __init__(
@@ -79,7 +85,7 @@ class AttachedRun:
 
     @property
     def step(self) -> int:
-        """Steps of the optimizer so far, those before ``load`` included."""
+        """The number of optimizer steps so far, including those restored by ``load``."""
         return self._lockstep.steps
 
     def _training(self) -> Training:
@@ -90,11 +96,25 @@ class AttachedRun:
         return self._current
 
     def prepare(self, *objects: Any, reduction: str = "mean") -> Any:
-        """Distribute models, optimizers and DataLoaders; returns them in their order, a single one by itself.
+        """Prepare models, optimizers and DataLoaders for distributed training.
 
-        Models and optimizers stay the objects that they are. A loader gives this worker's part of each batch: its ``batch_size`` is that of all workers
-        together. Anything else with a ``state_dict`` goes into checkpoints. Models that train together come in one call; a later one replaces them.
-        ``reduction``: whether the loss is the "mean" or the "sum" over the examples of a batch.
+        Models and optimizers are modified in place. A prepared loader yields this worker's part of each batch, so its
+        ``batch_size`` is the global batch size. Pass all models that train together in one call, because a later call
+        with a model replaces them.
+
+        Args:
+            *objects: Models, optimizers and DataLoaders. Random generators and other objects with a ``state_dict`` are
+                included in checkpoints.
+            reduction: Whether the loss is the "mean" or the "sum" over the examples of a batch.
+
+        Returns:
+            The prepared objects in the same order, or the object itself if there is only one.
+
+        Raises:
+            Incompatible: If an object cannot be distributed.
+
+        Example:
+            model, optimizer, loader = run.prepare(model, optimizer, loader)
         """
         if reduction not in ("mean", "sum"):
             raise UnknownName.of("reduction", str(reduction), ("mean", "sum"))
@@ -142,9 +162,17 @@ class AttachedRun:
     # -- batches
 
     def split(self, *batch: Any, dim: int = 0) -> Any:
-        """This worker's rows of worker 0's batch, for a script without a DataLoader: ``x, y = run.split(*get_batch())``.
+        """Return this worker's part of worker 0's batch, for a script without a DataLoader.
 
-        Tensors, or dicts and lists of them, whose examples lie along ``dim``: 1 where time comes first.
+        Args:
+            *batch: Tensors, or tuples, lists and dicts of them.
+            dim: The batch dimension, such as 1 for time-major sequences.
+
+        Raises:
+            DataError: If a value is not a tensor, or the sizes along ``dim`` differ.
+
+        Example:
+            x, y = run.split(*get_batch())
         """
         training = self._training()
         training.end_batch()
@@ -156,14 +184,35 @@ class AttachedRun:
         return training.begin_batch(cut(whole, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
-        """Before backward: over how many this worker's loss is the mean, where that is not its examples: ``run.weigh((labels != -100).sum())``."""
+        """Declare how many items this worker's loss averages over, if not its examples. Call this before backward.
+
+        Args:
+            count: The number of items, such as unpadded tokens.
+
+        Raises:
+            DataError: If ``count`` is negative or not finite.
+
+        Example:
+            run.weigh((labels != -100).sum())
+        """
         if not 0 <= float(count) < float("inf"):
             raise DataError(f"run.weigh({float(count)}) is not possible: give a count of 0 or more.")
         self._training().weigh(float(count))
 
     @contextlib.contextmanager
     def no_sync(self, enabled: bool = True) -> Iterator[None]:
-        """Under allreduce a backward within it sends nothing: for all micro-batches of a step but the last. It saves time, and changes no result."""
+        """Skip the gradient all-reduce within the block, to save time during gradient accumulation.
+
+        Use it for all micro-batches of a step except the last. It affects only `allreduce` and does not change the
+        result.
+
+        Args:
+            enabled: If False, gradients are synchronized as usual.
+
+        Example:
+            with run.no_sync(not is_last):
+                loss.backward()
+        """
         training = self._training()
         before, training.syncs = training.syncs, not enabled
         try:
@@ -171,10 +220,19 @@ class AttachedRun:
         finally:
             training.syncs = before
 
-    # -- numbers
+    # -- metrics
 
     def mean(self, value: Any, weight: float | None = None) -> Any:
-        """Over workers, of a number, a tensor, or a dict of them. Each counts by ``weight``: by default its examples in this batch, or, after a loop, in that loop."""
+        """Return the weighted mean of ``value`` over all workers.
+
+        Args:
+            value: A number, a tensor, or a dict of them.
+            weight: This worker's weight. Defaults to its number of examples in the current batch, or in the whole loop
+                once that has ended.
+
+        Example:
+            run.log(loss=run.mean(loss))
+        """
         if weight is None:
             weight = self._current.examples if self._current is not None else 1.0
         self._note_reduction()
@@ -182,7 +240,14 @@ class AttachedRun:
         return self._add_up(value, float(weight) / sum(weights) if sum(weights) else 1 / len(weights))
 
     def sum(self, value: Any) -> Any:
-        """Over workers, of a number, a tensor, or a dict of them: of counts that come from a prepared loader."""
+        """Return the sum of ``value`` over all workers.
+
+        Args:
+            value: A number, a tensor, or a dict of them, such as a count over a prepared loader.
+
+        Example:
+            accuracy = run.sum(correct) / len(dataset)
+        """
         self._lockstep.agree(Call.SUM)
         self._warn_of_copies()
         return self._add_up(value, 1)
@@ -201,10 +266,16 @@ class AttachedRun:
         return total.numpy() if isinstance(value, np.ndarray) else total.tolist()
 
     def gather(self, tensor: Any) -> Any:
-        """Concatenate the rows of all workers in rank order. For a local batch, that gives the global batch.
+        """Concatenate the rows of all workers in rank order. For a local batch, the result is the global batch.
 
         Args:
-            tensor: A tensor or an array, or tuples, lists and dicts of them. No gradient flows through the result.
+            tensor: A tensor or an array, or tuples, lists and dicts of them.
+
+        Raises:
+            Incompatible: If a tensor requires a gradient, because none flows through the result.
+
+        Example:
+            predictions, labels = run.gather((logits.argmax(1), y))
         """
         self._note_reduction()
         self._lockstep.agree(Call.GATHER)
@@ -251,11 +322,27 @@ class AttachedRun:
             )
 
     def any(self, condition: object) -> bool:
-        """Whether it holds on some worker, so that all take the same branch: ``if run.any(not loss.isfinite()): continue``."""
+        """Return True if ``condition`` is true on any worker, so that all workers take the same branch.
+
+        Example:
+            if run.any(not loss.isfinite()):
+                continue
+        """
         return any(self._lockstep.agree(Call.ANY, bool(condition)))
 
     def log(self, values: Mapping[str, Any] | None = None, /, **more: Any) -> None:
-        """Record worker 0's numbers at the present step, for the report and the trackers: ``run.log(loss=run.mean(loss))``."""
+        """Log worker 0's values at the current step, for the report and the trackers.
+
+        Args:
+            values: Scalars by name.
+            **more: More scalars, as keyword arguments.
+
+        Raises:
+            ConfigError: If a value is not a scalar, or ``step`` is passed as a keyword.
+
+        Example:
+            run.log(loss=run.mean(loss))
+        """
         if "step" in more:
             raise ConfigError(
                 "run.log records at run.step, the optimizer's: leave step= out, or give that number another name."
@@ -269,19 +356,24 @@ class AttachedRun:
         self._recorder.log(numbers)
 
     def print(self, *values: object, **options: Any) -> None:
-        """On worker 0 alone."""
+        """Print on worker 0 only."""
         if self.is_main:
             print(*values, **options)
 
     # -- waiting
 
     def barrier(self) -> None:
-        """Wait until all workers are here."""
+        """Wait until all workers reach this call."""
         self._lockstep.agree(Call.BARRIER)
 
     @contextlib.contextmanager
     def main_first(self) -> Iterator[None]:
-        """The others go in when worker 0 has come out: around a download."""
+        """Run the block on worker 0 first, and then on the other workers.
+
+        Example:
+            with run.main_first():
+                dataset = download_dataset()
+        """
         if not self.is_main:
             self.barrier()
         yield
@@ -289,13 +381,25 @@ class AttachedRun:
             self.barrier()
 
     def sync(self) -> None:
-        """Under localsgd and gossip, average the workers' models now; that happens by itself at the end of each epoch. Under other patterns they are equal."""
+        """Average the workers' models now. This also happens automatically at the end of each epoch.
+
+        It affects only `localsgd` and `gossip`. With other patterns, the models are always equal.
+        """
         self._training().sync()
 
     # -- checkpoints
 
     def save(self, **values: Any) -> None:
-        """Write a checkpoint, after a step: models, optimizers, schedulers, GradScaler, the place in each loader, random numbers, and ``values``."""
+        """Save a checkpoint. Call this after an optimizer step.
+
+        The checkpoint includes the models, optimizers, schedulers, GradScaler, loader positions and random state.
+
+        Args:
+            **values: Extra values to save, which ``load`` returns.
+
+        Example:
+            run.save(epoch=epoch + 1)
+        """
         if self._lockstep.skipping:
             self._recorder.warn(
                 f"no checkpoint was written after step {self.step}, in a batch that another worker has skipped."
@@ -305,7 +409,21 @@ class AttachedRun:
         checkpoints.save(self._training(), self._stateful, values)
 
     def load(self, run_dir: str | Path | None = None) -> dict[str, Any]:
-        """Go on from the newest good checkpoint of this run, or of that in ``run_dir``; just before the loop. Returns the ``values`` of ``save``; {} in a new run."""
+        """Resume from the latest intact checkpoint. Call this just before the training loop.
+
+        Args:
+            run_dir: The run folder to load from. Defaults to this run's folder.
+
+        Returns:
+            The values that were passed to ``save``, or an empty dict in a new run.
+
+        Raises:
+            CheckpointError: If ``run_dir`` has no checkpoint, all checkpoints are damaged, or the checkpoint does not
+                match the script.
+
+        Example:
+            first_epoch = run.load().get("epoch", 0)
+        """
         self._lockstep.agree(Call.LOAD)
         folder = self._recorder.folder if run_dir is None else RunFolder.open(run_dir)
         if folder.path.resolve() != self.run_dir.resolve():
@@ -319,14 +437,18 @@ class AttachedRun:
         return {}
 
     def finish(self, error: BaseException | None = None) -> None:
-        """End the run, and take Weft's hooks from model and optimizer. It happens by itself when the script ends."""
+        """End the run and remove Weft's hooks from the model and optimizer. This happens automatically at exit.
+
+        Args:
+            error: The exception that ended the script, if any.
+        """
         if self.finished:
             return
         self.finished = True
         try:
             if error is None:
                 self._lockstep.skipping = False
-                with contextlib.suppress(DeadlineExceeded):  # worker 0 may have much to do alone
+                with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
                     self._lockstep.agree(Call.EXIT)
                 if self._trial is not None and self._current is not None:
                     self._trial.finish()

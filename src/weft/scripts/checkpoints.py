@@ -1,4 +1,4 @@
-"""All that a script needs to go on, in a checkpoint like a task's: `weft export`, `weft diff` and `weft ckpt` read it."""
+"""Checkpoints of scripts. They use the same format as tasks, so `weft export`, `diff` and `ckpt` can read them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from weft.scripts.training import Training
 
 
 class GeneratorState:
-    """Gives a random generator of torch, numpy or Python a ``state_dict``."""
+    """An adapter that gives a torch, numpy or Python random generator a ``state_dict``."""
 
     def __init__(self, generator: Any) -> None:
         self.generator = generator
@@ -49,7 +49,7 @@ class GeneratorState:
 
 
 def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
-    """All beside model and optimizers, by name."""
+    """Return the objects to checkpoint besides the model and optimizers, by name."""
     named: dict[str, Any] = {}
     for each in prepared:
         kind = type(each).__name__.replace("PreparedLoader", "loader")
@@ -68,7 +68,7 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
 
 
 def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any]) -> None:
-    """By all workers together, who must share a file system."""
+    """Save a checkpoint. All workers must call this together and share a file system."""
     link, config, recorder, begun = training.link, training.config, training.recorder, time.perf_counter()
     recorder.check_may_train()
     of_all, own = training.exchange_state()
@@ -76,7 +76,8 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         part = {key: value for key, value in own.items() if key != "optimizer"}
         part["values"] = tree_map(plain, dict(values))
         others = stateful(training, prepared)
-        may_accumulate = training.has_unapplied_gradients or len(training.optimizers) > 1  # they may step at two rates
+        # several optimizers may step at different rates
+        may_accumulate = training.has_unapplied_gradients or len(training.optimizers) > 1
         part["others"] = {name: each.state_dict() for name, each in others.items()}
         part["gradients"] = training.gradients() if may_accumulate else {}
         if link.rank == 0:
@@ -87,7 +88,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
         if link.rank == 0 or training.optimizers_differ:
             part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
-        training.lockstep.agree(Call.SAVE)  # where the model is in parts, the others help to gather it here
+        training.lockstep.agree(Call.SAVE)  # for a sharded model, the other workers help to gather it here
         step = training.lockstep.steps
         meta = {
             "step": step,
@@ -129,7 +130,7 @@ def gpu_generators(training: Training) -> list[torch.Generator]:
 
 
 def newest(training: Training, root: Path) -> Path | None:
-    """As worker 0 finds it. CheckpointError if there are some, and none is good."""
+    """Return the latest intact checkpoint that worker 0 finds, or None. Raises CheckpointError if all are damaged."""
     found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
     path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:
@@ -140,7 +141,7 @@ def newest(training: Training, root: Path) -> Path | None:
 
 
 def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, Any]:
-    """Load a checkpoint saved under any pattern and number of workers; return the values saved with it."""
+    """Load a checkpoint from any pattern and worker count, and return the values saved with it."""
     link, config, recorder = training.link, training.config, training.recorder
     manifest = checkpoint.read_manifest(path)
     before, now = saved_under(path, manifest.meta), registry.build(config.pattern, config.pattern_options)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 NOT_SHARDED = "Or use --pattern allreduce."
-#: By what the error says.
+#: Keyed by a regular expression that matches the error.
 HINTS = {
     r"^(EOFError|FileNotFoundError|UnpicklingError)|PytorchStreamReader": "If worker 0 writes this file, call run.barrier() before the others read it.",
     r"env:// rendezvous|default process group|^KeyError: '(LOCAL_RANK|RANK|WORLD_SIZE)'": (
@@ -52,6 +52,6 @@ def replacement_for(attribute: str) -> str:
 
 
 def hint_for(error: BaseException) -> str:
-    """Empty if there is none."""
+    """Return a remedy for ``error``, or "" if there is none."""
     said = f"{type(error).__name__}: {error}"
     return next((hint for sign, hint in HINTS.items() if re.search(sign, said, re.IGNORECASE)), "")

@@ -27,7 +27,7 @@ class Hook:
 
 
 class CleanCopies:
-    """Makes ``copy.deepcopy`` and ``torch.save`` of a module omit every ``Hook``."""
+    """A ``__getstate__`` override that omits every ``Hook`` from ``copy.deepcopy`` and ``torch.save`` of a module."""
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
@@ -53,7 +53,7 @@ def _is_ours(hook: Any) -> bool:
 
 
 class BackwardWatch:
-    """Calls ``before(loss)`` and ``after()`` around each backward pass of the script.
+    """A wrapper that calls ``before(loss)`` and ``after()`` around each backward pass of the script.
 
     torch has no hook that receives the loss, so this replaces ``torch.autograd.backward``.
     """

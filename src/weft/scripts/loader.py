@@ -25,7 +25,7 @@ from weft.scripts.sampling import Progress
 from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, script_generators, search
 from weft.scripts.training import Training
 
-SAMPLES = 8  # examples that workers compare
+SAMPLES = 8  # the number of examples that workers compare
 KEPT = "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
 DRAW_ALIKE = (
     "Call weft.attach() before the script draws or splits anything, and seed the script's own generators. If each "
@@ -39,11 +39,11 @@ COUNTS_FROM_ZERO = (
     "enumerate(loader, loader.resumed_at), or save at the end of an epoch."
 )
 
-Part = tuple[Any, Share, float]  # a local batch, its share, and the checksum of its global batch
+Part = tuple[Any, Share, float]  # a local batch, its position in the global batch, and the checksum of the global batch
 
 
 class PreparedLoader:
-    """A stand-in for ``loader``: its length and attributes are read from the original, and written to it."""
+    """A proxy for a DataLoader that yields local batches. Its length and attributes are those of the original."""
 
     __slots__ = (
         "__weakref__",
@@ -70,7 +70,7 @@ class PreparedLoader:
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
         self._resumed: Progress | None = None
         self._is_offset_known = False  # the script has read resumed_at
-        self._lasting: DataLoader[Any] | None = None  # with persistent workers
+        self._lasting: DataLoader[Any] | None = None  # reused across passes if it has persistent workers
         if link.world > 1 and not isinstance(loader.dataset, IterableDataset) and isinstance(loader.dataset, Sized):
             check_same_data(loader.dataset, link, reads=not loader.num_workers)
 
@@ -101,7 +101,7 @@ class PreparedLoader:
         has_offset = is_resumed and not self._is_offset_known
         if has_offset and sampling.is_enumerated():
             training.recorder.warn(COUNTS_FROM_ZERO)
-        steps = training.begin_pass() - is_resumed  # a resumed pass has made steps
+        steps = training.begin_pass() - is_resumed  # a resumed pass counts as having taken steps
         progress = self._resumed or Progress(state_of_first(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)
@@ -153,7 +153,7 @@ class PreparedLoader:
         return itertools.islice(parts, done - skipped, None)
 
     def _of_stream(self, common: CommonNumbers, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
-        """Each worker reads the whole stream."""
+        """Yield the local batches of an ``IterableDataset``. Each worker reads the whole stream."""
         own = self.original
         loader = self._like_original(
             batch_size=own.batch_size, drop_last=own.drop_last, collate_fn=collate, generator=own.generator
@@ -281,7 +281,7 @@ def uncollated(examples: Any) -> Any:
 
 
 def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], Share], examples: list[Any]) -> Part:
-    """What ``collate`` draws for a worker's own examples must not move the numbers by which all read the stream."""
+    """Collate this worker's examples without advancing the shared random state that the stream is read with."""
     share, digest = share_of(len(examples)), checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest
@@ -290,9 +290,10 @@ def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], 
 
 
 def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
-    """A split that each worker has drawn for itself would put held-out examples into training.
+    """Raise DataError if the workers' datasets differ, since different splits leak validation data into training.
 
-    ``reads``: this process may. A file that a dataset opens at its first example would be shared by the loader's processes.
+    ``reads`` is False if this process must not read examples. A dataset may open a file on first access, and the
+    loader's processes would then share its handle.
     """
     looked_at = dataset if reads or type(dataset) is TensorDataset else getattr(dataset, "indices", ())
     sizes, first, second = zip(
@@ -305,11 +306,11 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
 
 
 def sampled(dataset: Any) -> float:
-    """The checksum of some examples, augmented alike on all workers."""
+    """Return a checksum of a few examples, using the same augmentation seed on all workers."""
     try:
         with numbers_aside(lambda: 0, generators_in([dataset])):
             return checksum([dataset[k] for k in range(0, len(dataset), len(dataset) // SAMPLES + 1)])
-    except Exception:  # it takes other indices
+    except Exception:  # the dataset may not support integer indices
         return 0.0
 
 

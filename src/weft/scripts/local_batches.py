@@ -1,4 +1,4 @@
-"""Which examples of a global batch a worker of a script takes, and how much they count."""
+"""Splitting of a script's global batches into local batches, and checksums for comparing them."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from weft.patterns.training.batch_placement import tensors_in
 from weft.patterns.training.equal_copies import SAMPLES
 from weft.task import parts_of
 
-MARK = "_weft_share"  # an attribute of a batch's tensors
+MARK = "_weft_share"  # the attribute that tags a batch's tensors with their Share
 
 
 class Share(NamedTuple):
-    """Examples ``start`` to ``stop`` of a global batch of ``total``; ``copies``: so many workers take these."""
+    """A local batch: examples ``start`` to ``stop`` of ``total``. ``copies`` workers process these same examples."""
 
     start: int
     stop: int
@@ -32,19 +32,23 @@ class Share(NamedTuple):
 
     @classmethod
     def of(cls, total: int, rank: int, world: int, least: int) -> Share:
-        """A batch that has not ``least`` examples for each is taken whole by all: a script's loop cannot sit a step out."""
+        """Return the local batch of ``rank``.
+
+        If there are fewer than ``least`` examples per worker, every worker takes the whole batch, because a script's
+        loop cannot sit out a step.
+        """
         if total < least * world:
             return cls(0, total, total, world)
         return cls(total * rank // world, total * (rank + 1) // world, total)
 
     @property
     def examples(self) -> float:
-        """For how many this worker counts."""
+        """The number of examples attributed to this worker. Duplicated examples are divided among their copies."""
         return (self.stop - self.start) / self.copies
 
 
 def mark(batch: Any, share: Share) -> None:
-    """So that it is known when it comes to the model, also if the script has fetched others meanwhile."""
+    """Tag the batch's tensors with ``share``, so that the forward hook recognizes them even after prefetching."""
     for _, tensor in tensors_in(batch):
         setattr(tensor, MARK, tuple(share))
 
@@ -73,7 +77,7 @@ def rows_of(part: Any, dim: int) -> int:
 
 
 def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
-    """Rank 0's batch, and how many examples it has. Each rank gives one of the same form."""
+    """Broadcast rank 0's batch, and return it with its size. All ranks must pass batches of the same structure."""
     parts, form = tree_flatten(batch)
     if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
         raise DataError(
@@ -93,7 +97,7 @@ def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
 
 
 def checksum(value: Any) -> float:
-    """An order-sensitive checksum of examples or their indices, nearly equal on machines that round differently."""
+    """Return an order-sensitive checksum of examples or indices that is robust to rounding differences."""
     if isinstance(value, str | bytes):
         return zlib.crc32(value.encode(errors="replace") if isinstance(value, str) else value) / 2**32
     if isinstance(value, Tensor):
@@ -112,6 +116,6 @@ def checksum_of_samples(tensors: Iterable[Tensor]) -> float:
 
 
 def are_alike(numbers: Iterable[float]) -> bool:
-    """But for rounding."""
+    """Return True if all numbers are equal up to rounding. Non-finite numbers match anything."""
     first, *others = numbers
     return all(math.isclose(first, each, rel_tol=1e-6) or not math.isfinite(first + each) for each in others)

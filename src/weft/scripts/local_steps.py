@@ -1,7 +1,7 @@
-"""A script under `localsgd` or `gossip`: each worker steps by its own gradients, and now and then they average their models.
+"""The `localsgd` and `gossip` patterns for scripts: workers step locally and average their models periodically.
 
-Between two exchanges nobody talks. So a step that one worker skips (GradScaler) is skipped by it alone; when it next hears from the others, it counts as one that did
-not move the model.
+Workers do not communicate between two exchanges, so a step that GradScaler skips is skipped on that worker only. At the
+next synchronization, it is counted as a step that did not change the model.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LocalTraining(Training):
         self._was_rebased = False
         self._untrained: list[float] = []  # checksums of the parameters before the first step
         self._mark_equal()
-        self._has_left = False  # the loader, by `break`
+        self._has_left = False  # the script left the loader with `break`
         for module in self.modules:
             self.handles.append(module.register_state_dict_pre_hook(Hook(self._before_use)))
             self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._expect_load)))
@@ -66,7 +66,7 @@ class LocalTraining(Training):
             self._expected = checksum_of_samples(self.replica.params.values())
 
     def _follow_load(self) -> None:
-        """If the parameters have changed without a step, the outer optimizer continues from the new ones."""
+        """Rebase the outer optimizer if the parameters have changed without a step."""
         if self._expected is not None and self._expected != checksum_of_samples(self.replica.params.values()):
             self.exchange.rebase()
             self._was_rebased = True
@@ -170,7 +170,10 @@ class LocalTraining(Training):
             self._before_use()
 
     def _before_use(self, *unused: Any) -> None:
-        """The script evaluates or saves. If the loop has ended, the others are soon there to average; within it they may be steps ahead."""
+        """Average the models before the script evaluates or saves, if it has left the loop.
+
+        Inside the loop, the other workers may be several steps ahead, so this only warns.
+        """
         if self._equal_at == self.lockstep.steps or self.replica.own is not None:
             return
         if self._has_left:

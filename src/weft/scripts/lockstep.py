@@ -1,8 +1,8 @@
-"""Keeps the workers of a script at the same place in it.
+"""Detection of workers that take different paths through a script.
 
-A script may take another branch on one worker. So before workers exchange anything they tell each other, in a few bytes, what they are about to do. Where that differs,
-they catch up with each other if the pattern has a way to; else all raise an error that names each one's line. Nobody waits for a deadline, or adds up what does not
-belong together.
+Before each exchange, the workers share a few bytes that identify the call they are about to make. If the calls differ,
+the pattern reconciles them where it can. Otherwise, all workers raise an error that names each one's source line,
+instead of timing out or reducing unrelated tensors.
 """
 
 from __future__ import annotations
@@ -70,13 +70,14 @@ class Lockstep:
     def __init__(self, link: Link) -> None:
         self.link = link
         self.steps = self.batches = 0
-        #: This worker is in a batch that another has skipped: until the next one it exchanges nothing.
+        #: True while this worker is in a batch that another has skipped. It exchanges nothing until the next batch.
         self.skipping = False
-        #: Given all positions, does what others wait for. Returns whether this worker's own call may go ahead; else it is told again.
+        #: Takes all positions and performs any operation that other workers are waiting for. Returns True if this
+        #: worker's call may proceed, and False to exchange positions again.
         self.reconcile: Callable[[Sequence[Position]], bool] = self.insist
 
     def agree(self, call: Call, detail: float = 0.0) -> list[float]:
-        """Returns each worker's ``detail`` when ``call`` may go ahead. Raises Mismatch."""
+        """Wait until ``call`` may proceed, and return each worker's ``detail``. Raises Mismatch if workers diverge."""
         if self.link.world == 1 or self.skipping:
             return [detail]
         while True:
@@ -88,7 +89,7 @@ class Lockstep:
                 return [each.detail for each in positions]
 
     def insist(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
-        """That all are about to do the same."""
+        """Return True if all workers are about to make the same call, and raise Mismatch otherwise."""
         if len({each.call for each in positions}) == 1:
             return True
         lines = all_gather_object(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
@@ -104,6 +105,6 @@ def is_script_file(filename: str) -> bool:
 
 
 def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
-    """ "train.py:12": the innermost that is neither torch's nor Weft's; empty if there is none."""
+    """Return the innermost script frame as "train.py:12", or "" if the stack has only library frames."""
     own = [frame for frame in stack if is_script_file(frame.filename)]
     return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

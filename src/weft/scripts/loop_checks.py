@@ -36,16 +36,16 @@ MIXED_WEIGHTS = (
 
 
 class LossChecks:
-    """Warns if a loss is not the mean over one batch, which is what Weft's gradient weights assume."""
+    """Checks that each loss is the mean over one batch, which is what Weft's gradient weights assume."""
 
     def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
-        """``is_verified``: the script has passed the equivalence check, so its reductions are right."""
+        """If ``is_verified``, the script has passed the equivalence check, and its reductions are not inspected."""
         self.world, self.sums, self.warn = world, sums, warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[Share](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
-        self._newest: dict[int, Share] = {}  # by loader, since the last backward pass
+        self._newest: dict[int, Share] = {}  # the latest batch of each loader since the last backward pass
         self._has_fetched = False
-        self._weights = set[Hashable]()  # of the batches that the next backward pass may depend on
+        self._weights = set[Hashable]()  # weights of the batches that the next backward pass may depend on
         self._closure_weights = set[Hashable]()
         self._examples = 0
 
@@ -63,14 +63,14 @@ class LossChecks:
         self._weights.clear()
 
     def on_evaluation(self) -> None:
-        """The batch fetched last is evaluated, although gradients were enabled when it was fetched."""
+        """Drop the latest batch, which is used for evaluation although it was fetched with gradients enabled."""
         if self._has_fetched and self._pending and self._newest:
             self._pending.pop()
             self._newest.popitem()
         self._has_fetched = False
 
     def on_forward(self, share: Share | None) -> None:
-        """``share`` is None if the model's input is derived from a batch, so that it could be any pending one."""
+        """Record a forward pass. ``share`` is None if the input is untagged and may derive from any pending batch."""
         self._weights |= {self._weight_of(each) for each in ([share] if share else self._pending)}
         if self._has_fetched and self._pending:
             self._pending.popleft()
@@ -109,7 +109,7 @@ class LossChecks:
 
 
 class UnpreparedSteps:
-    """Reports optimizer steps that come before any ``run.prepare``, which each worker makes alone."""
+    """A hook that reports optimizer steps before any ``run.prepare``, which are not distributed."""
 
     #: Packages that own the training loop, by the class that users know.
     TRAINERS: ClassVar = {
@@ -140,15 +140,15 @@ class UnpreparedSteps:
 
 
 class OtherOptimizers:
-    """Rejects optimizers that were not prepared but train on the workers' local batches.
+    """A check that rejects unprepared optimizers that train on the workers' local batches.
 
-    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed. So is one whose gradients are
-    equal on all workers.
+    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed. So is one whose
+    gradients are equal on all workers.
     """
 
     def __init__(self, lockstep: Lockstep) -> None:
         self.lockstep = lockstep
-        self._batch_of = weakref.WeakKeyDictionary[Optimizer, int]()  # where each was first seen
+        self._batch_of = weakref.WeakKeyDictionary[Optimizer, int]()  # the batch in which each was first seen
         self._has_searched = False
 
     def on_batch(self) -> None:
@@ -157,7 +157,7 @@ class OtherOptimizers:
             self._batch_of.update({each: -1 for each in gc.get_objects() if issubclass(type(each), Optimizer)})
 
     def check(self, optimizer: Optimizer, prepared: Iterable[Tensor], batch: int | None) -> None:
-        """``batch``: the number of the local batch that the gradients come from, or None if they come from none."""
+        """Check a step of ``optimizer``. ``batch`` is the number of the local batch behind its gradients, if any."""
         name, params = type(optimizer).__name__, parameters_of(optimizer)
         if {*map(id, params)} & {*map(id, prepared)}:
             raise Incompatible(
@@ -177,7 +177,7 @@ class OtherOptimizers:
 
 
 class BufferCheck:
-    """Warns once if buffers other than normalization statistics differ between workers, which then average them."""
+    """A check that warns once if buffers other than normalization statistics differ between workers."""
 
     def __init__(self, model: nn.Module, warn: Callable[[str], None]) -> None:
         statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}

@@ -1,4 +1,7 @@
-"""Inspection of a loss's autograd graph. Only a mean over examples combines across workers without the script's help."""
+"""Inspection of a loss's autograd graph.
+
+Only a mean over examples can be combined across workers without help from the script.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From a script's models to their training under a pattern: all workers get the same parameters, and a link that suits them."""
+"""Setup of a script's training: broadcast the initial parameters and open a suitable link."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_model import facts_of
 from weft.scripts.training import Training
 
-#: Imported when they are needed: torch's FSDP takes a second.
+#: Imported lazily, because importing torch's FSDP takes a second.
 TRAININGS = {
     "allreduce": "weft.scripts.allreduce:AllReduceTraining",
     "localsgd": "weft.scripts.local_steps:LocalTraining",
     "gossip": "weft.scripts.local_steps:LocalTraining",
     "sharded": "weft.scripts.sharded:ShardedTraining",
 }
-BESIDE_BYTES = 1 << 20  # of what travels beside gradients
+BESIDE_BYTES = 1 << 20  # link capacity for data other than gradients
 
 
 def start_training(
@@ -69,7 +69,7 @@ def start_training(
 
 
 def check_alike(model: nn.Module, link: Link) -> None:
-    """The same model on all workers, and no GPU for two."""
+    """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
     own = {
         name: f"{tuple(each.shape)} {each.dtype} on {each.device.type}{', trained' * each.requires_grad}"
         for name, each in (*model.named_parameters(), *model.named_buffers())

@@ -1,4 +1,4 @@
-"""Starts one process of a script per worker, and waits until all have ended. It does not import torch."""
+"""The worker processes of `weft launch`, from start to exit. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from weft.scripts.request import LAUNCH, Launched, Note, Request, TrialSettings
 from weft.utils.run_origin import HASH_SEED
 
 POLL_S = 0.05
-FAILURE_S = 3.0  # for the other workers to end by themselves after one has failed
-STOP_S = 30.0  # for a script that saves when it receives a signal
+FAILURE_S = 3.0  # grace period for the other workers to exit after one has failed
+STOP_S = 30.0  # grace period for a script that saves when it receives a signal
 TAIL_BYTES = 3000
 STDIN, STDOUT, STDERR = range(3)
 
@@ -104,7 +104,7 @@ def caught_signals() -> Iterator[list[int]]:
 class WorkerLog:
     """The standard streams of a worker other than 0. Its input is empty, and its output goes to ``path``.
 
-    Where worker 0 has a terminal, this worker gets a pseudo-terminal of the same size, because progress bars ask for it.
+    If worker 0 has a terminal, this worker gets a pseudo-terminal of the same size, because progress bars query it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -188,7 +188,7 @@ def watch(
 
 
 def first_failure(failed: dict[int, int], notes: Sequence[Note], folder: RunFolder) -> WeftError:
-    """Return the root cause. Workers that only lost contact with another one rank last."""
+    """Return the root cause of a failure, preferring any other error to a lost connection."""
     errors = {note.rank: note.error for note in notes if note.error}
     echoes = {rank for rank, error in errors.items() if isinstance(from_wire(error), PeerLost)}
     rank = min([*sorted(failed.keys() - errors.keys()), *sorted(errors)], key=lambda each: each in echoes)

@@ -1,4 +1,4 @@
-"""The state of a script's random generators; and random numbers that all workers draw alike, for the order of examples."""
+"""A script's random state, and the random stream that all workers share for ordering examples."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from weft.patterns.training.rng_state import (
     set_host_state,
 )
 
-State = list[Tensor]  # of Python's and numpy's generators, of torch's, then of further ones
+State = list[Tensor]  # the state of Python and numpy, then torch's default generator, then any other generators
 
 
 def get_state(generators: Sequence[torch.Generator] = ()) -> State:
@@ -35,7 +35,7 @@ def set_state(state: State, generators: Sequence[torch.Generator] = ()) -> None:
 
 
 def state_of_first(link: Link, generators: Sequence[torch.Generator] = ()) -> State:
-    """Rank 0's, on all ranks."""
+    """Return rank 0's random state on all ranks."""
     return [link.all_gather(own if link.rank == 0 else own[:0])[0].clone() for own in get_state(generators)]
 
 
@@ -69,14 +69,17 @@ def numbers_aside(make_seed: Callable[[], int], generators: Sequence[Any] = ()) 
 
 
 class CommonNumbers:
-    """Goes on from ``state``, whatever else a worker draws meanwhile."""
+    """A random stream that continues from ``state``, regardless of what else the worker samples in between."""
 
     def __init__(self, state: State, generators: Sequence[torch.Generator] = ()) -> None:
         self.state, self.generators = state, generators
 
     @contextmanager
     def drawing(self) -> Iterator[None]:
-        """A generator that stood where these numbers go on moves with them, as it would without Weft. The others stay."""
+        """Use the shared stream within the block.
+
+        A generator whose state matched the stream advances with it, as it would without Weft. The others are restored.
+        """
         own, before = get_state(self.generators), self.state
         set_state(before, self.generators)
         try:

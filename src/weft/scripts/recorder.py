@@ -1,4 +1,4 @@
-"""The folder of a script's run, which worker 0 writes: settings, plan, events; and the trackers that hear of them."""
+"""Recording of a script's run: worker 0 writes the config, plan and events, and feeds the trackers."""
 
 from __future__ import annotations
 
@@ -33,18 +33,21 @@ class Warnings(Silent):
 
 
 class Recorder:
-    """``writes``: this is worker 0. ``locks``: no launcher holds the folder for it."""
+    """The writer of a script's run folder.
+
+    ``writes`` is True on worker 0. ``locks`` is True if no launcher holds the folder's lock already.
+    """
 
     def __init__(self, folder: RunFolder, config: Config, writes: bool, locks: bool) -> None:
         self.folder, self.config, self.writes = folder, config, writes
         self.step = 0
-        self.logged: dict[str, float] = {}  # the newest of each name
-        #: The folder has checkpoints that the script has not asked for.
+        self.logged: dict[str, float] = {}  # the latest value of each metric
+        #: True if the folder has checkpoints that the script has not loaded.
         self.holds_earlier = writes and bool(checkpoint.list_checkpoints(folder.checkpoints))
         self._at_end = contextlib.ExitStack()
         self._observer: Observer = Silent()
         self._events: EventLog | None = None
-        self._early: list[Event] = []  # until training begins
+        self._early: list[Event] = []  # events buffered until training starts
         self._plan: Plan | None = None
         self._reports: list[StepReport] = []
         self._warned: set[str] = set()
@@ -57,7 +60,7 @@ class Recorder:
             self._observer = self._at_end.enter_context(exported(config, folder, Warnings()))
 
     def prepared(self, facts: Facts, batch: int, transport: str, sums: bool, quiet: bool) -> None:
-        """``batch``: the global one; 0: no loader tells."""
+        """Build and announce the plan. ``batch`` is the global batch size, or 0 if it is unknown."""
         if not self.writes or self._plan is not None:
             return
         self.config = config = msgspec.structs.replace(self.config, batch=batch)
@@ -74,7 +77,7 @@ class Recorder:
             self.begin()
 
     def begin(self) -> None:
-        """From here on the folder is this run's."""
+        """Take over the run folder, and write the config, the plan and any buffered events."""
         self.holds_earlier = False
         if self._plan is None or self._events is not None:
             return
@@ -116,7 +119,7 @@ class Recorder:
         self._observer.on_event(event)
 
     def warn(self, text: str, about: str = "") -> None:
-        """Once for each text, or for each thing that it is ``about``."""
+        """Log a warning once per text, or once per topic if ``about`` is given."""
         if (about or text) not in self._warned:
             self._warned.add(about or text)
             self.tell("warning", text=text)
@@ -158,7 +161,7 @@ def changed_options(config: Config) -> dict[str, Any]:
 
 
 def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
-    """Only the script knows how long it trains."""
+    """Build the plan of a script's run. It has no length, because only the script knows how long it trains."""
     pattern = registry.build(config.pattern, config.pattern_options)
     does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
     return Plan(

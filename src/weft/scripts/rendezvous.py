@@ -1,4 +1,4 @@
-"""How the processes of a script find each other, and which transport joins them."""
+"""Rendezvous of a script's processes, and the choice of their transport."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ POLL_S = 0.01
 
 
 class Rendezvous:
-    """Connects the processes that `weft launch`, torchrun, srun or mpirun started together.
+    """The rendezvous of the processes that `weft launch`, torchrun, srun or mpirun started together.
 
     Without a launcher, this process is the only one.
     """
@@ -58,7 +58,10 @@ class Rendezvous:
         self.hosts = [list(ranks) for _, ranks in by_host]
 
     def _name_attempt(self, store: Any, host: int) -> str:
-        """torchrun's store may hold what processes left there before a restart. So each asks by a new random word, and rank 0 answers with its own."""
+        """Agree on a unique key prefix for this attempt, because torchrun's store may keep keys across restarts.
+
+        Each rank posts a fresh random token, and rank 0 replies with its own token, which becomes the prefix.
+        """
         word, name = secrets.token_hex(8), ""
         store.set(f"asks/{self.rank}", word)
         until, missing = time.monotonic() + self.deadline_s, [0]
@@ -76,7 +79,10 @@ class Rendezvous:
         raise late_error(missing, self.deadline_s, "weft.attach()")
 
     def link(self, device: torch.device, nbytes: int = 0, messages: bool = False) -> Link:
-        """A new one, of all; each exchanges ``nbytes`` that lie on ``device``. ``messages``: between neighbours, or beside backward, which takes sockets."""
+        """Open a new link between all workers, for exchanges of up to ``nbytes`` on ``device``.
+
+        Set ``messages`` for point-to-point messages or overlap with backward, which need sockets on the CPU.
+        """
         if self.world == 1:
             return SoloLink()
         store, ranks, deadline_s = (
@@ -93,9 +99,9 @@ class Rendezvous:
         return join_hosts(self.rank, self.hosts, store, address=self.address, nbytes=nbytes, deadline_s=deadline_s)
 
     def own_device(self) -> torch.device:
-        """A GPU where each worker can have one, which "cuda" then means."""
+        """Return this worker's GPU and make it the current device, or return the CPU if there are too few GPUs."""
         num = torch.cuda.device_count() if torch.cuda.is_available() else 0
-        has_own = num == 1 and self.place is not None  # a launcher may show each process its own
+        has_own = num == 1 and self.place is not None  # a launcher may expose only one GPU to each process
         if num < max(map(len, self.hosts)) and not has_own:
             return torch.device("cpu")
         device = torch.device("cuda", self.local_rank % num)

@@ -1,4 +1,7 @@
-"""What a script's run is asked to be, by `weft launch`, the environment and `weft.attach`; and what of that is possible. No torch here."""
+"""The settings of a script's run, merged from `weft launch`, the environment and `weft.attach`, and validated.
+
+This module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +26,17 @@ from weft.patterns.base import Pattern
 from weft.settings.options import parse_assignments
 from weft.utils.safe_text import sanitize
 
-LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # variables of the environment
-DEADLINE_S = 1800.0  # as torch's: one worker of a script may evaluate or download while the others wait
+LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # environment variables
+DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
 
-#: The patterns that a script can have, and those of their options.
+#: The patterns that support scripts, with their supported options.
 POSSIBLE = {
     "allreduce": ("compress", "overlap"),
     "localsgd": ("every", "outer", "compress"),
     "gossip": ("graph", "combine", "rule", "every", "outer", "compress", "pull", "drop"),
     "sharded": ("reshard",),
 }
-#: Why not the others, and what of a Task does it.
+#: Why each of the other patterns requires a Task.
 NEED_A_TASK = {
     "ps": "it hands out the work itself (Task.data), and its servers make the steps (Task.optimizer)",
     "federated": "it deals the examples to clients (Task.data, Task.client_of), and trains each of them itself",
@@ -41,7 +44,7 @@ NEED_A_TASK = {
     "tensor": "it tries where matrices can be cut before it trains (Task.loss, Task.tensor_plan)",
     "mesh": "it tries where the model can be cut before it trains (Task.loss, Task.blocks, Task.tensor_plan)",
 }
-#: Options that stand for lines of a loop.
+#: Options that a script implements in its own loop.
 IN_THE_LOOP = {
     "accumulate": "call backward several times before optimizer.step()",
     "clip_norm": "call torch.nn.utils.clip_grad_norm_ before optimizer.step()",
@@ -51,7 +54,7 @@ WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it by `wef
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """None: nobody has said."""
+    """The requested settings of a script's run. None means unspecified."""
 
     pattern: str | None = None
     options: dict[str, Any] = {}
@@ -61,7 +64,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     deadline_s: float | None = None
 
     def merged(self, other: Request, where: str) -> Request:
-        """With what ``other`` says, which stands ``where``. ConfigError if the two contradict each other."""
+        """Return this request updated with ``other``, whose source is ``where``. Raises ConfigError on a conflict."""
         said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
         for name in said.keys() - {"options"}:
             own, theirs = self._meaning(name), other._meaning(name)
@@ -87,25 +90,28 @@ class TrialSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What `weft launch` tells a worker. ``store``: the file in which workers meet; ``notes``: that in which they tell it how far they came."""
+    """The settings that `weft launch` passes to a worker.
+
+    ``store`` is the rendezvous file, and ``notes`` is the file in which workers report their progress to the launcher.
+    """
 
     request: Request
     rank: int
     world: int
     store: str
     notes: str
-    folder: str  # which it has made for the run, and holds
+    folder: str  # the run folder, which the launcher has created and locked
     trial: TrialSettings | None = None
-    is_verified: bool = False  # by the equivalence check
+    is_verified: bool = False  # the script has passed the equivalence check
 
 
 class Note(msgspec.Struct, frozen=True):
-    """A line of these notes. ``error``: by which the worker ends, as ``errors.to_wire`` writes it."""
+    """A worker's report to the launcher. ``error`` is the error that ended it, encoded by ``errors.to_wire``."""
 
     rank: int
     prepared: bool = False
     error: dict[str, Any] | None = None
-    verdict: str = ""  # of a trial
+    verdict: str = ""  # the result of an equivalence trial
 
 
 def say(text: str) -> None:
@@ -113,7 +119,7 @@ def say(text: str) -> None:
 
 
 def of_environment(environ: Mapping[str, str]) -> Request:
-    """WEFT_PATTERN="localsgd every=10", for launchers that know no patterns."""
+    """Read a request from variables such as WEFT_PATTERN="localsgd every=10", for launchers such as torchrun."""
     name, *options = shlex.split(environ.get(PATTERN, "")) or [""]
     return Request(
         pattern=name or None, options=parse_assignments(options, "pattern"), run_dir=environ.get(RUN_DIR) or None
@@ -121,7 +127,7 @@ def of_environment(environ: Mapping[str, str]) -> Request:
 
 
 def make_config(request: Request, command: Sequence[str], workers: int) -> Config:
-    """``command``: the script and its arguments."""
+    """Build and validate the config of a script's run. ``command`` is the script and its arguments."""
     request = as_before(request)
     name = request.pattern or "allreduce"
     if name in registry.PATTERNS and name not in POSSIBLE:
@@ -149,7 +155,7 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
 
 
 def as_before(request: Request) -> Request:
-    """A run that goes on keeps its trackers and its number of checkpoints, unless others are asked for."""
+    """Default ``track`` and ``keep`` to the values of the existing run in the folder, if there is one."""
     if request.run_dir is None or not RunFolder.holds_run(Path(request.run_dir)):
         return request
     earlier = RunFolder.open(request.run_dir).config()
@@ -176,7 +182,7 @@ def check_options(pattern: Pattern) -> None:
 
 
 def open_folder(run_dir: str | None, config: Config) -> RunFolder:
-    """A new one, or that of a script's earlier run."""
+    """Create a new run folder, or open that of a script's earlier run."""
     name = f"{config.task.name}-{config.pattern}-{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     path = Path(run_dir or Path("runs", name)).absolute()
     if not RunFolder.holds_run(path):

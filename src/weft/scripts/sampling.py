@@ -31,8 +31,8 @@ NOT_REPLAYED = (
 class Progress:
     """The position within a pass. Checkpoints store the fields in this order."""
 
-    random_state: State  # when the pass began
-    batches: int = 0  # that the script has received
+    random_state: State  # the state at the start of the pass
+    batches: int = 0  # the number that the script has received
     #: For custom samplers: their state when the pass began, the number of draws, and a checksum of the drawn batches.
     sampler_state: list[tuple[Keys, Any]] = field(default_factory=list)
     draws: int = 0

@@ -1,4 +1,4 @@
-"""A script's model as the exchanges of the patterns know one; and its gradients, weighed as they arrive."""
+"""An adapter that lets the patterns' exchanges work on a script's model, and the weighting of its gradients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ from weft.patterns.update import Update
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
-    """As far as they can be seen without a trial step. Raises Incompatible, or ConfigError, where the pattern cannot train this model."""
+    """Collect the facts that are available without a preflight step.
+
+    Raises Incompatible or ConfigError if the pattern cannot train this model.
+    """
     if lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]:
         raise Incompatible(
             f"parameter {lazy[0]!r} has no values yet: run a batch through the model before run.prepare."
@@ -35,7 +38,8 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     sparse = {id(table.weight) for table in tables if table.sparse}
     statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
-    settled = saved_buffers(model) if config.pattern == "gossip" else ()  # peers cannot take up others later
+    # gossip peers cannot add buffers to the exchange later
+    settled = saved_buffers(model) if config.pattern == "gossip" else ()
     facts = Facts(
         params=[
             ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, p.requires_grad, id(p) in sparse)
@@ -62,11 +66,11 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
 
 
 class ScriptModel(PeerModel):
-    """All workers count alike here: their gradients are weighed before."""
+    """A script's model as a ``PeerModel``. All workers have equal weight, because gradients are already scaled."""
 
     def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, tell: Callable[..., None]) -> None:
         ctx = Context(
-            task=cast(Any, None),  # exchanges call none
+            task=cast(Any, None),  # exchanges never use the task
             pattern=registry.build(config.pattern, config.pattern_options),
             config=config,
             facts=facts,
@@ -80,11 +84,12 @@ class ScriptModel(PeerModel):
         )
         super().__init__(ctx)
         self.hold(model, "the script")
-        # Autograd may hold them for a second backward, and must not see that they are averaged meanwhile.
+        # Use .data, so that averaging does not bump the version of buffers that autograd saved for another backward.
         self.running = {name: buffer.data for name, buffer in self.running.items()}
         self.buffers.begin()
         self.joined = self.drawn = 1.0
-        self.optimizer = torch.optim.SGD([{"params": []}])  # the script's are saved apart from the exchange
+        # a placeholder, because the script's optimizers are saved separately
+        self.optimizer = torch.optim.SGD([{"params": []}])
         self.optimizer_state = dict
         self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
 
@@ -97,7 +102,7 @@ class ScriptModel(PeerModel):
         return Update({}, 1.0, self.step, self.link.rank)
 
     def thawed(self) -> str:
-        """The name of a parameter that was frozen when this was made, and is no longer."""
+        """Return the name of a parameter that was unfrozen after this object was created, or ""."""
         return next((name for name, p in self._frozen.items() if p.requires_grad), "")
 
     def check_none_thawed(self) -> None:
@@ -109,11 +114,11 @@ class ScriptModel(PeerModel):
 
 
 class GradientWeight:
-    """Multiplies what a backward adds to the gradients of ``params``. A factor of 1, the usual one, costs nothing."""
+    """Hooks that scale what a backward pass adds to the gradients. The usual factor of 1 installs no hooks."""
 
     def __init__(self) -> None:
         self.factor = 1.0
-        self._hooks: list[tuple[Any, Any]] = []  # a node of autograd lasts only while somebody holds it
+        self._hooks: list[tuple[Any, Any]] = []  # autograd nodes are kept alive only by references
 
     def set(self, factor: float, params: Iterable[nn.Parameter]) -> None:
         self.factor = factor
@@ -124,5 +129,5 @@ class GradientWeight:
             self._hooks = [(node, node.register_prehook(self._weighed)) for node in nodes]
 
     def _weighed(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
-        """The mean of no examples is not a number, and counts for nothing."""
+        """Scale the gradients. A factor of 0 gives zeros, because the mean over no examples is NaN."""
         return tuple(g if g is None else g * self.factor if self.factor else torch.zeros_like(g) for g in gradients)

@@ -25,7 +25,7 @@ from weft.scripts.lockstep import is_script_file
 Keys = tuple[Any, ...]  # the attribute names and item keys that lead from an object to a value inside it
 
 SCALARS = (type(None), bool, int, float, str, np.bool_, np.integer, np.floating)
-FOUND_ANYWAY = (Optimizer, LRScheduler, torch.amp.GradScaler)  # by checkpoints
+FOUND_ANYWAY = (Optimizer, LRScheduler, torch.amp.GradScaler)  # checkpoints include these automatically
 #: Searches go this deep, and skip longer containers, which hold data.
 MAX_DEPTH, MAX_ITEMS = 4, 1000
 
@@ -186,7 +186,7 @@ def is_same(first: Any, second: Any) -> bool:
 
 
 class UnsavedState:
-    """Finds variables that change during training but that a checkpoint does not cover, such as an EMA of the model."""
+    """A detector of variables that change during training but are not checkpointed, such as an EMA of the model."""
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
@@ -234,7 +234,10 @@ class UnsavedState:
 
     @staticmethod
     def _fingerprint(value: Any, known: set[int], pointers: set[int]) -> str | None:
-        """Return None if ``value`` has nothing to save. Calls no ``state_dict()``, which may be a collective."""
+        """Return a fingerprint of ``value``, or None if it has nothing to save.
+
+        This avoids ``state_dict()``, which may be a collective.
+        """
         if is_generator(value):
             return generator_state(value)
         if isinstance(value, nn.Module):

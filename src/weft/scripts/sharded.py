@@ -1,4 +1,7 @@
-"""A script under `sharded`: each worker holds a part of every parameter. `state_dict` of model and optimizer is whole, as the script knows it."""
+"""The `sharded` pattern for scripts. Each worker holds one shard of every parameter.
+
+The ``state_dict`` of the model and the optimizer is still unsharded, as the script expects.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,10 @@ SAME_BLOCKS = (
 
 
 class AgreeingLink(WrappedLink):
-    """For torch's exchanges, which may come anywhere in a script. In a step that is skipped nothing travels, and what is computed is thrown away."""
+    """A link that checks lockstep before each of torch's collectives, which can occur anywhere in a script.
+
+    In a skipped step, nothing is sent, and the computed results are discarded.
+    """
 
     def __init__(self, lockstep: Lockstep) -> None:
         super().__init__(lockstep.link)
@@ -51,7 +57,7 @@ class AgreeingLink(WrappedLink):
 
     @contextlib.contextmanager
     def _together(self) -> Iterator[bool]:
-        """Yield False in a skipped step."""
+        """Check lockstep before a collective. Yield False if the step is skipped."""
         self.lockstep.agree(Call.PARTS)
         try:
             yield not self.lockstep.skipping
@@ -94,22 +100,22 @@ class ShardedTraining(Synchronous):
         self.at_end = contextlib.ExitStack()
         on_error = sys.excepthook
         self.at_end.enter_context(process_groups(AgreeingLink(self.lockstep)))
-        sys.excepthook = on_error  # torch's would put the rank before each line
+        sys.excepthook = on_error  # torch's hook would prefix every line with the rank
         self.at_end.enter_context(parts_as_wholes())
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = RunningBuffers(self.replica, self.link)
         self.successors = shard(
             self.modules, self.link.world, cast(Sharded, self.replica.ctx.pattern).reshard, self.log
         )
-        #: What one worker may ask for alone; the others do their part of gathering it when they next hear of it.
+        #: The state_dict methods that one worker may call alone. The others help gather at their next lockstep check.
         self.state_dicts: list[Callable[[], Any]] = []
         self._helps = False
-        self._loaded = 0.0  # the checksum of what load_state_dict was given last
-        self._stepped_at = -1  # batches until the last step
+        self._loaded = 0.0  # checksum of the last state passed to load_state_dict
+        self._stepped_at = -1  # the batch count at the last step
         self._handed_out: list[
             tuple[Tensor, int]
         ] = []  # of the last state_dict: tensors that count its writes, and their counts
-        self._before_skip: dict[str, Tensor] | None = None  # gradients
+        self._before_skip: dict[str, Tensor] | None = None  # the gradients before a skipped step
         for module in self.modules:
             gather = partial(self._make_whole, len(self.state_dicts))
             self.state_dicts.append(module.state_dict)
@@ -184,7 +190,7 @@ class ShardedTraining(Synchronous):
     def _make_whole(self, number: int, owner: Any, state: dict[str, Any], *unused: Any) -> None:
         keeps = not self._helps
         if keeps:
-            self.lockstep.skipping = False  # without the others it cannot be had: that is told as an error
+            self.lockstep.skipping = False  # gathering needs all workers, so a skipped batch must raise an error
             self.lockstep.agree(Call.WHOLE, number)
         gathered: dict[int, Any] = {}
 
@@ -199,7 +205,7 @@ class ShardedTraining(Synchronous):
             return
         prefix = unused[0]
         with torch.no_grad():
-            for name, p in owner.named_parameters(remove_duplicate=False):  # tied ones stay one tensor
+            for name, p in owner.named_parameters(remove_duplicate=False):  # tied parameters remain one tensor
                 if prefix + name in state:
                     state[prefix + name] = gather(p)
         self._handed_out = [counter_of(each) for each in gathered.values() if keeps and not each.is_inference()]
@@ -219,7 +225,7 @@ class ShardedTraining(Synchronous):
             raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}")
         for p, is_used in zip(params, used, strict=True):
             self.log.used.discard(id(p))
-            if not is_used:  # zeros would make AdamW move it
+            if not is_used:  # AdamW would update the parameter even with a zero gradient
                 p.grad = None
         if late:
             learn_late(replica, self.link)
@@ -253,7 +259,7 @@ class ShardedTraining(Synchronous):
 
 
 def counter_of(tensor: Tensor) -> tuple[Tensor, int]:
-    """A tensor without memory whose version goes up with each write to ``tensor``, and that version."""
+    """Return an empty tensor that shares the version counter of ``tensor``, and the current version."""
     counter = tensor.detach()
     counter.data = tensor.new_empty(0)
     return counter, counter._version

@@ -1,7 +1,7 @@
-"""Workers of a script that all make the same steps: what `allreduce` and `sharded` have in common.
+"""The logic shared by `allreduce` and `sharded` scripts, in which all workers take the same steps.
 
-A worker that goes on to the next batch without a step (`if not loss.isfinite(): continue`) has done what one process would do. So the others make no step either, and
-take over from it what they have changed meanwhile.
+If one worker skips a step (`if not loss.isfinite(): continue`), a single process would have skipped it too. The other
+workers therefore skip it as well, and copy that worker's scheduler, scaler and gradient state.
 """
 
 from __future__ import annotations
@@ -64,13 +64,14 @@ class Synchronous(Training):
         self.take_gradients_of(skipper)
 
     def take_gradients_of(self, skipper: int) -> None:
-        """It may have kept them, or cleared them."""
+        """Match the gradients of the worker that skipped the step, which may have kept or cleared them."""
         raise NotImplementedError
 
     def before_step(self, optimizer: Optimizer) -> None:
         steps = self.lockstep.steps
         options = [x for each in options_of(optimizer) for x in numbers_in(each)]
-        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))  # so that small ones count too
+        # the fourth root keeps small values significant
+        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))
         if self.lockstep.skipping:
             for p in parameters_of(optimizer):
                 p.grad = None
@@ -81,7 +82,7 @@ class Synchronous(Training):
             )
 
     def loss_of_closure(self, loss: Any) -> Any:
-        """L-BFGS decides by it how often it calls."""
+        """Return the loss of the global batch, so that L-BFGS calls the closure equally often on all workers."""
         if loss is None:
             return None
         loss = torch.as_tensor(loss).detach()

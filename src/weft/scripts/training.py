@@ -1,4 +1,7 @@
-"""What happens in a script's loop, seen through hooks on its model and optimizer. Each pattern adds what workers exchange then; this alone is one process."""
+"""The base class that tracks a script's training loop through hooks on its model and optimizer.
+
+On its own, it implements a single process. Each pattern's subclass adds the communication.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,13 @@ LOAD_TOGETHER = "Load a model on all workers, and call run.barrier() before, if 
 
 
 class Training:
-    """``model``: all prepared modules as one; ``modules``: as the script calls them. ``sums``: its loss is a sum over examples, not their mean."""
+    """The state of a script's training loop.
+
+    Attributes:
+        model: All prepared modules, combined into one.
+        modules: The prepared modules, as the script calls them.
+        sums: Whether the loss is a sum over examples rather than a mean.
+    """
 
     def __init__(
         self,
@@ -53,23 +62,23 @@ class Training:
         self.config, self.facts = recorder.config, facts
         self.handles: list[RemovableHandle | BackwardWatch | CleanCopies] = []
         self.optimizers: list[Optimizer] = []
-        self.stepping: list[Optimizer] = []  # the same, or those that they wrap
-        self.outer_optimizer: Optimizer | None = None  # the pattern's own
+        self.stepping: list[Optimizer] = []  # the optimizers, with wrappers replaced by their inner optimizers
+        self.outer_optimizer: Optimizer | None = None  # the pattern's optimizer, if any
         self._stepped: set[Optimizer] = set()
         self._newest: Optimizer | None = None
-        #: This worker's gradient times this, averaged over workers, is that of the global batch; None: it has had no batch.
+        #: The gradient scale that makes the mean over workers equal the global batch's gradient. None before any batch.
         self.factor: float | None = None
-        self._counted: float | None = None  # by run.weigh
-        self.share: Share | None = None  # of the batch that the script is at
-        self.seen = 0.0  # examples that this worker has counted for in the newest pass over a loader
-        self.seen_twice = 0  # in that pass, by all workers
+        self._counted: float | None = None  # the count passed to run.weigh
+        self.share: Share | None = None  # the current local batch
+        self.seen = 0.0  # examples attributed to this worker in the latest pass over a loader
+        self.seen_twice = 0  # examples in that pass that every worker processed
         self.syncs = True  # False within run.no_sync()
-        self.draws_apart = self.link.rank == 0  # with other random numbers than worker 0
+        self.draws_apart = self.link.rank == 0  # whether this worker has its own random stream
         self.reduces_batches = False  # the script has called run.gather or run.mean within this pass
         self.has_unapplied_gradients = self.in_closure = False
         self.trial, self.is_verified, self._has_stepped = trial, is_verified, False
         self.unsaved = UnsavedState(model)
-        self._local_batches = 0  # of training, including those that only run.weigh reveals
+        self._local_batches = 0  # training batches so far, including those known only from run.weigh
         self._backward_batch: int | None = None  # the local batch of the last backward pass, if it had one
         self._loss_checks = LossChecks(self.link.world, sums, is_verified, recorder.warn)
         self._other_optimizers, self.buffer_check = OtherOptimizers(lockstep), BufferCheck(model, recorder.warn)
@@ -89,10 +98,10 @@ class Training:
                 self.handles.append(CleanCopies(module))
 
     def start(self) -> None:
-        """Sets up what the pattern needs."""
+        """Set up the pattern's state."""
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
-        """See ``Lockstep``."""
+        """Reconcile the workers' positions. See ``Lockstep.reconcile``."""
         return self.lockstep.insist(positions)
 
     @property
@@ -105,7 +114,7 @@ class Training:
 
     @property
     def examples(self) -> float:
-        """For how many this worker counts: in the batch that the script is at, or else in its last loop."""
+        """This worker's weight in a mean: its examples in the current batch, or else in its last pass."""
         if self._counted is not None:
             return self._counted
         return self.share.examples if self.share is not None else self.seen
@@ -113,7 +122,10 @@ class Training:
     # -- batches
 
     def share_rule(self, batch_size: int | None) -> Callable[[int], Share]:
-        """BatchNorm and `.squeeze()` need two examples, which the short last batch of an epoch may not have for each worker."""
+        """Return a function that maps a global batch size to this worker's local batch.
+
+        BatchNorm and ``.squeeze()`` need two examples per worker, which the last batch of an epoch may not provide.
+        """
         rank, world, trains = self.link.rank, self.link.world, not self.evaluates
         has_two = (batch_size or 2 * world) >= 2 * world
         return lambda total: Share.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
@@ -133,8 +145,8 @@ class Training:
         return nullcontext() if self.trial is None else self.trial.replay.paused()
 
     def begin_pass(self) -> int:
-        """Returns the steps so far."""
-        self.lockstep.skipping = False  # others cannot be left out of a loop: that is told as an error
+        """Start a pass over a loader, and return the number of steps so far."""
+        self.lockstep.skipping = False  # a loop needs all workers, so a skipped batch must raise an error
         self.lockstep.agree(Call.EPOCH)
         self.seen, self.seen_twice, self.reduces_batches = 0.0, 0, False
         if self.share is None:
@@ -169,17 +181,17 @@ class Training:
                 self.check_not_trained_by_hand()
 
     def check_not_trained_by_hand(self) -> None:
-        """Called at training batches 1, 2, 4, 8, ... until the first step of a prepared optimizer."""
+        """Detect manual parameter updates. Called at batches 1, 2, 4, ... until a prepared optimizer first steps."""
 
     def end_batch(self) -> None:
         self._asked = time.perf_counter()
 
     def leave_pass(self, steps_before: int) -> None:
-        """Also by `break` or an error, so nothing is exchanged here."""
+        """Leave a pass. This must not communicate, because it also runs after ``break`` or an exception."""
         self.share = self._counted = None
 
     def end_pass(self, steps_before: int) -> None:
-        """The loader has no batch left. Until the next one all workers draw alike, as for a new split of the data."""
+        """Finish an exhausted pass. Workers share torch's random state until the next one, as a new split needs."""
         self.lockstep.agree(Call.SYNC)
         self.link.broadcast([state := torch.get_rng_state()])
         torch.set_rng_state(state)
@@ -212,7 +224,7 @@ class Training:
             self.set_factor(count * len(counts) / sum(counts) if count else 0.0)
 
     def set_factor(self, factor: float) -> None:
-        if not self.draws_apart and self.trial is None:  # or all would drop out the same units
+        if not self.draws_apart and self.trial is None:  # otherwise all workers would use the same dropout masks
             seed_torch(key_int(int(torch.randint(2**62, ())), "worker", self.link.rank))
             self.draws_apart = True
         self.factor = factor
@@ -235,7 +247,7 @@ class Training:
             self.trial.after_backward(self.in_closure)
 
     def check_ready(self) -> None:
-        """At a backward."""
+        """Raise Incompatible if a backward pass has no prepared optimizer or no known batch."""
         if not self.optimizers:
             raise Incompatible(
                 "The script calls backward, but no optimizer was prepared, so Weft cannot see its steps. Pass the "
@@ -266,7 +278,11 @@ class Training:
             )
 
     def completes_step(self, optimizer: Optimizer) -> bool:
-        """A step is made when each optimizer has stepped, or the same one again: the others may be of another phase of training."""
+        """Return True if this call of ``optimizer`` completes a training step.
+
+        A step is complete when every optimizer has stepped, or when one steps again, because the others may belong to
+        another phase of training.
+        """
         return optimizer in self._stepped or optimizer is self._newest or len(self._stepped) == len(self.stepping) - 1
 
     def _before_any_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -324,7 +340,7 @@ class Training:
         pass
 
     def sync(self) -> None:
-        """All workers have one model afterwards."""
+        """Make the model equal on all workers."""
 
     def check_equal(self) -> None:
         if not self.in_closure and not are_alike(
@@ -336,7 +352,10 @@ class Training:
             )
 
     def schedulers_and_scalers(self) -> dict[str, list[Any]]:
-        """Those of the script, by names that are the same in each of its processes. They are looked for, so that no checkpoint lacks one."""
+        """Return the script's schedulers and GradScalers, under names that are the same on all workers.
+
+        They are found through the garbage collector, so that checkpoints include those that were not prepared.
+        """
         alive = [each for each in gc.get_objects() if issubclass(type(each), (LRScheduler, torch.amp.GradScaler))]
         inner = {id(part) for each in alive for part in getattr(each, "_schedulers", ())}
         optimizers = [*self.optimizers, *self.stepping]
@@ -352,7 +371,7 @@ class Training:
 
     # -- checkpoints
 
-    #: Each worker's optimizer has a state of its own.
+    #: Whether the optimizer state differs between workers.
     optimizers_differ = False
 
     def gradients(self) -> dict[str, torch.Tensor]:
@@ -366,7 +385,10 @@ class Training:
             p.grad = (gradient.to_sparse(1) if name in sparse else gradient.clone()).to(p.device)
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """What the pattern keeps: alike on all workers, and on this one. All call together; until ``go_on`` the model is that of all."""
+        """Return the pattern's shared state and this worker's own state. All workers call this together.
+
+        The model holds the global parameters until ``go_on`` is called.
+        """
         return {}, {}
 
     def load_exchange(self, resume: Resume) -> None:
@@ -380,7 +402,7 @@ class Training:
             self.handles.pop().remove()
 
     def replace(self) -> None:
-        """Other models are trained from now on."""
+        """End this training, because a later ``run.prepare`` has replaced its models."""
         self.sync()
         self.close()
         for optimizer in self.stepping if self.link.world > 1 else ():

@@ -1,6 +1,6 @@
-"""Options of a task or pattern: the arguments of its class, checked against the annotations (pydantic at the edge).
+"""Task and pattern options, which are constructor arguments that pydantic validates against their annotations.
 
-One mechanism for the command line ("4", "none", "combine.f=2"), TOML and Python.
+The same code handles values from the command line ("4", "none", "combine.f=2"), TOML and Python.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ class CommandLineOptions(dict[str, Any]):
 
 
 def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
-    """["every=20", "combine.f=2"] -> {"every": "20", "combine": {"f": "2"}}. Values stay text; ``construct`` types them."""
+    """Parse ``["every=20", "combine.f=2"]`` into ``{"every": "20", "combine": {"f": "2"}}``.
+
+    Values remain strings until ``construct`` converts them.
+    """
     result: dict[str, Any] = {}
     for text in texts:
         key, eq, value = text.partition("=")
@@ -58,7 +61,10 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
 
 
 def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
-    """``cls(**raw)`` with every value checked and converted, or a ConfigError that names value, choices and cure."""
+    """Validate and convert the options in ``raw``, and call ``cls`` with them.
+
+    Raises ConfigError for an unknown or invalid option. ``what`` names the task or pattern in the message.
+    """
     import pydantic
 
     fields = _fields(cls)
@@ -81,7 +87,7 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
         model = pydantic.create_model(cls.__name__, __config__=config, **definitions)
         checked = model.model_validate({k: _from_text(v, fields[k][0]) for k, v in raw.items()})
     except pydantic.ValidationError as error:
-        by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # of a union there is one for each member
+        by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # a union reports one error per alternative
         raise ConfigError(
             "; ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
         ) from None
@@ -95,14 +101,14 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
 
 
 def load_validator() -> None:
-    """Do now what pydantic does at its first use: import most of itself, and search every installed package for plugins."""
+    """Trigger pydantic's slow first use, which imports most of it and scans all installed packages for plugins."""
     import pydantic
 
     pydantic.create_model("Empty")
 
 
 def _nested(annotation: Any, value: Any, what: str) -> Any:
-    """An option that is a dataclass: the name of one of its presets, or {"kind": name, what differs}."""
+    """Build a dataclass option from the name of a preset, or from ``{"kind": preset, **overrides}``."""
     if not (dataclasses.is_dataclass(annotation) and isinstance(annotation, type)):
         return value
     if not isinstance(value, str | Mapping):
@@ -129,8 +135,11 @@ def check_not_negative(name: str, value: float) -> None:
 
 
 def describe(cls: type) -> list[Option]:
-    """The options of a class, with defaults. Docs come from a dataclass's ``field(metadata={"doc": ...})``, or, where
-    ``__init__`` is written out, from ``Annotated[int, "..."]``."""
+    """Return the options of a class with their types, defaults and descriptions.
+
+    Descriptions come from ``field(metadata={"doc": ...})`` in a dataclass, or from ``Annotated[int, "..."]`` in an
+    explicit ``__init__``.
+    """
     docs = _docs(cls)
     return [
         Option(
@@ -160,7 +169,7 @@ def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
     result: dict[str, tuple[Any, Any]] = {}
     for name, parameter in inspect.signature(cls).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            continue  # what cannot be named cannot be set
+            continue  # *args and **kwargs cannot be set as options
         default = parameter.default
         if default is not inspect.Parameter.empty and dataclasses.is_dataclass(cls):
             default = _dataclass_default(cls, name, default)
@@ -170,7 +179,7 @@ def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
 
 
 def _generated(cls: type) -> bool:
-    """Its ``__init__`` is that of a dataclass: its own, or the nearest base's."""
+    """Return True if the ``__init__`` of ``cls``, which may be inherited, is defined by a dataclass."""
     home = next(base for base in cls.__mro__ if "__init__" in vars(base))
     return "__dataclass_fields__" in vars(home)
 
@@ -225,7 +234,7 @@ def _infer_type(value: Any, annotation: Any) -> Any:
 
 
 def _from_text(value: Any, annotation: Any) -> Any:
-    """On the command line None is written "none", and a list "64,32" or "[64, 32]"."""
+    """Convert the command-line spellings of None ("none") and of lists ("64,32" or "[64, 32]")."""
     if not isinstance(value, str):
         return value
     kinds = typing.get_args(annotation) if _is_union(annotation) else (annotation,)
@@ -258,12 +267,12 @@ def _explain(error: Any, what: str, name: str, annotation: Any) -> str:
     if error["type"] == "missing":
         flag = {"task": "-t ", "pattern": "-o "}.get(what.partition(" ")[0], "")
         return f"{what} needs the option {name!r}: give {flag}{name}=..."
-    if len(error["loc"]) > 1:  # a union: what one member of it has to say would mislead
+    if len(error["loc"]) > 1:  # for a union, the error of a single alternative would be misleading
         return f"option {name}={error['input']!r} of {what} is not possible: give {_type_name(annotation)}"
     return f"option {name}={error['input']!r} of {what} is not possible: {wanted(error['msg'])}"
 
 
 def wanted(message: str) -> str:
-    """("Input should be a valid integer, unable to parse ...") -> "give a valid integer": what pydantic says, as what to do."""
+    """Rephrase a validation error as a remedy: "Input should be a valid integer" becomes "Use a valid integer"."""
     text = re.sub(r"^Input should be (?=an? |')", "give ", message.partition(", unable to")[0])
     return text[:1].lower() + text[1:]

@@ -1,6 +1,6 @@
-"""Every setting of a run as an option of the command line, declared once: the type and default are those of Config's field, the rest stands here.
+"""The command-line options for run settings, shared by `weft run`, `explain`, `resume`, `probe` and others.
 
-`weft run`, `weft explain`, `weft resume` and `weft probe` take theirs from it.
+Types and defaults come from the fields of ``Config``. This module adds the flags and help texts.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ F = TypeVar("F", bound=Callable[..., None])
 @dataclass(frozen=True)
 class Setting:
     help: str
-    unset: str = ""  # what it is if nobody sets it, where its default does not say that
-    flags: Sequence[str] = ()  # instead of --the-name
+    unset: str = ""  # describes the default in --help, if the value in Config would be misleading
+    flags: Sequence[str] = ()  # overrides the flag derived from the field name
     metavar: str | None = None
-    resumes: bool = True  # it may be another when a run goes on
+    resumes: bool = True  # whether the setting can be changed when resuming
 
 
-#: By the name of the field, in the order in which --help lists them.
+#: Keyed by field name, in the order that --help lists them.
 SETTINGS: dict[str, Setting] = {
     "workers": Setting("how many workers", "1, or as many as torchrun started", flags=("--workers", "-w")),
     "steps": Setting("length in steps, each with one global batch", "the task's", resumes=False),
@@ -100,7 +100,7 @@ SETTINGS: dict[str, Setting] = {
         "of --check-equivalence: largest difference, relative to the gradient's norm", "by dtype", resumes=False
     ),
 }
-#: Which a user may leave to the task, or to the cluster.
+#: Settings that default to None, so that the task or the cluster can choose them.
 LEFT_OPEN = ("workers", "batch")
 
 
@@ -111,10 +111,15 @@ def takes_settings(
     left_open: Collection[str] = LEFT_OPEN,
     unset: Mapping[str, str] | None = None,
 ) -> Callable[[F], F]:
-    """A command gets options for these settings in the place of its ``**settings``, after its own that may be given by position.
+    """Return a decorator that replaces a command's ``**settings`` with one command-line option per setting.
 
-    ``resuming``: only those that may then be another, each of them None unless it is given. ``left_open``: those that are None then, in any case.
-    ``unset``: what some are in this command if nobody sets them.
+    The options are inserted before the command's keyword-only parameters.
+
+    Args:
+        names: The settings to include.
+        resuming: Include only the settings that can change on resume, and default them to None.
+        left_open: Settings that always default to None.
+        unset: Overrides for the defaults shown in ``--help``.
     """
 
     def decorate(command: F) -> F:
@@ -139,10 +144,10 @@ def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Para
     if is_open:
         kind, default, unset = kind | None, None, unset or str(default)
     text, flags = setting.help, setting.flags
-    if resuming and name != "insecure":  # which is to be said each time
+    if resuming and name != "insecure":  # --insecure must be repeated on every resume
         kind, default = kind | None, None
     elif kind is bool:
-        flags = flags or (f"--{name}",)  # and no --no-name
+        flags = flags or (f"--{name}",)  # omits the --no-<name> flag
     if unset and not resuming:
         text = f"{text} [default: {unset}]"
     told = typer.Option(*flags, help=text, metavar=setting.metavar, show_default=not unset and default is not None)

@@ -1,4 +1,4 @@
-"""From a name to a task: a shipped one, "package.module:Class", "path/to/file.py:Class", or a live object."""
+"""Loading of a task from a built-in name, "package.module:Class", "path/to/file.py:Class" or a pickled instance."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from weft.task_loading.task_source import REQUIRED, source_of, task_names
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 
-#: Whether the code of a task is being imported just now.
+#: True while a task's code is being imported.
 IMPORTING: ContextVar[bool] = ContextVar("importing", default=False)
 
 
@@ -37,7 +37,7 @@ def _importing() -> Iterator[None]:
 
 
 def load_task(ref: TaskRef) -> Task:
-    """Import and build it. A module that raises keeps its own traceback, cut to where the user's code begins."""
+    """Import, construct and validate the task that ``ref`` refers to."""
     if ref.pickled:
         import cloudpickle
 
@@ -70,8 +70,10 @@ def load_class(target: str) -> type:
 
 
 def find_class(task: str) -> str:
-    """``path/to/file.py`` or ``package.module`` with the name of the one task in it: "path/to/file.py:Mine". The file is read, not
-    run. "": no such module has any."""
+    """Expand a file or module that defines one task into a target such as "path/to/file.py:Mine".
+
+    The source is parsed but not executed. Returns "" for a module that does not exist or defines no task.
+    """
     place = task.removesuffix(":")
     path = check_file(place) if place.endswith(".py") else source_of(place)
     if path is None:
@@ -82,7 +84,7 @@ def find_class(task: str) -> str:
         raise _import_failed(str(path), error.with_traceback(None)) from None
     except OSError as error:
         raise TaskError(f"cannot read {place!r}: {error.strerror}.") from error
-    if not names and not place.endswith(".py"):  # a name that some module has by chance
+    if not names and not place.endswith(".py"):  # the name matches an unrelated module
         return ""
     if not names:
         raise TaskError(
@@ -104,7 +106,7 @@ def check_file(place: str) -> Path:
 
 
 def _near(path: Path) -> str:
-    """What stands beside it under almost this name."""
+    """Suggest a Python file with a similar name in the same folder, or return ""."""
     near = difflib.get_close_matches(path.name, [each.name for each in path.parent.glob("*.py")], n=1)
     return f" (did you mean {str(path.with_name(near[0]))!r}?)" if near else ""
 
@@ -124,7 +126,7 @@ def _not_a_task(cls: type) -> TaskError:
     return TaskError(f"{cls.__name__} does not derive from weft.Task: write class {cls.__name__}(weft.Task).")
 
 
-#: By method, what it is called with.
+#: The arguments that Weft passes to each task method.
 ARGUMENTS = {
     "model": (),
     "data": (),
@@ -138,7 +140,7 @@ ARGUMENTS = {
 
 
 def check_arguments(task: Task) -> None:
-    """TaskError for a method that cannot be called as it will be."""
+    """Raise TaskError if a task method does not accept the arguments that Weft will pass."""
     for name, arguments in ARGUMENTS.items():
         try:
             inspect.signature(getattr(task, name)).bind(*arguments)
@@ -146,7 +148,7 @@ def check_arguments(task: Task) -> None:
             raise TaskError(
                 f"{type(task).__name__}.{name} cannot be called with ({', '.join(arguments)}): {error}. Write def {name}({', '.join(['self', *arguments])})."
             ) from None
-        except ValueError:  # of a function that is not written in Python
+        except ValueError:  # a builtin without a signature
             continue
 
 
@@ -160,7 +162,7 @@ def _load_file(path: Path) -> ModuleType:
     sys.modules[name] = module
     folder = str(path.resolve().parent)
     if folder not in sys.path:
-        sys.path.insert(0, folder)  # as `python file.py` does: a task may import its neighbours
+        sys.path.insert(0, folder)  # like `python file.py`, so that a task can import sibling modules
     try:
         spec.loader.exec_module(module)
     except BaseException as error:
@@ -190,7 +192,7 @@ def _import_failed(what: str, error: BaseException) -> WeftError:
 
 
 def check_not_imported() -> None:
-    """A file that starts a run when it is imported would do so in each worker, too."""
+    """Raise TaskError if a run is started while a task is being imported, because every worker would start it too."""
     if IMPORTING.get():
         lines = [f"{f.filename}, line {f.lineno}," for f in traceback.extract_stack() if f.name == "<module>"]
         raise TaskError(

@@ -1,4 +1,4 @@
-"""The tasks that a Python file defines, found by reading it: to run it would import torch into the launcher."""
+"""Static discovery of the tasks in a Python file. Executing the file would import torch into the launcher."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from pathlib import Path
 
 REQUIRED = ("model", "data", "loss", "optimizer")
 SHIPPED = "weft.tasks."
-ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object")  # bases that bring none of these
+ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object")  # bases without the required methods
 
 
 def task_names(source: str | bytes, file: str = "") -> list[str]:
-    """The classes that can be trained, in the order of the file. Those that only help others (a leading underscore, a required
-    method missing) count where there are no others. Raises SyntaxError, or ValueError for null bytes, as an import would.
+    """Return the names of the task classes in ``source``, in order of definition.
 
-    Bases are followed into the files from which they are imported. A class whose base is in no file that is found, as after
-    sys.path.append, counts where nothing else does.
+    Base classes are followed into the files they are imported from. Helper classes (private, or missing a required
+    method) are returned only if there is no complete task. Classes whose base cannot be located, for example after
+    ``sys.path.append``, are the last resort.
+
+    Raises SyntaxError for invalid source, or ValueError for null bytes, as an import would.
     """
     module = _Module(source, file)
     possible, tasks, whole = [], [], []
@@ -31,7 +33,8 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
         inherits |= bool(methods.intersection(REQUIRED)) and any(not is_other(each) for each in outside)
         if inherits or methods.issuperset(REQUIRED):
             tasks.append(name)
-            comes_whole = any(not each.endswith(ABSTRACT) for each in outside)  # who knows what it has
+            # an external base may define all required methods
+            comes_whole = any(not each.endswith(ABSTRACT) for each in outside)
             if not name.startswith("_") and (comes_whole or methods.issuperset(REQUIRED)):
                 whole.append(name)
         elif any("." in each and not is_other(each) and module.find(each) is None for each in outside):
@@ -40,8 +43,10 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
 
 
 def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
-    """The file of ``package.module``, found without importing its packages; ``folders``: where to look instead of sys.path. None:
-    there is no such module, or no source."""
+    """Return the source file of ``package.module`` without importing its packages, or None if there is none.
+
+    ``folders`` replaces ``sys.path`` as the search path.
+    """
     spec, path = None, folders
     for part in module.split("."):
         spec = PathFinder.find_spec(part, path)
@@ -53,7 +58,7 @@ def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
 
 
 class _Module:
-    """A file that is read, and not run."""
+    """A module that is parsed but not executed."""
 
     def __init__(self, source: str | bytes, file: str) -> None:
         tree = ast.parse(source, file)
@@ -64,7 +69,7 @@ class _Module:
         self.stars = [origin.removesuffix("*") for name, origin in imported if name == "*"]
 
     def origin(self, base: str) -> str:
-        """("w.Task", {"w": "weft"}) -> "weft.Task"."""
+        """Resolve a name through the module's imports: after ``import weft as w``, "w.Task" is "weft.Task"."""
         first, dot, rest = base.partition(".")
         if first not in self.origins and not dot:
             for star in self.stars:
@@ -73,7 +78,7 @@ class _Module:
         return self.origins.get(first, first) + dot + rest
 
     def find(self, origin: str) -> _Module | None:
-        """The file that "package.module.Class" names. None: none is found that can be read."""
+        """Parse the module that "package.module.Class" refers to. Return None if it is missing or unreadable."""
         name = origin.rpartition(".")[0]
         level = len(name) - len(name.lstrip("."))
         folders = [] if self.folder is None else [str([self.folder, *self.folder.parents][max(0, level - 1)])]
@@ -83,7 +88,7 @@ class _Module:
             path = source_of(name.lstrip("."), folders if level else [*folders, *sys.path]) if name else None
         try:
             return None if path is None else _read(path)
-        except (OSError, SyntaxError, ValueError):  # the import will say it
+        except (OSError, SyntaxError, ValueError):  # the real import reports the error later
             return None
 
 
@@ -93,7 +98,7 @@ def _read(path: Path) -> _Module:
 
 
 def _classes(body: list[ast.stmt]) -> Iterator[ast.ClassDef]:
-    """Those that the module has when it is imported: also inside `if` and `try`, not inside functions."""
+    """Yield the module-level classes, including those inside ``if`` and ``try`` blocks."""
     for each in body:
         if isinstance(each, ast.ClassDef):
             yield each
@@ -104,7 +109,7 @@ def _classes(body: list[ast.stmt]) -> Iterator[ast.ClassDef]:
 
 
 def _imported(tree: ast.Module) -> Iterator[tuple[str, str]]:
-    """("T", "weft.Task") of ``from weft import Task as T``."""
+    """Yield each imported name with its origin, such as ("T", "weft.Task") for ``from weft import Task as T``."""
     for each in ast.walk(tree):
         if isinstance(each, ast.Import):
             for alias in each.names:
@@ -116,7 +121,7 @@ def _imported(tree: ast.Module) -> Iterator[tuple[str, str]]:
 
 
 def _bases(each: ast.ClassDef) -> list[str]:
-    """As they are written, without type arguments."""
+    """Return the base classes as written, without type arguments."""
     return [ast.unparse(base.value if isinstance(base, ast.Subscript) else base) for base in each.bases]
 
 
@@ -131,7 +136,7 @@ def _methods(each: ast.ClassDef) -> set[str]:
 def _line(
     name: str, module: _Module, seen: frozenset[tuple[_Module, str]] = frozenset()
 ) -> Iterator[ast.ClassDef | str]:
-    """A class and all its bases; those of which no source is read by their full names."""
+    """Yield a class and all its ancestors. An ancestor whose source is not parsed is yielded as its full name."""
     if (module, name) in seen:
         return
     seen |= {(module, name)}
@@ -150,5 +155,5 @@ def _line(
 
 
 def is_other(base: str) -> bool:
-    """No task derives from it alone. Of other bases from elsewhere nothing is known."""
+    """Return True if ``base`` is known not to provide the task methods, such as ``nn.Module`` or ``ABC``."""
     return base.startswith("torch.") or base.endswith(("Module", *ABSTRACT))

@@ -1,7 +1,7 @@
-"""Where a run comes from: who began it by which command, and what its processes found around them. Written to origin.json.
+"""The contents of origin.json: the launch and command that started a run, and its process environment.
 
-A run that is resumed, or whose job is started anew, gets the same surroundings; and by whom it was begun tells whether a
-command that finds a run in its folder is that run's own.
+A resumed or restarted run gets the same environment. The recorded launch shows whether an existing run folder belongs
+to the current job.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 HASH_SEED = "PYTHONHASHSEED"
-USUAL_SEED = 0  # always the same: processes that are started apart agree without a word, and one that is kept warm serves every run
+USUAL_SEED = 0  # fixed, so that separately started processes agree and a warm process can serve any run
 MOST_SEED = 2**32 - 1
-CLOSE = 1e-5  # sums of the same numbers, on another machine or by other threads
+CLOSE = 1e-5  # relative tolerance for the same sum on another machine or with other threads
 
 
 class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
-    """What a process finds, and a task's data may depend on.
+    """The parts of the process environment that a task's data may depend on.
 
-    ``hash_seed``: of Python's hashes, which order sets of strings; None: a random one that nobody knows. ``folder``: where
-    relative paths begin; "": nobody knows.
+    ``hash_seed`` is PYTHONHASHSEED, which determines the order of sets of strings, or None if it is random. ``folder``
+    is the working directory, or "" if it is unknown.
     """
 
     hash_seed: int | None = None
@@ -29,7 +29,7 @@ class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def hash_seed_for(environ: Mapping[str, str]) -> int:
-    """For the processes of a new run: the user's own, if there is one."""
+    """Return the hash seed for the processes of a new run. The user's PYTHONHASHSEED takes precedence."""
     given = environ.get(HASH_SEED, "")
     if given == "random":
         return secrets.randbelow(MOST_SEED + 1)
@@ -37,10 +37,10 @@ def hash_seed_for(environ: Mapping[str, str]) -> int:
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """What is left of a training example: enough to see that it is another one.
+    """A fingerprint of a training example, for detecting changed data.
 
-    ``exact``: a digest of all but floating-point numbers; "": it is another one at each request. ``total``: a weighted sum
-    of these, ``size``: the same of their magnitudes.
+    ``exact`` is a digest of everything but the floating-point values, or "" if the example differs on every access.
+    ``total`` is a weighted sum of the floating-point values, and ``size`` is the same sum of their magnitudes.
     """
 
     exact: str = ""
@@ -52,17 +52,20 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 
 
 def differing(then: Sequence[Sample], now: Sequence[Sample]) -> tuple[int, int]:
-    """How many are other examples now, of how many that can be compared."""
+    """Return the number of examples that have changed, and the number that could be compared."""
     pairs = [(a, b) for a, b in zip(then, now) if a.exact and b.exact]
     return sum(not a.equals(b) for a, b in pairs), len(pairs)
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """Who gave a command, as the batch system and torchrun tell it.
+    """The identity of a launch, as reported by the batch system and torchrun.
 
-    ``agents``: torchrun's own processes, one on each host: those that live on start the others again. ``rendezvous``: the
-    id that the user gave torchrun (--rdzv-id). ``batch_job`` keeps its id when it is put back into the queue, and counts
-    that (``requeued``). ``number``: which run of its program it is.
+    Attributes:
+        agents: The torchrun agent processes, one per host. They survive a restart of the workers.
+        rendezvous: The --rdzv-id that the user passed to torchrun.
+        batch_job: The scheduler's job id, which stays the same when the job is requeued.
+        requeued: How many times the job was requeued.
+        number: The position of this run among those that the program starts.
     """
 
     agents: tuple[str, ...] = ()
@@ -72,8 +75,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     number: int = 1
 
     def is_again(self, before: Launch, finished: bool) -> bool:
-        """Whether this is the launch ``before``, started anew. ``finished``: its run has; then the same --rdzv-id alone says
-        little, for people give the same one to many runs."""
+        """Return True if this launch is a restart of ``before``.
+
+        If the run has ``finished``, an equal --rdzv-id is not sufficient, because users reuse one id for many runs.
+        """
         if self.number != before.number:
             return False
         restarted = bool(set(self.agents) & set(before.agents))
@@ -83,9 +88,14 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run folder keeps of it. ``begun_by``: or taken up again, by the same
-    ``command`` (what was asked for, by name); ``resumed_by``: the newest `weft resume`;
-    ``samples``: of the training set."""
+    """The origin of a run, as stored in its folder.
+
+    Attributes:
+        begun_by: The launch that started the run, or that last restarted it with the same command.
+        command: The settings of that command, by name.
+        resumed_by: The launch of the latest `weft resume`.
+        samples: Fingerprints of some training examples.
+    """
 
     begun_by: Launch | None = None
     command: dict[str, str] = {}

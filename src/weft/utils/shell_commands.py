@@ -1,4 +1,4 @@
-"""Commands that Weft prints, as a shell takes them."""
+"""Formatting of `weft` commands that can be pasted into a shell."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from weft.utils.safe_text import hide_option, hide_passwords
 
 
 def weft_command(*words: str | os.PathLike[str]) -> str:
-    """("resume", "my runs/a") -> "weft resume 'my runs/a'": words are quoted, and passwords are hidden."""
+    """Return a `weft` command line with its arguments quoted and passwords hidden."""
     return shlex.join(["weft", *(as_argument(word) for word in words)])
 
 
 def join_command(address: str, key: str) -> str:
-    """``key``: the run's key file; empty if it has none."""
+    """Return the command that joins a run. ``key`` is the run's key file, or "" if it has none."""
     return weft_command("join", address, *(("--key", key) if key else ()))
 
 
@@ -23,4 +23,4 @@ def as_argument(word: str | os.PathLike[str]) -> str:
         name, equals, value = word.partition("=")
         return hide_passwords(word) if "/" in name else name + equals + hide_option(name, value)
     path = os.fspath(word)
-    return f"./{path}" if path.startswith("-") else path  # it would be taken for an option
+    return f"./{path}" if path.startswith("-") else path  # otherwise it would be parsed as an option

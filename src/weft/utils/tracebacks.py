@@ -1,4 +1,4 @@
-"""Tracebacks of tasks, as their authors need them."""
+"""Filtering of tracebacks down to the frames that matter to a task's author."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+.*\n(?:    .*\n)*', r
 
 
 def for_user(traceback: str) -> str:
-    """The part of a formatted ``traceback`` that helps a task's author.
+    """Return the part of a formatted ``traceback`` that helps a task's author.
 
-    If it has frames of a task, Weft's frames, which would bury them, are removed. Empty if it has none and Weft raised
-    the error on purpose: the message then says everything.
+    If it has task frames, Weft's frames are removed. If it has none and Weft raised the error on purpose, the result is
+    empty, because the message is sufficient.
     """
     files = [found["file"] for found in _FRAME.finditer(traceback + "\n")]
     if all(is_library(file) for file in files):
@@ -23,13 +23,13 @@ def for_user(traceback: str) -> str:
 
 
 def frames_of_task(traceback: str) -> str:
-    """Neither Weft's nor a library's."""
+    """Return only the frames that belong to neither Weft nor a library."""
     frames = _FRAME.finditer(traceback + "\n")
     return "".join(found[0] for found in frames if not is_library(found["file"])).rstrip()
 
 
 def is_own(file: str) -> bool:
-    """The shipped tasks are tasks."""
+    """Return True if ``file`` is part of Weft. Built-in tasks count as user code."""
     path = Path(file)
     return path.is_relative_to(PACKAGE) and not path.is_relative_to(PACKAGE / "tasks")
 

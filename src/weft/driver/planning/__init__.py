@@ -1,1 +1,1 @@
-"""From what was asked to the plan: facts about the task, choices where an option is "auto", and what the run will cost."""
+"""Planning of a run: collect facts about the task, resolve "auto" settings, and predict the cost."""

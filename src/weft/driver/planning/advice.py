@@ -1,4 +1,4 @@
-"""Says where fewer workers, or one process, are predicted to be quicker than what was asked for, and how to ask for them."""
+"""Advice for runs that are predicted to be faster with fewer workers or a single process."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.plan import Alternative, StepPlan
 
-CLEARLY = 1.25  # times as quick; predictions are good to about a quarter
-MIN_SAVED_S = 0.5  # of a whole run
-#: Options that mean to one process of `allreduce` what they mean to any pattern.
+CLEARLY = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
+MIN_SAVED_S = 0.5  # over the whole run
+#: Pattern options that keep their meaning in a single process.
 KEPT_OPTIONS = ("accumulate", "autocast", "clip_norm")
-#: Settings that one process refuses, and their defaults.
+#: Settings that require several workers, with their defaults.
 OF_SEVERAL = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
 
 
 def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:
-    """The first words of a plan; empty where there is nothing to say. ``step``: the pattern's own prediction, if it makes one."""
+    """Return the advice shown at the top of a plan, or "" if there is none.
+
+    ``step`` is the pattern's own prediction, if it makes one.
+    """
     if config.workers == 1 or needs_its_workers(pattern, config):
         return ""
     if step is not None:
@@ -35,7 +38,7 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     fewer = [other for other in others if other.workers < config.workers and other.step_s <= enough_s]
     if not fewer:
         return ""
-    # Predictions favour more workers, so of those that are close the fewest are taken.
+    # Predictions favor more workers, so choose the fewest workers among near ties.
     close_s = CLEARLY * min(other.step_s for other in fewer)
     best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
     who = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
@@ -50,7 +53,10 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
 
 
 def needs_its_workers(pattern: Pattern, config: Config) -> bool:
-    """Whether workers are there for something else than speed: they have data of their own, come and go, lie or outvote liars, or are under test."""
+    """Return True if the worker count matters for more than speed.
+
+    That is the case for partitioned data, elastic runs, robust aggregation, and tests such as fault injection.
+    """
     has_own_data = pattern.workload.num_clients is not None or config.partition != "shuffle"
     outvotes = getattr(getattr(pattern, "combine", None), "robust", False)
     is_tested = config.attackers or config.faults or config.check_equivalence
@@ -65,7 +71,7 @@ def cause(facts: Facts, config: Config) -> str:
 
 
 def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
-    """What to change in the command."""
+    """Describe the command-line changes that select ``other``."""
     words = [f"--pattern {other.pattern}"] * (other.pattern != pattern.name) + [f"--workers {other.workers}"]
     words += [f"-o {option}" for option in other.options]
     dropped = dropped_options(pattern, config) if other.pattern != pattern.name or other.workers == 1 else []
@@ -80,7 +86,7 @@ def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
 
 
 def dropped_options(pattern: Pattern, config: Config) -> list[str]:
-    """The options that were set, and have no meaning to one process or to another pattern."""
+    """Return the options that the user set and that do not apply to a single process or another pattern."""
     changed = [field.name for field in dataclasses.fields(pattern) if getattr(pattern, field.name) != default_of(field)]
     return [f"-o {name}" for name in changed if name in config.pattern_options and name not in KEPT_OPTIONS]
 

@@ -1,7 +1,7 @@
-"""Before a run whose settings ask for it, and for `weft probe`: measure the link and the codecs, and choose.
+"""Measurement of links and codecs, for resolving "auto" settings and for `weft probe`.
 
-What was measured and chosen becomes part of the run's config (``Measured``): a resume in the same world goes by it and never
-measures again, or the order of sums and the codec could change under it.
+The measurements and choices are saved in the run's config (``Measured``). A resume with the same workers and transport
+reuses them, because new measurements could change the codec or the order of summation.
 """
 
 from __future__ import annotations
@@ -29,12 +29,15 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
-ALL_PAIRS = 8  # in a larger world, and where all pairs are alike, the neighbours in the ring are measured
+ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What every measuring member is told. ``codecs``: to be timed; ``pairs``: those with a link of their own; ``hosts``: how
-    many workers each has, of a hierarchical link."""
+    """The instructions for the measuring workers.
+
+    ``codecs`` are the codecs to time, and ``pairs`` are the pairs of ranks to measure separately. ``hosts`` holds the
+    number of workers on each host of a hierarchical link.
+    """
 
     config: Config
     facts: Facts
@@ -47,13 +50,13 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 @dataclass
 class Found:
-    """What measuring members have said."""
+    """The results that the measuring workers have reported."""
 
-    links: list[LinkRow]  # the last: of all workers at once
+    links: list[LinkRow]  # the last row is for all workers communicating at once
     ways: list[Way]
 
     def among(self, pairs: Sequence[tuple[int, ...]]) -> LinkSpeed:
-        """The slowest of these; where none was measured by itself, what all had at once."""
+        """Return the worst latency and bandwidth among ``pairs``, or those of all workers if no pair was measured."""
         rows = [row for row in self.links[:-1] if tuple(row.members) in pairs] or self.links[-1:]
         return LinkSpeed(max(row.latency_s for row in rows), min(row.bytes_per_s for row in rows))
 
@@ -71,7 +74,10 @@ def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:
 def measure(
     order: Order, link: LinkSpec, session: Session, observer: Observer, say: Callable[[str], None], of_pairs: str = ""
 ) -> Found:
-    """In temporary workers, joined as ``link`` says, and each pair by such a link of its own (or by the transport ``of_pairs``)."""
+    """Run the measurements in temporary workers that are connected by ``link``.
+
+    Each pair gets a separate link with the same transport, or with ``of_pairs`` if that is given.
+    """
     found = Found([], [])
 
     def hear(said: dict[str, Any]) -> None:
@@ -100,8 +106,10 @@ def measure(
 
 @dataclass(frozen=True)
 class Resolved:
-    """``facts``: with what is known of links, and what was settled. ``news``: what was found now, for the run's events; ``choice``: of a
-    codec, a line for the plan, if there is one to tell."""
+    """A run's config, facts and pattern after its "auto" settings were resolved.
+
+    ``choice`` is the plan's line about the codec, if any. ``news`` holds new measurements for the event log.
+    """
 
     config: Config
     facts: Facts
@@ -109,35 +117,36 @@ class Resolved:
     speed: LinkSpeed | None
     choice: str = ""
     news: dict[str, Any] | None = None
-    is_new: bool = False  # a pipeline was chosen now, not kept
-    tried_s: float = 0.0  # what a step of it has taken in a trial; 0: nobody tried
+    is_new: bool = False  # the pipeline schedule was chosen now rather than restored
+    tried_s: float = 0.0  # step time measured in a trial, or 0 if there was none
 
 
 def resolve(
     config: Config, facts: Facts, pattern: Pattern, link: LinkSpec, session: Session, observer: Observer
 ) -> Resolved:
-    """Whatever is `auto` and needs a measurement, by the one that the run began with, or, in another world, by a new one.
+    """Resolve the "auto" settings that need measurements, reusing the recorded ones where they still apply.
 
-    A codec once chosen stays: what its error feedback holds back, and a momentum taken before it, are its own. So does a pipeline, in the
-    same layout: schedule and cuts decide the order of sums.
+    A codec is never changed once chosen, because its error feedback and momentum state are specific to it. A pipeline
+    is kept while the layout stays the same, because its schedule and split points determine the order of summation.
     """
     known = config.measured
     asked = config.pattern_options.get("compress") == AUTO or (known is not None and known.compress != "")
-    between = len(link.hosts) > 1 and config.collective == AUTO  # whose choice depends on the way between hosts
+    between = len(link.hosts) > 1 and config.collective == AUTO  # the algorithm depends on the speed between hosts
     settled = known.pipeline if known is not None else None
     if settled is not None and settled.of != pattern.placement.key(facts, config.workers):
-        settled = None  # of another layout
+        settled = None  # it was chosen for a different layout
     here = known if known is not None and (known.world, known.transport) == (link.world, link.transport) else None
     if here is not None and settled is not None:
         return _settled(config, facts, link, here, "as recorded")
     if settled is not None and pattern.recovery.extra_state(config.workers):
-        # also over another transport: what is held back is of these cuts
+        # Keep the pipeline even if the transport changed, because its saved state depends on the split points.
         return _settled(config, facts, link, Measured(world=link.world, transport=link.transport, pipeline=settled))
     neighbours = pattern.placement.links_to_measure(facts, config)
     if here is not None and not neighbours:
-        here = msgspec.structs.replace(here, pipeline=None, neighbours={})  # in another layout places were others
+        here = msgspec.structs.replace(here, pipeline=None, neighbours={})  # the neighbors were those of another layout
         return _settled(config, facts, link, here, "as recorded")
-    predicts = pattern.capabilities.splits_model and facts.between_hosts  # within a host it is known well enough
+    # within one host, the default estimate is good enough
+    predicts = pattern.capabilities.splits_model and facts.between_hosts
     speed_matters = between or predicts or (known is not None and known.bytes_per_s > 0)
     kept = known.compress if known is not None and known.compress != NONE else ""
     why_kept = "chosen when the run began, and kept with what it holds back" if kept else ""
@@ -186,7 +195,7 @@ def resolve(
 def alike(
     neighbours: Mapping[str, Sequence[tuple[int, int]]], hosts: Sequence[Sequence[int]]
 ) -> dict[tuple[int, int], tuple[int, int]]:
-    """Which pair is measured for each: one of all those that stand on the same hosts."""
+    """Map each pair of ranks to the pair that is measured for it. Pairs on the same hosts share one measurement."""
     host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
     first: dict[tuple[int, int], tuple[int, int]] = {}
     pairs = sorted({pair for each in neighbours.values() for pair in each})
@@ -194,7 +203,7 @@ def alike(
 
 
 def _settled(config: Config, facts: Facts, link: LinkSpec, measured: Measured | None, how: str = "") -> Resolved:
-    """``measured``: None where nothing had to be. A pipeline that is chosen now is recorded, and news, all the same."""
+    """Apply ``measured``, which is None if nothing had to be measured. Choose and record a pipeline if needed."""
     if measured is not None and measured.compress:
         config = with_compress(config, measured.compress)
     pattern = registry.build(config.pattern, config.pattern_options)
@@ -222,7 +231,7 @@ def with_compress(config: Config, compress: str) -> Config:
 
 
 def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]:
-    """What `auto` may become for this task, and, in words, what it may not."""
+    """Return the codecs that "auto" may choose for this task, and a note on those that are excluded."""
     lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.optimizer.momentum is None]
     words = [
         f"{', '.join(lost)} left out: {facts.optimizer.name} has no momentum to take before it ({facts.optimizer.why_no_momentum})"
@@ -230,12 +239,12 @@ def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]
     return [c for c in pattern.capabilities.auto_codecs if c not in lost], words if lost else []
 
 
-#: What `weft probe` times, the gentlest first.
+#: The codecs that `weft probe` times, least lossy first.
 TABLE = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.01", "randomk:0.01", "blocks:0.01")
 
 
 def survey(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
-    """Every link and every codec, for the gradients of the config's task, or for 25 MB where it has none."""
+    """Measure the links and codecs on the task's gradients, or on 25 MB of matrices if there is no task."""
     if config.workers == 1:
         raise ConfigError("one worker has no link to measure: give --workers 2 or more, or start more processes.")
     alone = not (config.task.target or config.task.pickled)

@@ -1,4 +1,4 @@
-"""What `--check-equivalence` compares: which steps, and how much they may differ."""
+"""The steps that `--check-equivalence` compares, and its tolerances."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 
 TOLERANCES = {"float64": 1e-9, "float32": 1e-5}
-F16 = 2.0**-8  # float16, whose sums lose some of its 11 bits
+F16 = 2.0**-8  # float16 has 11 bits of precision, and summation loses some
 BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
 
 
 class Loop(msgspec.Struct, frozen=True):
-    """What the options of a pattern change in the arithmetic of a step."""
+    """The pattern options that affect the arithmetic of a step."""
 
     accumulate: int
     autocast: bool
@@ -25,19 +25,19 @@ class Loop(msgspec.Struct, frozen=True):
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the members of both sides are told."""
+    """The instructions for both the workers and the single reference process."""
 
     config: Config
     facts: Facts
     total_steps: int
-    steps: int  # to be compared
+    steps: int  # the number of steps to compare
     loop: Loop
     tolerance: float
     folder: str
 
 
 def loop_of(pattern: Pattern, microbatches: int = 1) -> Loop:
-    """``microbatches``: of a pipeline, into which it cuts a share."""
+    """Extract the ``Loop`` of a pattern. A pipeline's ``microbatches`` count as gradient accumulation."""
     inner = getattr(pattern, "within", pattern)
     return Loop(
         max(getattr(inner, "accumulate", 1), microbatches),
@@ -51,11 +51,12 @@ def microbatches_of(facts: Facts) -> int:
 
 
 def tolerance_of(config: Config, loop: Loop, facts: Facts) -> float:
-    """The largest allowed difference of two gradients, relative to the norm of one process's.
+    """Return the largest accepted gradient difference, relative to the gradient norm of a single process.
 
-    Sums in another order: some ulps, far below the tolerances of float64 and float32. Under autocast the gradient g_i of each of n pieces
-    of the global batch is rounded to bfloat16, by u |g_i| at most, where one process rounds their sum g, by u |g|: together
-    u (sum |g_i| + |g|). Pieces of a batch agree or are independent, so sum |g_i| <= sqrt(n) |g|, and the bound is u (1 + sqrt(n)).
+    A different order of summation changes a few ulps, far less than the float64 and float32 tolerances. Under autocast,
+    the workers round the gradient g_i of each of n micro-batches to bfloat16, with an error of at most u |g_i|. A
+    single process rounds their sum g, with an error of at most u |g|. The g_i are assumed to be aligned or independent,
+    so sum |g_i| <= sqrt(n) |g|, and the relative difference is at most u (1 + sqrt(n)).
     """
     if config.tolerance is not None:
         return config.tolerance
@@ -65,7 +66,7 @@ def tolerance_of(config: Config, loop: Loop, facts: Facts) -> float:
 
 
 def announce(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:
-    """A line for the plan; refuses what cannot be compared."""
+    """Return the plan's entry for the check. Raises ConfigError if the run cannot be checked."""
     steps = config.check_equivalence
     if not steps:
         return {}

@@ -1,4 +1,4 @@
-"""What `--check-equivalence` has found, and how it says so."""
+"""The result of `--check-equivalence`, and the messages that explain it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,12 @@ from weft.patterns.facts import Facts
 
 
 class StepFound(msgspec.Struct, frozen=True, kw_only=True):
-    """One step: ``difference`` and ``worst`` are relative to the norm of one process's whole gradient, ``own`` to that of its gradient of
-    the parameter that differs most."""
+    """The comparison of one step.
+
+    ``difference`` is the gradient difference over all parameters, and ``worst`` is that of the parameter ``name``,
+    which differs most. Both are relative to the norm of the full reference gradient. ``own`` is relative to the norm of
+    that parameter's reference gradient.
+    """
 
     step: int
     difference: float
@@ -26,10 +30,11 @@ class StepFound(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
-    """Up to the first step that differs by more than ``tolerance``.
+    """The compared steps, up to the first one that differs by more than ``tolerance``.
 
-    ``by_shares``: the task draws random numbers, so one process computed each worker's share with that worker's numbers.
-    ``agrees_by_shares``: of a difference, whether it goes away if one process computes so.
+    ``by_shares`` is True if the task uses random numbers, so that the reference computed each local batch with that
+    worker's random state. ``agrees_by_shares`` is True if a difference disappears when the reference computes the local
+    batches one by one.
     """
 
     tolerance: float
@@ -58,7 +63,7 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def at_most(value: float) -> str:
-    """Two digits, rounded up: a bound stays one."""
+    """Format ``value`` with two significant digits, rounding up so that it remains an upper bound."""
     if not value or not math.isfinite(value):
         return f"{value:g}"
     unit = 10.0 ** (math.floor(math.log10(value)) - 1)
@@ -66,7 +71,7 @@ def at_most(value: float) -> str:
 
 
 def in_detail(found: Equivalence) -> str:
-    """Where the worst step differs, in words."""
+    """Describe the step with the largest difference."""
     step = found.worst
     shape = "x".join(map(str, step.shape)) or "scalar"
     own = f"{at_most(step.own)} of its own" if math.isfinite(step.own) else "where one process has none"
@@ -84,7 +89,10 @@ def refusal(found: Equivalence, facts: Facts, loop: Loop) -> str:
 
 
 def cause(found: Equivalence, facts: Facts, loop: Loop) -> str:
-    """As far as it can be known: the difference that goes away when one process takes the batch share by share is the task's."""
+    """Explain the likely cause of a difference.
+
+    If the difference disappears when the reference computes the local batches one by one, the task causes it.
+    """
     worst = found.worst
     if not math.isfinite(worst.difference):
         return "A gradient is no number: lower the learning rate, or look at the loss."

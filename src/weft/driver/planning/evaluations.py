@@ -1,4 +1,4 @@
-"""For a run that watches a held-out metric: how often it evaluates, and what its plan says of that."""
+"""The validation interval and plan notes for a run that monitors a validation metric."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
 
-EVALUATIONS = 20  # of a run that has fewer epochs
+EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
 
 
 def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int) -> tuple[Config, list[str]]:
-    """``config`` with a period of evaluations where it needs one, and lines for the plan. Raises ConfigError for a metric that cannot be watched."""
+    """Return ``config`` with a validation interval if it needs one, and notes for the plan.
+
+    Raises ConfigError if a metric cannot be monitored.
+    """
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
     if not (keep or stop or facts.schedule_metric):
         return config, []
@@ -36,7 +39,10 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
 
 
 def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) -> int:
-    """Each epoch, or more often in a run of few; in whole periods of the pattern, where an evaluation changes nothing of the training."""
+    """Return the steps between evaluations: one epoch, or less in a run with few epochs.
+
+    The result is a multiple of the pattern's synchronization period, so that evaluating does not affect training.
+    """
     every = total / EVALUATIONS
     if facts.train_examples:
         epoch = (
@@ -50,7 +56,7 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
 
 
 def about_stop(stop: Criterion, evaluations: int) -> str:
-    """``evaluations``: before the last step."""
+    """Describe the early-stopping rule. ``evaluations`` is the number of evaluations before the last step."""
     by = f" by more than {stop.min_delta:g}" if stop.min_delta else ""
     moved = "risen" if stop.direction == "max" else "fallen"
     text = f"when {stop.metric} has not {moved}{by} in {stop.patience} evaluation{'s' * (stop.patience != 1)}"
@@ -60,7 +66,7 @@ def about_stop(stop: Criterion, evaluations: int) -> str:
 
 
 def about_changes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
-    """What a resumed run does not go on with, because it watches something else."""
+    """Return notes on the progress that a resumed run discards because it monitors a different metric."""
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:
         found = parse_criterion(flag, text)

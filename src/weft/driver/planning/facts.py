@@ -1,4 +1,4 @@
-"""What one trial step tells about a task and the machine, before any worker starts."""
+"""The preflight: one trial step that collects facts about the task and the machine before the workers start."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from weft.report.exporters import Observer
 def learn_facts(
     session: Session, observer: Observer, config: Config, entry: str = "weft.runtime.main:learn_facts", **job: Any
 ) -> tuple[Config, Facts]:
-    """With the config as the task completes it. ``job``: what else the entry is told.
+    """Run the preflight, and return the config completed with the task's defaults, and the facts.
 
-    Under a launcher each process may see a GPU of its own (torchrun --virtual-local-rank, srun --gpus-per-task), or all the same few. So where the one that
-    is asked sees fewer than there are workers beside it, all of them tell which they would take.
+    ``job`` holds extra fields for the entry point. An outer launcher may show each process only its own GPU (torchrun
+    --virtual-local-rank, srun --gpus-per-task). So if the preflight sees fewer GPUs than its host has workers, every
+    worker is asked which GPU it would use.
     """
     hosts = [list(members) for members in session.hosts] or [list(range(config.workers))]
     shares_gpus = config.cluster != "torchrun"
@@ -32,11 +33,11 @@ def learn_facts(
         is_unsure = facts.device == "cuda" and facts.gpus < facts.per_host and not shares_gpus
         if not is_unsure or have_own_gpus(session, observer, completed, hosts):
             return completed, facts
-        shares_gpus = True  # it is refused, or computes on the CPU
+        shares_gpus = True  # the next preflight raises an error or falls back to the CPU
 
 
 def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: list[list[int]]) -> bool:
-    """Whether no two workers would take the same."""
+    """Return True if every worker would use a different GPU."""
     found: list[str] = []
     call_all(
         session,

@@ -1,4 +1,4 @@
-"""What the workers of a machine will take of its memory, and what to do where that is too much."""
+"""Prediction of the workers' memory use on a host, with remedies if it exceeds the free memory."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from weft.report.formatting import format_bytes
 @dataclass(frozen=True)
 class Shortage:
     text: str
-    certain: bool  # what stays for the whole run is too much, whatever the activations are
+    certain: bool  # parameters, gradients and optimizer state alone do not fit
 
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
-    """The predicted bytes of a worker, by purpose."""
+    """Return the predicted memory of one worker in bytes, by purpose."""
     memory = pattern.costs.worker_memory(facts, config.workers, transport)
     if training := facts.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
@@ -28,7 +28,7 @@ def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) ->
 def shortage_of(
     pattern: Pattern, facts: Facts, config: Config, transport: str, hosts: Sequence[Sequence[int]]
 ) -> Shortage | None:
-    """On the host of the launcher, where models are in its memory."""
+    """Return the predicted memory shortage on the launcher's host, if any. Only CPU runs are checked."""
     if facts.device != "cpu":
         return None
     here = -(-config.workers // max(1, len(hosts)))
@@ -38,8 +38,10 @@ def shortage_of(
 
 
 def memory_shortage(each: Mapping[str, int], workers: int, left: int, split: bool) -> Shortage | None:
-    """What is lacking if ``workers`` on one machine, which has ``left`` bytes free, take ``each`` (bytes by purpose). ``split``:
-    each holds but a part of the model already."""
+    """Return the shortage if ``workers`` workers do not fit into ``left`` free bytes, or None if they fit.
+
+    ``each`` is the memory of one worker by purpose. ``split`` is True if the model is already split across workers.
+    """
     state = workers * sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
     whole = workers * sum(each.values())
     if not left or whole <= left:

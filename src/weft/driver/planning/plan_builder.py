@@ -1,4 +1,4 @@
-"""The plan of a run: who does what, what it sends and needs, and the sentences that say so."""
+"""Construction of a run's ``Plan`` from its config, facts and pattern."""
 
 from __future__ import annotations
 
@@ -32,7 +32,13 @@ def make_plan(
     more_notes: Sequence[str] = (),
     tried_s: float = 0.0,
 ) -> Plan:
-    """``specs``: the links, the first of all workers; ``why``: their transport; ``tried_s``: what a step has taken in a trial, 0 if there was none."""
+    """Build the plan of a run.
+
+    Args:
+        specs: The run's links. The first one connects all workers.
+        why: The reason for the choice of transport.
+        tried_s: The step time measured in a trial, or 0 if there was none.
+    """
     transport = specs[0].transport
     step = pattern.costs.step_time(facts, config, bytes_by(specs), transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
@@ -78,7 +84,7 @@ def make_plan(
 
 
 def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str) -> list[MemberPlan]:
-    """What each process does, draws and needs."""
+    """Return the role, local batch size and predicted memory of each process."""
     examples = examples_by_worker(config, facts, pattern)
     memory = memory_of(pattern, facts, config, transport)
     return [
@@ -97,7 +103,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
 
 
 def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[int]:
-    """The examples that each worker draws in a step; empty where that depends on the clients that it simulates."""
+    """Return each worker's examples per step, or an empty list if they depend on the simulated clients."""
     if facts.owned:
         return [round(config.batch * owned / sum(facts.owned)) for owned in facts.owned]
     if facts.federated.client_examples:
@@ -108,10 +114,10 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
 
 
 def how_messages_travel(specs: Sequence[LinkSpec]) -> dict[str, str]:
-    """For the plan: by which algorithm each group all-reduces, by size; nothing where the transport has its own way."""
+    """Describe each group's all-reduce algorithm by message size. Transports with a built-in one are omitted."""
     said: dict[str, str] = {}
     for spec in specs:
-        if spec.aside or spec.frames:  # nothing is reduced there
+        if spec.aside or spec.frames:  # these links carry no all-reduce
             continue
         between = len(spec.hosts) if spec.transport == cost.HIERARCHICAL else spec.world
         if spec.transport in (cost.HIERARCHICAL, *cost.MESSAGE_TRANSPORTS) and between > 1:
@@ -126,7 +132,10 @@ def room_in_words(config: Config) -> str:
 
 
 def save_interval(config: Config, total_steps: int, period: int) -> int:
-    """Steps between checkpoints; 0: only at the end. By default whole periods of the pattern: they cost no exchange."""
+    """Return the steps between checkpoints, or 0 to save only at the end.
+
+    The default is a multiple of the pattern's synchronization period, so that saving needs no extra exchange.
+    """
     if config.save_every is not None:
         return config.save_every
     every = max(MIN_SAVE_EVERY, total_steps // 10)

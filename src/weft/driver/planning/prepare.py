@@ -1,4 +1,4 @@
-"""Before the processes of a run start, three stages: facts about the task, choices of what is `auto`, the plan."""
+"""The three stages before a run starts: run the preflight, resolve "auto" settings, and build the plan."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Prepared:
     pattern: Pattern
     facts: Facts
     plan: Plan
-    links: list[LinkSpec]  # the first joins all workers
+    links: list[LinkSpec]  # the first one connects all workers
     total_steps: int
     save_every: int
-    news: dict[str, Any] | None = None  # what was measured before
-    warnings: Sequence[str] = ()  # to be told when the run begins
-    equal: Equivalence | None = None  # to one process, where that was asked for
+    news: dict[str, Any] | None = None  # new measurements, for the event log
+    warnings: Sequence[str] = ()  # reported when the run starts
+    equal: Equivalence | None = None  # the result of the equivalence check, if requested
 
 
 def prepare(
@@ -53,8 +53,13 @@ def prepare(
     found: NewestCheckpoint | None = None,
     notes: Sequence[str] = (),
 ) -> Prepared:
-    """``folder``: None if the plan is all that is asked for. ``found``: the checkpoint to go on from, if any; ``notes``: what else to
-    say in the plan."""
+    """Run the preflight, resolve the settings, and report the plan to ``observer``.
+
+    Args:
+        folder: The run folder, or None to plan without training.
+        found: The checkpoint to resume from, if any.
+        notes: Extra notes for the plan.
+    """
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
     config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
@@ -62,7 +67,7 @@ def prepare(
     shown = observer.choices if isinstance(observer, Observers) else {}
     prepared = plan(choices, shown, [*notes, *choices.notes, *session.notes], warnings)
     observer.on_plan(prepared.plan)
-    if folder is None:  # else the run tells them, and keeps them
+    if folder is None:  # otherwise the supervisor reports and logs them
         for text in prepared.warnings:
             observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
     return prepared
@@ -71,7 +76,7 @@ def prepare(
 def about_resuming(
     found: NewestCheckpoint, folder: RunFolder | None, config: Config, resolved: Resolved, notes: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """The plan's notes, with what differs from the run so far, and those of them that are warnings."""
+    """Add notes on what has changed since the checkpoint. Return all notes, and those that are also warnings."""
     notes = [*about_handover(found, resolved.config), *notes]
     if folder is None:
         return notes, []
@@ -82,7 +87,7 @@ def about_resuming(
 
 @dataclass(frozen=True)
 class Choices:
-    """``resolved``: config, facts and pattern, with all that was `auto` settled. ``in_words``, ``notes``: for the plan."""
+    """The resolved settings of a run. ``in_words`` and ``notes`` describe them for the plan."""
 
     resolved: Resolved
     transport: TransportChoice
@@ -100,7 +105,10 @@ def choose(
     found: NewestCheckpoint | None,
     only_plan: bool,
 ) -> Choices:
-    """Settle what is `auto`, by measurements and trials where it takes them. Raises ConfigError or Incompatible for what cannot be done."""
+    """Resolve all "auto" settings, running measurements and trials where needed.
+
+    Raises ConfigError or Incompatible if the run cannot be carried out as configured.
+    """
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
     if found:
@@ -127,7 +135,10 @@ def choose(
 
 
 def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
-    """With the pattern as it suits this task, and the steps of the run. Refuses what the pattern cannot do. ``done``: steps made before."""
+    """Adapt the pattern to the task and validate it. Return the result and the run's total number of steps.
+
+    ``done`` is the number of steps completed before a resume.
+    """
     config, facts = resolved.config, resolved.facts
     pattern = resolved.pattern.resolver.resolved(facts, config)
     pattern.check(facts, config)
@@ -136,13 +147,13 @@ def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
         raise ConfigError(
             f"the run has made {done:,} steps, and would have ended after {total:,}: ask for as many at least."
         )
-    if config.check_equivalence == CHECKED_STEPS > total:  # nobody asked for so many
+    if config.check_equivalence == CHECKED_STEPS > total:  # shorten the default check to the length of the run
         config = msgspec.structs.replace(config, check_equivalence=total)
     return dataclasses.replace(resolved, config=config, pattern=pattern), total
 
 
 def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warnings: Sequence[str]) -> Prepared:
-    """``shown``: what the run's observers have chosen, such as a tracker's address."""
+    """Build the plan. ``shown`` holds entries from the run's observers, such as a tracker's address."""
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)

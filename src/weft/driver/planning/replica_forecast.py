@@ -1,7 +1,8 @@
-"""Predicts a step where each worker computes with the whole model, and the same global batch on fewer workers.
+"""Step-time prediction for patterns in which every worker computes with the full model.
 
-What is not known is taken in favour of the workers that were asked for: nobody waits for a slow one, codecs take no time, a network that was not measured is
-as quick as loopback, and bytes cross it while workers compute. So the seconds are mostly too few, and serve for advice alone.
+Unknowns are resolved in favor of the requested worker count: there are no stragglers, codecs are free, an unmeasured
+network is as fast as loopback, and communication overlaps with compute. The predictions are therefore optimistic, and
+are used only to advise fewer workers.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.plan import Alternative
 
-LOOP_S = 0.2e-3  # of the training loop's own work in a step
-EXCHANGE_S = 0.5e-3  # of a worker's core for an exchange of any size: packing, agreeing, unpacking
+LOOP_S = 0.2e-3  # overhead of the training loop per step
+EXCHANGE_S = 0.5e-3  # fixed CPU time per exchange, for packing, coordination and unpacking
 
 
 def step_seconds(pattern: Pattern, facts: Facts, config: Config, transport: str) -> float:
-    """The seconds of a step. The processes of a host share its cores evenly."""
+    """Predict the seconds per step, assuming that the processes on a host share its cores evenly."""
     timed, workers = facts.step_cost, config.workers
     assert timed is not None
     here, pieces = facts.per_host or workers, getattr(getattr(pattern, "within", pattern), "accumulate", 1)
@@ -49,13 +50,17 @@ def step_seconds(pattern: Pattern, facts: Facts, config: Config, transport: str)
 
 
 def alternatives(pattern: Pattern, facts: Facts, config: Config, transport: str) -> list[Alternative]:
-    """One process, and the same pattern on one host with a worker for each core, or with a half, a quarter, ... of the workers."""
+    """Predict the step time of a single process, and of the same pattern with fewer workers on one host.
+
+    The worker counts tried include one per core, and half, a quarter, ... of the requested count.
+    """
     pieces = getattr(getattr(pattern, "within", pattern), "accumulate", 1)
     found = [alternative(AllReduce(accumulate=pieces), facts, config, 1, "shm")]
     most = min(config.workers - 1, facts.per_host or config.workers)
     counts = {int(facts.cores), most, *(config.workers >> k for k in range(config.workers.bit_length()))}
     for workers in sorted(n for n in counts if 1 < n <= min(most, facts.cores)):
-        with contextlib.suppress(WeftError):  # its options may need more workers: islands, a graph, spare workers
+        # options such as islands, graphs or spare workers may require more workers
+        with contextlib.suppress(WeftError):
             fewer = replace(config, workers=workers)
             validation.check(fewer)
             pattern.check(facts, fewer)

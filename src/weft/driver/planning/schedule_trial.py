@@ -1,9 +1,10 @@
-"""Which of several, by trial: predictions name the few that may be quickest, and before a long run temporary workers take steps of each.
+"""Selection of the fastest pipeline schedule by timing the most promising candidates before a long run.
 
-A simulation leaves out what it costs to send beside computing: predictions of pipelines are good to some hundredths, and schedules often lie closer
-together. So do the paces that a shared machine has from one second to the next, ten times as far apart. Therefore all contenders live in the same members and take
-turns of a step: each turn is a race that all run on the same track. Who is surely slower leaves, and the others go on (a race as in Maron and Moore 1994, with the variance that is seen
-in place of a bound).
+The simulation ignores the cost of overlapping communication with compute, so it is accurate to a few percent, and
+schedules are often closer than that. The speed of a shared machine fluctuates about ten times as much. All candidates
+therefore run in the same temporary workers and take turns, so that each turn compares them under the same load. A
+candidate that is significantly slower is eliminated. This is racing (Maron and Moore, 1994), with the observed variance
+in place of a bound.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
-TURNS = 16  # at most
-LEAST = 4  # before anyone leaves
-SURE = 2.5  # standard errors that who leaves is behind
-TURN_S = 0.2  # at least, of one contender: many steps, where they are short
-START_S = 5.0  # of members, besides steps
-PART = 0.05  # of the predicted time of what is left of the run, that a trial may take
+TURNS = 16  # the maximum number of turns
+LEAST = 4  # turns before a candidate can be eliminated
+SURE = 2.5  # standard errors by which a candidate must trail to be eliminated
+TURN_S = 0.2  # minimum duration of a candidate's turn; short steps are repeated to fill it
+START_S = 5.0  # estimated startup time of the workers
+PART = 0.05  # the fraction of the predicted remaining run time that a trial may take
 NO_END_S = 1e9
-TELL_S = 10.0  # who goes on, at least so often
+TELL_S = 10.0  # report progress at this interval even if no candidate was eliminated
 
-#: The links of a pattern's groups, the first with this speed where it is known.
+#: Returns the links of a pattern's groups. The speed, if known, applies to the first link.
 LinksOf = Callable[[Pattern, Facts, LinkSpeed | None], list[LinkSpec]]
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What every member is told. ``steps``: of a turn; ``seconds``: after which no turn begins."""
+    """The instructions for the trial workers. Each turn has ``steps`` steps, and none starts after ``seconds``."""
 
     config: Config
     facts: Facts
@@ -55,14 +56,14 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
-    """The predicted seconds of a step; 0 if the pattern predicts none."""
+    """Return the predicted seconds per step, or 0 if the pattern makes no prediction."""
     links = links_of(resolved.pattern, resolved.facts, resolved.speed)
     step = resolved.pattern.costs.step_time(resolved.facts, resolved.config, bytes_by(links), links[0].transport)
     return step.whole_s if step is not None else 0.0
 
 
 def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
-    """Whether there is a choice, and the run is so long that a trial of all is a small part of it. If always asked for, it does."""
+    """Return True if a trial is forced, or if there are several candidates and timing them costs little of the run."""
     pattern = resolved.pattern
     if pattern.placement.trial_mode == "never" or steps < 2:
         return False
@@ -79,14 +80,17 @@ def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
 def decide(
     resolved: Resolved, links_of: LinksOf, total_steps: int, steps: int, session: Session, observer: Observer
 ) -> Resolved:
-    """With the quickest of the pattern's contenders. ``steps``: that are left of the run. One that fails is left out, and told; MemberFailed or
-    DeadlineExceeded if it is what would have been chosen without a trial."""
+    """Time the pattern's candidates, and return ``resolved`` with the fastest one.
+
+    ``steps`` is the number of steps left in the run. A candidate that fails is skipped with a warning. If it is the one
+    that would be chosen without a trial, its MemberFailed or DeadlineExceeded is raised instead.
+    """
     contenders = resolved.pattern.placement.candidates(resolved.facts, resolved.config.workers)
     step_s = predicted_s(resolved, links_of)
     until = time.monotonic() + (
         NO_END_S if resolved.pattern.placement.trial_mode == "always" else PART * steps * step_s
     )
-    took: dict[int, list[float]] = {}  # by turn
+    took: dict[int, list[float]] = {}  # each candidate's step time in each turn
     waiting, alone, longest = list(range(len(contenders))), False, 0.0
     each, turns = math.ceil(TURN_S / step_s) if step_s else 1, TURNS if len(contenders) > 1 else LEAST
 
@@ -100,7 +104,7 @@ def decide(
             config=resolved.config,
             facts=resolved.facts,
             contenders=[contenders[k] for k in among],
-            total_steps=max(total_steps, 2 + each * turns),  # a short run's trial may be longer than itself
+            total_steps=max(total_steps, 2 + each * turns),  # the trial may be longer than a short run
             steps=each,
             turns=turns,
             seconds=until - begun,
@@ -108,7 +112,7 @@ def decide(
         try:
             found = try_out(resolved, order, links_of, session, observer)
         except (MemberFailed, DeadlineExceeded) as error:
-            if len(among) > 1:  # whose fault it was, shows then
+            if len(among) > 1:  # separate trials show which candidate fails
                 say("trying", f"trying each by itself, for side by side they failed: {error}")
                 alone = True
                 continue
@@ -128,9 +132,9 @@ def decide(
 def try_out(
     resolved: Resolved, order: Trial, links_of: LinksOf, session: Session, observer: Observer
 ) -> list[list[float]]:
-    """Seconds of a step of the first contenders, as many as there was memory for, turn by turn."""
+    """Run one trial, and return the step time per turn for as many leading candidates as fit in memory."""
     took: list[list[float]] = []
-    told: tuple[list[int], float] = [], 0.0  # who went on, and when it was
+    told: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
 
     def say(going: Sequence[int], what: str) -> None:
         text = f"trying {', '.join(resolved.pattern.placement.describe(order.contenders[k]) for k in going)}: {what}"
@@ -155,13 +159,16 @@ def try_out(
         links_beside(resolved, order, links_of),
         hear,
         doing=f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never leaves trials out)",
-        silence_s=math.inf,  # a model may be slow; the user sees it, and can interrupt
+        silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
     )
     return took
 
 
 def links_beside(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
-    """All that contenders need side by side. They share each group's link, with room for all, but for those whose messages travel aside."""
+    """Return the links that all candidates need together.
+
+    Candidates share one link per group, sized for all of them. Each candidate gets its own ``aside`` links.
+    """
     links: dict[Any, LinkSpec] = {}
     for k, one in enumerate(order.contenders):
         for link in links_of(resolved.pattern, with_settled(order.facts, one), resolved.speed):
@@ -173,15 +180,18 @@ def links_beside(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[Li
 
 
 def group_beside(contender: int, name: str, aside: bool) -> str:
-    """The name of a contender's group while several contenders run side by side."""
+    """Return the name of a candidate's group in a trial of several candidates."""
     return f"{name} ({contender})" if aside else name
 
 
-# -- who is quicker
+# -- statistics
 
 
 def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
-    """Logarithms of what turns took, against those of the same turn that took all turns; and the mean logarithm of these, by turn."""
+    """Return each candidate's log step times relative to the baseline of each turn, and those baselines.
+
+    A turn's baseline is the mean log step time of the candidates that took every turn.
+    """
     most = max(map(len, took.values()))
     stayed = [turns for turns in took.values() if len(turns) == most]
     pace = [statistics.fmean(map(math.log, turn)) for turn in zip(*stayed, strict=True)]
@@ -189,14 +199,14 @@ def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]]
 
 
 def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
-    """Seconds of a step of each, as if all had run at the usual pace."""
+    """Return each candidate's seconds per step, corrected to the machine's median speed."""
     logs, pace = logs_of(took)
     usual = statistics.median(pace)
     return {k: math.exp(usual + statistics.fmean(turns)) for k, turns in logs.items()}
 
 
 def going_on(took: Sequence[Sequence[float]], turns: int) -> list[int]:
-    """Who takes another turn; nobody, when it is known who is quickest, or all ``turns`` are taken."""
+    """Return the candidates that take another turn. The list is empty once one has won or ``turns`` is reached."""
     most = max(map(len, took))
     going = {k: each for k, each in enumerate(took) if len(each) == most}
     if most >= turns:
@@ -213,7 +223,7 @@ def going_on(took: Sequence[Sequence[float]], turns: int) -> list[int]:
 
 
 def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapping[int, float]) -> Resolved:
-    """With the quickest. ``seconds``: of a step, by contender."""
+    """Record the fastest candidate in ``resolved``. ``seconds`` maps each candidate to its step time."""
     order = sorted(seconds, key=seconds.__getitem__)
     said = [
         format_time(seconds[order[0]]),
@@ -222,7 +232,7 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
     first = contenders[order[0]]
     settled = msgspec.structs.replace(first, why=f"tried before the run, a step took {'; '.join(said)}; {first.why}")
     measured = resolved.config.measured
-    assert measured is not None  # a pipeline that is chosen is recorded
+    assert measured is not None  # a chosen pipeline is always recorded
     measured = msgspec.structs.replace(measured, pipeline=settled)
     return dataclasses.replace(
         resolved,

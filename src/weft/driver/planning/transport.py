@@ -1,4 +1,4 @@
-"""By which transport the processes of a run are joined, and the links that follow for each group of its pattern."""
+"""Selection of a run's transport, and the link for each process group of its pattern."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HEAP_SLACK = 1 << 20
 
 @dataclass(frozen=True)
 class TransportChoice:
-    """``why``: this transport, in words."""
+    """The chosen transport, with the reason for the choice in ``why``."""
 
     name: str
     why: str
@@ -27,7 +27,7 @@ class TransportChoice:
     hosts: Sequence[Sequence[int]]
 
     def links(self, pattern: Pattern, facts: Facts, speed: cost.LinkSpeed | None = None) -> list[LinkSpec]:
-        """``speed``: of the link of all workers, the first, where it was measured."""
+        """Return one link per group. ``speed`` is the measured speed of the first link, which connects all workers."""
         config = self.config
         return [
             LinkSpec(

@@ -1,1 +1,1 @@
-"""A run under way: attempts one after another, what to do with each event of its members, and how it ends."""
+"""Supervision of a running job: event handling, failures, restarts and the final result."""

@@ -1,7 +1,7 @@
-"""One attempt of a run: all processes are started, and watched until none is left. There is a handler for each kind of event.
+"""One attempt of a run: start all processes and handle their events until they have exited.
 
-What follows from an event is decided elsewhere: ``stopping`` (Ctrl-C), ``failures`` and ``restarts`` (a process died), ``join_server`` (others
-come).
+The policies are in ``stopping`` (Ctrl-C), ``failures`` and ``restarts`` (a process died), and ``join_server`` (workers
+join).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from weft.utils.shell_commands import weft_command
 
 @dataclass(frozen=True)
 class Run:
-    """What the attempts of a run share."""
+    """The state shared by all attempts of a run."""
 
     prepared: Prepared
     folder: RunFolder
@@ -41,8 +41,8 @@ class Run:
     interrupts: Interrupts
     log: RunLog
     limit: RestartLimit
-    join_server: JoinServer | None  # where others may join
-    pause_at: int = 0  # a step
+    join_server: JoinServer | None  # None unless workers may join
+    pause_at: int = 0  # the step to pause at, or 0
 
     @property
     def resume_command(self) -> str:
@@ -50,7 +50,7 @@ class Run:
 
 
 class Attempt:
-    """``number``: 0 is the first; ``found``: the checkpoint to go on from, if any."""
+    """One attempt of a run. ``number`` counts from 0, and ``found`` is the checkpoint to resume from, if any."""
 
     def __init__(self, run: Run, number: int, found: NewestCheckpoint | None) -> None:
         prepared, config = run.prepared, run.prepared.config
@@ -71,23 +71,23 @@ class Attempt:
             for m, role in numbered(roles)
         ]
         self.spared = {role.name for role in roles if role.spared}
-        self.alive = {m.member: m.role for m in self.members}  # also those that join
+        self.alive = {m.member: m.role for m in self.members}  # includes workers that join later
         self.stop = StopRequest(run.interrupts, run.session, run.log, config.deadline_s)
         self.failures = Failures(run.session, dict(self.alive), config.deadline_s)
         self.restarts = ProcessRestarts(run.session, self.job, self.members, run.limit)
-        self.heard_s = 0.0  # when any of them last spoke
-        self.lead_ended_s = math.inf  # well, as at the end of a run
+        self.heard_s = 0.0  # time of the last message from any process
+        self.lead_ended_s = math.inf  # when the lead worker exited successfully
         self.killed = self.stopped_at_once = False
 
     def watch(self) -> FailedAttempt | None:
-        """Start all processes and wait until none is left. None: all ended well, at the end of the run or because they were to stop."""
+        """Start all processes and wait for them to exit. Return None if they finished or stopped without a failure."""
         run = self.run
         run.log.begin_attempt(len(self.members), run.prepared.pattern.leader(run.prepared.config.workers))
         run.session.start(self.members, run.prepared.links)
         self.heard_s = time.monotonic()
         while self.alive or (self.failures.awaits_answers and not self.killed):
             for event in [*run.session.poll(0.1), *(run.join_server.poll() if run.join_server is not None else ())]:
-                run.folder.began = True  # else the cluster refuses here what it could not set up
+                run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
                 self.handle(event)
             self.start_again()
             run.log.on_idle()
@@ -126,7 +126,7 @@ class Attempt:
 
     def on_exit(self, exited: Exited) -> None:
         role, server = self.alive.pop(exited.member, None), self.run.join_server
-        if role is None:  # it had joined, and is not waited for
+        if role is None:  # a joined worker that is no longer tracked
             return
         if not exited.failed and exited.member == self.run.log.totals.lead:
             self.lead_ended_s = min(self.lead_ended_s, time.monotonic())
@@ -136,7 +136,7 @@ class Attempt:
             self.run.log.tell("left", member=exited.member, cause="it was asked to leave")
 
     def on_failure(self, failure: Failure) -> None:
-        """The others go on without it if they can; then it may be started again."""
+        """Continue without the failed process if possible, and schedule its restart if its role allows one."""
         log, member = self.run.log, failure.member
         came_later = member >= len(self.members) or member == self.restarts.coming
         if not self.failures.spares(failure, self.can_do_without(failure.role), came_later):
@@ -147,14 +147,18 @@ class Attempt:
             log.tell("warning", text=text)
 
     def can_do_without(self, role: str) -> bool:
-        """One less of this role: others have it and do not just begin, or may come, or the work is done."""
+        """Return True if the run can lose one process of ``role``.
+
+        The role must tolerate failures. In addition, another process with that role must be running or able to join, or
+        training must have finished.
+        """
         is_left = any(own == role for member, own in self.alive.items() if member != self.restarts.coming)
         server = self.run.join_server
         may_come = server is not None and server.offer is not None and server.offer.role == role
         return role in self.spared and (is_left or may_come or self.lead_ended_s < math.inf)
 
     def on_listens(self, listens: Listens) -> None:
-        """Others may join from now on, as workers."""
+        """Start accepting join requests, now that the processes have reported their addresses."""
         server = self.run.join_server
         assert server is not None
         server.open(offer_of(self.job, self.members, listens.addresses, self.found, self.run.folder, self.count))
@@ -168,16 +172,16 @@ class Attempt:
         self.heard_s = time.monotonic()
         self.run.log.tell("joined", member=joined.member, host=hello.host)
 
-    # -- what is due after each round of events
+    # -- actions after each poll
 
     def start_again(self) -> None:
-        """A process that was killed, unless the run is about to end."""
+        """Restart the next killed process, unless the attempt is about to end."""
         ends = self.failures or self.killed or self.run.interrupts.count or self.lead_ended_s < math.inf
         if not ends and (back := self.restarts.start_next()) is not None:
             self.alive[back.member] = back.role
 
     def end_if_due(self) -> None:
-        """Kill all that are left: the user wants that, or nobody needs them, or the attempt has failed."""
+        """Kill the remaining processes if the user forces a stop, training has finished, or the attempt has failed."""
         if not self.alive:
             return
         self.stopped_at_once = self.stop.is_over(self.heard_s) and not self.is_done
@@ -186,11 +190,11 @@ class Attempt:
             self.run.session.kill()
             server = self.run.join_server
             for member in [member for member in self.alive if server is not None and member in server.joined]:
-                del self.alive[member]  # who joined sees that the others are gone
+                del self.alive[member]  # a remote worker exits when it loses its connections
 
     @property
     def is_done(self) -> bool:
-        """The run has ended, and nobody is left but those that would have waited for more."""
+        """True if training has finished and only processes that the run can do without remain."""
         ended_s = time.monotonic() - self.lead_ended_s
         return not self.failures and set(self.alive.values()) <= self.spared and ended_s > GRACE_S
 
@@ -204,5 +208,5 @@ class Attempt:
         if not (failures or self.run.interrupts.count or log.totals.ended_early) and log.totals.step < (
             self.run.pause_at or self.run.prepared.total_steps
         ):
-            failures = record.spared  # the others ended as if all were done
+            failures = record.spared  # the others exited early without an error, so blame the tolerated failures
         return self.failures.summary(failures, self.restarts.checkpoint) if failures else None

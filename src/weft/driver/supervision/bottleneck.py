@@ -1,9 +1,9 @@
-"""What limits a run, in one sentence, and what would help. Pure: seconds and bytes in, a sentence out.
+"""Diagnosis of a run's bottleneck from its timings, with a suggested remedy. All functions here are pure.
 
-A step that ends in an exchange takes all workers equally long, and this time is split without remainder: own compute and
-loading; waiting for workers that compute longer (each tells its seconds in the exchange); messages under way (the rest of
-the wait for a message's head, and what a message costs whatever its size); and moving what the messages hold. So the
-exchanges themselves tell latency from bandwidth, all along the run, and no probe disturbs it.
+A step that ends in an exchange takes equally long on all workers. Its time is divided into compute, data loading,
+waiting for slower workers, checkpointing, latency and bandwidth. Latency is the remaining wait for the first bytes of a
+message, plus a fixed cost per message. Bandwidth is the time spent transferring payloads. The run's own exchanges thus
+separate latency from bandwidth, and no probe is needed.
 """
 
 from __future__ import annotations
@@ -13,16 +13,19 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-LOSS = 0.2  # a loss below this part of the time is not worth a cure
-COMPUTE = 0.6  # of the time: less, and no one thing limits the run
-APART = 1.2  # times the others' median: a worker that stands out
-PER_MESSAGE_S = 200e-6  # of a message whatever its size: system calls, headers, Python
+LOSS = 0.2  # an overhead below this fraction of the time is not reported
+COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
+APART = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
+PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Python overhead
 
 
 @dataclass
 class Spent:
-    """Sums of one worker over its steps. ``wait_s``: in exchanges, until the others' messages came; ``skew_s``: of this,
-    until the slowest worker had computed; ``exchange_s``: the rest of the exchanges."""
+    """One worker's totals over all its steps.
+
+    ``wait_s`` is the time spent waiting for other workers' messages, and ``skew_s`` is the part of it during which the
+    slowest worker was still computing. ``exchange_s`` is the remaining time in exchanges.
+    """
 
     steps: int = 0
     compute_s: float = 0.0
@@ -36,18 +39,18 @@ class Spent:
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
-    """What is known of the run, so that the cure is one that exists for it."""
+    """The properties of a run that determine which remedies apply to it."""
 
     transport: str
-    cores: int  # of the machine that all workers share
+    cores: int  # on the machine that all workers share
     threads: int = 1
-    servers: int = 0  # processes beside the workers, with which they exchange
+    servers: int = 0  # processes other than workers, such as parameter servers
     batch: int = 0
     pattern: str = "allreduce"
-    patterns: Collection[str] = ()  # that could be used instead
+    patterns: Collection[str] = ()  # available alternatives
     balance: str = "none"
-    can_balance: bool = False  # the pattern does, and the partition leaves the choice
-    saving_s: float = 0.0  # worker 0 wrote checkpoints while the others waited
+    can_balance: bool = False  # both the pattern and the partition support balancing
+    saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
 
     def is_crowded(self, num_workers: int) -> bool:
         return num_workers * self.threads + self.servers > self.cores
@@ -59,11 +62,11 @@ class Diagnosis(NamedTuple):
 
 
 class _Worker(NamedTuple):
-    """Mean seconds of a step."""
+    """One worker's mean seconds per step, by phase."""
 
     compute: float
     loading: float
-    waiting: float  # for slower workers
+    waiting: float  # waiting for slower workers
     saving: float
     latency: float
     bandwidth: float
@@ -74,7 +77,10 @@ class _Worker(NamedTuple):
 
 
 def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
-    """``workers``: by rank. The kind is that of the largest loss if it is worth a cure; else compute, if that is the most."""
+    """Diagnose the bottleneck from the totals of ``workers``, in rank order.
+
+    The bottleneck is the largest overhead if it is significant, and otherwise compute if that dominates.
+    """
     if not workers or any(w.steps == 0 for w in workers):
         return Diagnosis("nothing", "nothing to say: too few steps were measured")
     split = _split(workers, setting)
@@ -99,7 +105,7 @@ def _split(workers: Sequence[Spent], setting: Setting) -> list[_Worker]:
     result = []
     for rank, (w, own_s) in enumerate(zip(workers, own, strict=True)):
         wait_s = w.wait_s / w.steps
-        # Patterns that do not exchange at each step do not tell the skew of each: then it is that of the sums.
+        # Patterns that do not exchange every step do not report skew per step, so estimate it from the totals.
         skew_s = min(max(w.skew_s / w.steps, max(own) - own_s), wait_s) if len(workers) > 1 else 0.0
         saving_s = min(setting.saving_s / w.steps, wait_s - skew_s) if rank else setting.saving_s / w.steps
         under_way_s = wait_s - skew_s - (saving_s if rank else 0.0)
@@ -118,7 +124,7 @@ def _split(workers: Sequence[Spent], setting: Setting) -> list[_Worker]:
     return result
 
 
-# -- one sentence for each
+# -- one diagnosis per kind of bottleneck
 
 
 def _waiting(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
@@ -165,7 +171,7 @@ def _loading(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
 
 def _latency(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
     if setting.transport == "shm":
-        if setting.servers and not setting.is_crowded(len(workers)):  # the servers are at work on what they were given
+        if setting.servers and not setting.is_crowded(len(workers)):  # the wait is the servers' processing time
             return _exchanges(workers, setting, share)
         return _cores(len(workers), setting, share)
     each = statistics.mean(w.latency for w in split)
@@ -177,7 +183,7 @@ def _latency(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
 
 
 def _cores(num_workers: int, setting: Setting, share: float) -> Diagnosis:
-    """A line of shared memory is seen within a microsecond by whoever has a core: what looks like latency is the want of one."""
+    """Diagnose CPU contention. Shared memory has about 1 us of latency, so a longer wait means a descheduled worker."""
     waited = f"in exchanges workers wait {_percent(share)} of the time for a worker that has no core"
     if setting.is_crowded(num_workers):
         threads = f"{setting.threads} thread{'s' * (setting.threads > 1)}"
@@ -210,7 +216,7 @@ def _bandwidth(split: Sequence[_Worker], workers: Sequence[Spent], setting: Sett
 
 
 def _exchanges(workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
-    """In shared memory, than which no link is quicker."""
+    """Diagnose exchanges over shared memory, where no faster transport is available."""
     each = statistics.mean(w.bytes_sent / w.steps for w in workers)
     whom = "the servers" if setting.servers else "each other"
     return Diagnosis(

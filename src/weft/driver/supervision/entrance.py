@@ -1,7 +1,8 @@
-"""A socket at which strangers ask to join a run.
+"""The listening socket for join requests.
 
-With a key file (comm/tls.py) only who holds it gets in; without, the address is a loopback one unless the user says otherwise. What a stranger sends is
-bounded, and ends its own connection at the worst.
+With a key file (comm/tls.py), only clients that have the key can connect. Without one, the socket listens on a loopback
+address unless the user allows otherwise. Messages from unidentified clients are limited in size, and an invalid one
+closes only that client's connection.
 """
 
 from __future__ import annotations
@@ -17,27 +18,27 @@ from weft.comm.tcp import Address, listen
 from weft.comm.tls import secured
 from weft.version import __version__
 
-HELLO_S = 5.0  # to say who one is, and to take what we say
+HELLO_S = 5.0  # timeout for a client to send its Hello, and to receive the reply
 MOST_STRANGERS = 64
-HELLO_BYTES = 64 << 10  # at most, of one message of a stranger
+HELLO_BYTES = 64 << 10  # maximum message size before a client is admitted
 ANY_HOST = ("0.0.0.0", "::")
 
 
 class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What who joins says first."""
+    """The first message from a client that wants to join."""
 
     version: str
     host: str
-    task: str = ""  # the name of the one that it brings
+    task: str = ""  # the class name of the client's task instance, if it has one
 
 
 class Refusal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     why: str
-    waits: bool = False  # it may be another time
+    waits: bool = False  # the client should retry later
 
 
 class Redirect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The answer of a launcher that has joined itself: where the run listens."""
+    """A peer's reply to a join request, with the address that the run listens on."""
 
     address: str
 
@@ -45,16 +46,19 @@ class Redirect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Entrance:
     def __init__(self, address: Address, insecure: bool, key: str) -> None:
         self.listener, self.key = listen(*address, insecure=insecure or bool(key)), key
-        self.strangers: dict[Pipe, float] = {}  # and until when they have to say who they are
+        self.strangers: dict[Pipe, float] = {}  # clients that have not sent their Hello, with their deadlines
 
     @property
     def address(self) -> str:
-        """To give to others: with this machine's name, if it listens on all of its addresses."""
+        """The address for clients to connect to. A wildcard host is replaced by this machine's name."""
         host, port = self.listener.getsockname()[:2]
         return address_text(platform.node() if host in ANY_HOST else host, port)
 
     def poll(self) -> list[tuple[Pipe, Hello]]:
-        """Who has said hello, and has our version; without waiting. The caller answers them, and closes their connections."""
+        """Return the clients that have sent a Hello with a matching version, without blocking.
+
+        The caller must reply to them and close their connections.
+        """
         self._accept()
         come = []
         for pipe, until in list(self.strangers.items()):
@@ -77,7 +81,7 @@ class Entrance:
         self.listener.close()
 
     def _accept(self) -> None:
-        with suppress(OSError):  # nobody, or one that has gone again
+        with suppress(OSError):  # no connection is pending, or the client has disconnected
             while True:
                 sock, _ = self.listener.accept()
                 if len(self.strangers) == MOST_STRANGERS:
@@ -90,7 +94,7 @@ class Entrance:
 
 
 def read_hello(pipe: Pipe, until: float) -> Hello | None:
-    """None: it has not come yet."""
+    """Return the client's Hello, or None if it has not arrived yet. Raises Closed after the time ``until``."""
     if pipe.ready(0) and (messages := pipe.read()):
         return msgspec.convert(messages[0], Hello)
     if time.monotonic() > until:

@@ -1,6 +1,6 @@
-"""When a process has died and the others cannot go on without it: who failed first, where the others stood, and what the user is told.
+"""Analysis of a failed attempt: which process failed first, where the others were, and the error to report.
 
-``attempt`` hears of the death, ``restarts`` decides what begins again.
+``attempt`` detects the failure, and ``restarts`` decides what is restarted.
 """
 
 from __future__ import annotations
@@ -24,8 +24,14 @@ from weft.utils.tracebacks import for_user
 
 @dataclass(frozen=True)
 class FailedAttempt:
-    """How an attempt of a run failed. ``all``: who did, in order; ``hang``: where all stood, if nobody's error explains it; ``checkpoint``:
-    the newest, empty if there is none."""
+    """The outcome of a failed attempt.
+
+    Attributes:
+        culprit: The failure that caused the others.
+        all: All failures, in order.
+        hang: The state of every process, if no error explains the failure.
+        checkpoint: The path of the latest checkpoint, or "" if there is none.
+    """
 
     culprit: Failure
     all: Sequence[Failure]
@@ -34,18 +40,18 @@ class FailedAttempt:
 
 
 class Failures:
-    """Who has failed in an attempt, when each was last heard of, and what all answered when they were asked where they are."""
+    """The failures of one attempt, each process's last event, and the replies to a request for stack traces."""
 
     def __init__(self, session: Session, roles: Mapping[int, str], deadline_s: float) -> None:
         self.session, self.roles, self.deadline_s = session, roles, deadline_s
         self.record = FailureRecord()
         self._first_s = math.inf
-        self._heard: dict[int, tuple[float, int]] = {}  # by process: when, and after which step
+        self._heard: dict[int, tuple[float, int]] = {}  # the time and step of each process's last event
         self._answers: dict[int, Asked] = {}
         self._asked = False
 
     def __bool__(self) -> bool:
-        """Whether the attempt has failed."""
+        """Return True if the attempt has failed."""
         return bool(self.record.failures)
 
     def hear(self, event: Event, process: int) -> None:
@@ -57,14 +63,14 @@ class Failures:
         self._answers[answer.member] = answer
 
     def spares(self, failure: Failure, may_go: bool, came_later: bool) -> bool:
-        """Whether the others go on without it; see ``FailureRecord``."""
+        """Record a failure, and return True if training can continue without the process. See ``FailureRecord``."""
         if self.record.spares(failure, may_go, came_later):
             return True
         self._first_s = min(self._first_s, time.monotonic())
         return False
 
     def ask_if_puzzling(self) -> None:
-        """All where they are, once, if no error so far explains why the attempt fails."""
+        """Request the stack traces of all processes once, if no error so far explains the failure."""
         if self and not self._asked and is_puzzling(self._culprit(self.record.failures)):
             self._asked = True
             self.session.ask()
@@ -80,7 +86,7 @@ class Failures:
 
     @property
     def is_explained(self) -> bool:
-        """The culprit has spoken, or has had the time to: the others can be ended."""
+        """True once the root cause is known or the grace period has passed, so that the rest can be killed."""
         if not self:
             return False
         return self._is_late or not (self.awaits_answers or self._culprit(self.record.failures).is_echo)
@@ -110,7 +116,7 @@ class Failures:
 
 
 def tell_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
-    """The event, and the page of a hang."""
+    """Log the failure, and write the hang report if there is one."""
     first = failed.culprit
     values = {"cause": first.cause, "traceback": first.traceback}
     log.on_event(Event(kind="failed", role=first.role, member=first.member, step=log.totals.step, values=values))
@@ -124,7 +130,7 @@ def tell_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
 
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
-    """What the run ends with. ``reason``: why it does not begin again, if that is worth telling."""
+    """Return the error that ends the run. ``reason`` explains why it is not restarted, and may be empty."""
     first, hang = failed.culprit, failed.hang
     lines = [f"{first.role} {first.member} failed, last heard of after step {step}: {first.cause}"]
     if hang is not None:
@@ -141,18 +147,19 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         "\n".join(lines),
         member=first.member,
         cause=first.cause,
-        traceback="" if first.is_echo else for_user(first.traceback),  # an echo has that of one who waited
+        # a secondary failure's traceback only shows a waiting process
+        traceback="" if first.is_echo else for_user(first.traceback),
         page="" if hang is None else hang.page(),
     )
 
 
 def is_puzzling(failure: Failure) -> bool:
-    """Somebody is missing, or ranks disagree, and what was raised does not say why: all are asked where they are."""
+    """Return True if ``failure`` reports only a missing rank or mismatched calls, and not the cause."""
     return failure.is_echo or failure.kind == "Mismatch"
 
 
 def fold(failures: Sequence[Failure]) -> list[str]:
-    """["worker 0, 2, 3: PeerLost"]: those who failed alike in one phrase."""
+    """Group failures of the same kind into phrases such as "worker 0, 2, 3: PeerLost"."""
     alike: dict[tuple[str, str], list[int]] = {}
     for f in failures:
         alike.setdefault((f.role, f.kind or f.cause), []).append(f.member)

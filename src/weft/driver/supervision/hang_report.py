@@ -1,6 +1,6 @@
-"""One page about a run that hangs: who is missing from which call, at which line it stands, what all others did last.
+"""The report on a hung run: which rank missed which collective, where it is stuck, and what the others did last.
 
-Pure: what members answered and raised in, text out.
+The report is built from the stack traces and errors of the processes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ STATES = {
     "Z": "ended",
 }
 _FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+),? in (?P<name>.+)$')
-_OWN = str(PACKAGE / "runtime" / "main.py")  # calls a process's work
+_OWN = str(PACKAGE / "runtime" / "main.py")  # the entry point of every process
 _LIBRARIES = ("<frozen", "site-packages/", "dist-packages/", sysconfig.get_path("stdlib") + "/")
 
 
@@ -41,14 +41,14 @@ class Frame:
 
     @property
     def is_users(self) -> bool:
-        """Neither Python's, nor a library's, nor ours; the tasks that we ship stand for a user's."""
+        """True for a frame outside Python, libraries and Weft. Built-in tasks count as user code."""
         if Path(self.file).is_relative_to(PACKAGE):
             return Path(self.file).is_relative_to(PACKAGE / "tasks")
         return not any(part in self.file for part in _LIBRARIES)
 
     @property
     def source(self) -> str:
-        """The line's text, where this machine has the file."""
+        """The source line, or "" if the file is not on this machine."""
         return linecache.getline(self.file, self.line).strip()
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ class Frame:
 
 
 def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
-    """The stack frames of the thread that does a process's work, innermost first.
+    """Return the stack frames of a process's training thread, innermost first.
 
     ``text`` is the output of faulthandler or traceback.
     """
@@ -69,14 +69,20 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
     frames = next((t for t in threads if any(f.file == _OWN for f in t)), threads[-1])
     if not innermost_first:
         frames = frames[::-1]
-    ends = [k for k, f in enumerate(frames) if f.file == _OWN]  # what called the member's work tells nothing
+    ends = [k for k, f in enumerate(frames) if f.file == _OWN]  # frames outside the entry point are not informative
     return frames[: ends[-1] + 1] if ends else frames
 
 
 @dataclass(frozen=True)
 class Hang:
-    """``missing``: whom the others blame. ``steps``, ``heard_s``: by member, its last step told and how long ago it spoke. ``roles``: by member, where
-    not all have the same."""
+    """The state of all processes of a hung run.
+
+    Attributes:
+        missing: The process that the others blame.
+        steps: The last step that each process reported.
+        heard_s: The seconds since each process's last event.
+        roles: The role of each process, if the roles differ.
+    """
 
     missing: Failure
     failures: Sequence[Failure]
@@ -91,7 +97,7 @@ class Hang:
 
     @property
     def call(self) -> LastCall | None:
-        """The call that others were in when they gave up."""
+        """The collective call that the other processes were in when they failed."""
         waiting = [a.call for m, a in sorted(self.answers.items()) if a.call and not a.call.ended and self._failed(m)]
         return next((call for call in waiting if call is not None), None)
 
@@ -105,7 +111,7 @@ class Hang:
         return frames_in(answer.stack) if answer is not None else []
 
     def line(self) -> str:
-        """The one line to read first: where the missing member stands."""
+        """Return a one-line summary of where the missing process is."""
         m, answer = self.missing.member, self.answers.get(self.missing.member)
         who = self._name(m)
         if self._failed(m) is not None:
@@ -153,7 +159,7 @@ class Hang:
         if answer is not None and answer.call is not None:
             lines.append(f"  last call: {_call(answer)}{_since(answer)}")
         frames = self._frames(member)
-        if failure is not None and failure.blames:  # it waited: how, is the link's affair
+        if failure is not None and failure.blames:  # the process was only waiting, so hide the link's internals
             frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
         if users := _users(frames):
             lines.append("  lines of the task, innermost first:")
@@ -168,8 +174,11 @@ class Hang:
         return "\n".join(lines)
 
     def _out_of_step(self) -> tuple[tuple[int, LastCall], tuple[int, LastCall]] | None:
-        """Two that are not at the same call in the same step: in a run, all ranks make their k-th call of a group at work on
-        the same step, and later calls in no earlier one."""
+        """Return two ranks whose call counts are inconsistent with their steps, or None.
+
+        In a correct run, all ranks make the k-th call of a group in the same step, and never make a later call in an
+        earlier step.
+        """
         newest = [(k, a.call) for k, a in sorted(self.answers.items()) if a.call is not None]
         for (k, one), (other_k, other) in itertools.combinations(newest, 2):
             calls, steps = one.number - other.number, one.step - other.step

@@ -1,4 +1,4 @@
-"""What the processes of a run are told when they start."""
+"""The instructions that the processes of a run receive at startup."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from weft.utils.run_origin import Surroundings
 
 
 class Begun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """For who comes later: where the attempt began, and the data's cursor there, if it was resumed."""
+    """The step and data position at which the attempt started, for workers that join later."""
 
     step: int = 0
     sampler: dict[str, Any] | None = None
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What every member of an attempt is told."""
+    """The instructions for every process of an attempt."""
 
     config: Config
     run_dir: str
     facts: Facts | None = None
     total_steps: int = 0
     save_every: int = 0  # 0: only at the end
-    per_host: int = 1  # workers on the host that has the most
-    shares_gpus: bool = True  # they see the same; else a launcher may have given each its own
-    pause_at: int = 0  # the step at which the run is saved and evaluated, and stops; 0: none
+    per_host: int = 1  # the largest number of workers on one host
+    shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
+    pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
     resume_from: str = ""
-    saved: dict[str, tuple[int, ...]] = {}  # shapes of the model in the checkpoint to go on from, by name
-    joins: Begun | None = None  # of a member that comes later
-    surroundings: Surroundings = Surroundings()  # for the same: those of the others
+    saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name
+    joins: Begun | None = None  # set for a worker that joins later
+    surroundings: Surroundings = Surroundings()  # the run's environment, for a worker that joins later
 
     def pauses(self, step: int) -> bool:
         return 0 < self.pause_at <= step

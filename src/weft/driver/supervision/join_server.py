@@ -1,7 +1,8 @@
-"""Where others ask to join a run: one socket of the driver's, beside the session.
+"""The launcher's server for workers that join a run in progress.
 
-Who joins says which version it is, and is told what every member is told, and where the servers listen. From then on it is a member whose
-process stands elsewhere: what it says comes over this connection, and when that ends it is gone. Until it has said hello, entrance.py deals with it.
+``entrance`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
+to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as lost when
+the connection closes.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ from weft.driver.validation import join_address
 from weft.errors import WeftError
 from weft.events import Event
 
-MEMBER_BYTES = 16 << 20  # at most, of one message of a member
+MEMBER_BYTES = 16 << 20  # maximum message size for an admitted worker
 
 
 class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What it is told: who it is, in what role, and all that is needed."""
+    """The reply to an admitted client: its number, its role, the job and the link to connect to."""
 
     member: int
     role: str
     job: Job
     link: LinkSpec
-    name: str  # of the run
+    name: str  # the run's name
 
 
 class Over(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The member is to end: the run has, or an attempt of it; ``again``: it may join anew."""
+    """A notice that the run or its current attempt has ended. If ``again`` is True, the worker may rejoin."""
 
     why: str
     again: bool = False
@@ -45,12 +46,12 @@ class Over(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Told(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of these, of a member."""
+    """A message from a joined worker. One of ``event``, ``output`` and ``exited`` is set."""
 
     event: dict[str, Any] | None = None
     output: str | None = None
     exited: dict[str, Any] | None = None
-    left: bool = False  # it was asked to
+    left: bool = False  # the worker exited because its user asked it to
 
 
 @dataclass
@@ -63,8 +64,13 @@ class Joined:
 
 @dataclass(frozen=True)
 class Offer:
-    """What one attempt of the run has for those who join. ``first``: the lowest number that is nobody's; ``present``: how many of the
-    role there are now; ``meet``: those who come talk to each other, too."""
+    """What the current attempt offers to joining workers.
+
+    Attributes:
+        first: The lowest process number available to joining workers.
+        present: Returns the current number of processes with ``role``.
+        meet: Whether joining workers also connect to each other.
+    """
 
     job: Job
     addresses: Mapping[int, tuple[str, int]]
@@ -76,13 +82,13 @@ class Offer:
 
 
 class JoinServer:
-    """``most``: workers at once."""
+    """The server that admits joining workers, up to ``most`` workers in total, and relays their events."""
 
     def __init__(self, address: tuple[str, int], insecure: bool, most: int, key: str = "") -> None:
         self.entrance = Entrance(address, insecure, key)
         self.most = most
         self.joined: dict[int, Joined] = {}
-        self.left: set[int] = set()  # who was asked to leave, there
+        self.left: set[int] = set()  # workers that left at their user's request
         self.offer: Offer | None = None
         self.next = 0
 
@@ -91,11 +97,11 @@ class JoinServer:
         return self.entrance.address
 
     def open(self, offer: Offer) -> None:
-        """From now on others may come."""
+        """Start admitting workers."""
         self.offer, self.next = offer, max(self.next, offer.first)
 
     def withdraw(self, over: Over) -> None:
-        """Nobody may any more, and who is there is to go."""
+        """Stop admitting workers, and tell those that have joined to exit."""
         self.offer = None
         for joined in list(self.joined.values()):
             with suppress(Closed):
@@ -108,8 +114,8 @@ class JoinServer:
         self.entrance.close()
 
     def poll(self) -> list[tuple[Hello, Joined] | SessionEvent]:
-        """Who has come, and what those say who are there; without waiting."""
-        asking = self.entrance.poll()  # first: so whoever has left before they came is heard, and makes room
+        """Return the newly admitted workers and the events of those already admitted, without blocking."""
+        asking = self.entrance.poll()  # poll first, so that a worker that left before these requests frees its place
         events: list[tuple[Hello, Joined] | SessionEvent] = []
         for joined in list(self.joined.values()):
             events += self._hear(joined)
@@ -121,7 +127,7 @@ class JoinServer:
             try:
                 events.append((hello, self._admit(pipe)))
                 change += 1
-            except (Closed, OSError):  # it has gone again
+            except (Closed, OSError):  # the client has disconnected
                 pipe.close()
         return events
 
@@ -129,7 +135,7 @@ class JoinServer:
         assert self.offer is not None
         offer, joined = self.offer, Joined(pipe, self.next, self.offer.role)
         self.next += 1
-        own = pipe.sock.getsockname()[0]  # by which it has reached us
+        own = pipe.sock.getsockname()[0]  # the local address that the client reached
         spec = LinkSpec(
             "tcp",
             1,
@@ -147,7 +153,10 @@ class JoinServer:
         return joined
 
     def _refusal(self, hello: Hello, change: int) -> Refusal | None:
-        """``change``: how many more have come than gone, of whom the attempt has not heard yet."""
+        """Return the reason to reject a client, or None to admit it.
+
+        ``change`` is the net number of workers that have joined and that the attempt has not counted yet.
+        """
         if self.offer is None:
             return Refusal("the run is between two attempts, or about to end.", waits=True)
         if self.offer.present() + change >= self.most:
@@ -178,13 +187,13 @@ class JoinServer:
             return Message(joined.member, {"event": msgspec.to_builtins(own)})
         if told.output is not None:
             return Output(joined.member, told.output)
-        joined.ended = True  # but it may want to hear how the run goes on
+        joined.ended = True  # keep the connection, so that the client learns whether the run restarts
         if told.left:
             self.left.add(joined.member)
         return msgspec.convert({**(told.exited or {}), "member": joined.member}, Exited)
 
     def _lose(self, joined: Joined) -> list[SessionEvent]:
-        """Its connection is of no more use."""
+        """Close a worker's connection. Return an exit event unless the worker has already reported one."""
         self.joined.pop(joined.member, None)
         joined.pipe.close()
         if joined.ended:
@@ -202,8 +211,12 @@ def offer_of(
     folder: RunFolder,
     count: Callable[[str], int],
 ) -> Offer:
-    """For an attempt whose processes are ``members``: whoever comes works as the first of them does, with all of another role; where there is none, with all.
-    ``found``: the checkpoint that it began with, if any; ``count``: how many of a role there are now."""
+    """Build the offer for an attempt whose processes are ``members``.
+
+    A joining worker takes the role of the first process. It connects to all processes with another role, or to all
+    processes if there is only one role. ``found`` is the checkpoint that the attempt resumed from, if any, and
+    ``count`` returns the current number of processes with a role.
+    """
     role = members[0].role
     others = {m.member for m in members if m.role != role}
     meets = others or {m.member for m in members}
@@ -217,7 +230,7 @@ def offer_of(
 
 @contextmanager
 def open_join_server(config: Config) -> Iterator[JoinServer | None]:
-    """Open as long as the run goes on, if it takes others; who joined is told how the run ended."""
+    """Yield a join server, or None if the run is not elastic. On exit, tell joined workers how the run ended."""
     if not config.max_workers:
         yield None
         return

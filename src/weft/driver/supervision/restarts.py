@@ -1,4 +1,4 @@
-"""After a failure: may the process be started again while the others go on, or the whole run from its newest checkpoint?"""
+"""Restarts after a failure, either of one process while the others continue, or of the whole run."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from weft.events import Event
 from weft.patterns.base import Role
 from weft.resilience.failure_policy import Decision, Failure, RestartBudget, decide
 
-PAUSE_S = 0.5  # before one that has just returned does so again, for each time: what it died of may pass
+PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cause is transient
 
 
 class RestartLimit:
-    """How often a run, and each of its processes, may begin again. ``restarts``: as the user said, None if he did not: then
-    only after a process was killed whose role ``returns``."""
+    """The limits on restarts of a run and of its processes.
+
+    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has ``returns`` set
+    was killed.
+    """
 
     def __init__(self, restarts: int | None, roles: Sequence[Role]) -> None:
         self.restarts = restarts
@@ -28,12 +31,14 @@ class RestartLimit:
         self.budget = RestartBudget()
 
     def may_return(self, failure: Failure) -> bool:
-        """It was killed, and is needed."""
+        """Return True if the process was killed by a signal and its role is restarted automatically."""
         return bool(failure.signal) and failure.role in self.roles
 
     def decide(self, failure: Failure, attempt: int, checkpoint: str, stopping: bool) -> Decision:
-        """Whether the whole run begins again after ``attempt`` (0 is the first), from ``checkpoint``. ``stopping``: the user wants it to
-        end."""
+        """Decide whether to restart the whole run from ``checkpoint`` after ``attempt``, which counts from 0.
+
+        ``stopping`` is True if the user has asked the run to stop.
+        """
         by_itself = self.restarts is None and self.may_return(failure) and not stopping
         if self.restarts is None:
             may = by_itself and self.budget.take(failure.member, time.monotonic(), checkpoint)
@@ -46,16 +51,18 @@ class RestartLimit:
 
 
 class ProcessRestarts:
-    """Starts processes again in one attempt, while the others go on: one after the other, so that each finds all that were there
-    before it."""
+    """Restarts of individual processes within an attempt, while the others continue.
+
+    Processes restart one at a time, so that each can connect to all those before it.
+    """
 
     def __init__(self, session: Session, job: Job, members: Sequence[MemberSpec], limit: RestartLimit) -> None:
         self.session, self.job, self.members, self.limit = session, job, members, limit
-        self.checkpoint = job.resume_from  # the newest: what all hold alike is as it was there
-        self.coming: int | None = None  # who has been started, and is not back yet
+        self.checkpoint = job.resume_from  # the latest one, from which a restarted process loads the shared state
+        self.coming: int | None = None  # the process that was restarted and is not ready yet
         self._waiting: list[int] = []
         self._not_before = self._late_at = 0.0
-        self._before = Counter[int]()  # how many were in each one's place
+        self._before = Counter[int]()  # the number of restarts of each process
 
     def hear(self, event: Event) -> None:
         if event.kind == "saved":
@@ -64,9 +71,9 @@ class ProcessRestarts:
             self.coming = None
 
     def expect(self, failure: Failure, step: int) -> bool:
-        """Start it again soon, if it is one that returns. False: it would, but was lost too often."""
+        """Schedule a restart if the process is eligible. Return False only if it has failed too often."""
         member, budget = failure.member, self.limit.budget
-        if member >= len(self.members):  # it had joined, and its own launcher has to see to it
+        if member >= len(self.members):  # a joined worker is the responsibility of its own launcher
             return True
         if self.limit.restarts == 0 or not (self.limit.may_return(failure) or member == self.coming):
             return True
@@ -80,7 +87,7 @@ class ProcessRestarts:
         return True
 
     def start_next(self) -> MemberSpec | None:
-        """Who is on the way now."""
+        """Restart the next waiting process if it is due, and return its spec."""
         now = time.monotonic()
         if (self.coming is not None and now < self._late_at) or not self._waiting or now < self._not_before:
             return None

@@ -1,4 +1,4 @@
-"""What a run says of itself at the end, added up from what its members tell."""
+"""The result of a run, accumulated from the events of its processes."""
 
 from __future__ import annotations
 
@@ -29,15 +29,34 @@ TRAIN_LOSS_STEPS = 50
 
 @dataclass(frozen=True)
 class RunResult:
-    """``loss`` and ``metrics``: on held-out data; ``train_loss``: mean over the last 50 steps; ``bytes_sent``: by all
-    members; ``seconds``: from starting the members to the end; ``bottleneck``: what limited it, and what would help;
-    ``equivalence``: to one process, in words, where that was checked.
+    """The result of ``weft.run`` or ``weft.resume``.
 
-    Of a run that was resumed, ``steps`` and ``whole_seconds`` count all of it; ``seconds``, ``examples_per_s``, ``bytes_sent`` and
-    ``bottleneck`` only what came after step ``resumed_at``.
+    For a resumed run, ``steps`` and ``whole_seconds`` cover the entire run, while ``seconds``, ``examples_per_s``,
+    ``bytes_sent`` and ``bottleneck`` cover only the steps after ``resumed_at``.
 
-    ``best_step``, ``best_metrics`` (the loss among them): of the checkpoint that ``keep_best`` has kept; 0 and empty if there is none.
-    ``ended_early``: why ``stop_early`` ended the run; empty if it did not."""
+    Attributes:
+        loss: The final validation loss.
+        train_loss: The mean training loss over the last 50 steps.
+        metrics: The task's final validation metrics.
+        steps: The number of completed steps.
+        seconds: The time from starting the workers to the end of the run.
+        examples_per_s: The training throughput.
+        bytes_sent: The bytes sent by all processes.
+        world: The number of workers.
+        run_dir: The run folder.
+        bottleneck: What limited the throughput, and how to improve it.
+        notes: Reference values provided by the task.
+        equivalence: The result of the equivalence check, or "" if there was none.
+        resumed_at: The step that the run resumed from, or 0.
+        whole_seconds: ``seconds`` plus the time spent before any resume.
+        best_step: The step of the checkpoint kept by ``keep_best``, or 0.
+        best_metrics: The validation metrics of that checkpoint, including the loss.
+        ended_early: The reason why ``stop_early`` ended the run, or "".
+
+    Example:
+        result = weft.run("digits", workers=2)
+        print(result.metrics["accuracy"], result.examples_per_s)
+    """
 
     loss: float
     train_loss: float
@@ -58,10 +77,23 @@ class RunResult:
     ended_early: str = ""
 
     def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
-        """The trained model in this process, on the CPU and in eval mode: the last one, or the one that ``keep_best`` has kept.
+        """Load the trained model into this process.
 
-        It is made as a worker makes it, by the task's ``data()`` and ``model()``. ``task``: makes it in the place of the run's own.
-        Raises CheckpointError if there is no such checkpoint; Incompatible if the pattern leaves no whole model.
+        The model is built as on a worker, by calling the task's ``data()`` and ``model()``.
+
+        Args:
+            best: Load the checkpoint kept by ``keep_best`` instead of the last one.
+            task: A task that builds the model in place of the run's own.
+
+        Returns:
+            The model, on the CPU and in eval mode.
+
+        Raises:
+            CheckpointError: If the checkpoint is missing or damaged.
+            Incompatible: If the pattern does not produce a complete model.
+
+        Example:
+            model = weft.run("digits", keep_best="accuracy").model(best=True)
         """
         from weft.driver.trained_model import trained_model  # it imports torch
 
@@ -69,18 +101,18 @@ class RunResult:
         return trained_model(RunFolder.open(path), own if task is None else task, best)
 
     def of_task(self, task: TaskRef) -> RunResult:
-        """Remember what ``model`` needs. It is no field, for a live task is neither written nor sent to other hosts."""
+        """Attach the task that ``model`` needs. It is not a field, so that it is never saved or sent to other hosts."""
         vars(self)["_source"] = (Path(self.run_dir).absolute(), task)
         return self
 
     def as_json(self) -> dict[str, Any]:
-        """One flat object; the task's metrics stand in it by their names."""
+        """Return the result as a flat dict, with the task's metrics as top-level keys."""
         own = {"loss": self.loss, "train_loss": self.train_loss}
         return own | self.metrics | {k: getattr(self, k) for k in RESULT_KEYS if k not in own}
 
     @classmethod
     def from_json(cls, saved: Mapping[str, Any]) -> RunResult:
-        """The inverse of ``as_json``, also of what a file made of it (there NaN is null)."""
+        """Rebuild a result from the output of ``as_json``. None, which JSON files use for NaN, is read as NaN."""
         values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
         own = {f.name: values.pop(f.name) for f in dataclasses.fields(cls) if f.name != "metrics" and f.name in values}
         own["best_metrics"] = as_numbers(own.get("best_metrics", {}))
@@ -88,7 +120,7 @@ class RunResult:
 
 
 class Totals:
-    """What the result says, added up from ticks."""
+    """Running totals of a run's events, from which its result is built."""
 
     def __init__(self, total_steps: int, lead: int = 0) -> None:
         self.total_steps, self.lead = total_steps, lead
@@ -96,12 +128,12 @@ class Totals:
         self.bytes_sent = 0
         self.metrics: dict[str, float] = {}
         self.equivalence = ""
-        self.best: dict[str, Any] = {}  # the values of the newest such event
+        self.best: dict[str, Any] = {}  # the values of the latest "best" event
         self.ended_early = ""
         self.step = 0
-        self.spent: dict[int, Spent] = {}  # by member, without step 1, which warms up
+        self.spent: dict[int, Spent] = {}  # by process, excluding the warmup step 1
         self.saving_s = 0.0
-        self.earlier_s = 0.0  # of work, before the run was resumed
+        self.earlier_s = 0.0  # time spent before the run was resumed
         self.speed = Speed()
 
     def add(self, event: Event) -> None:
@@ -119,9 +151,9 @@ class Totals:
             self.equivalence = values["text"]
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
-        if event.kind == "saved" and event.step < self.total_steps:  # what comes last makes nobody wait for a step
+        if event.kind == "saved" and event.step < self.total_steps:  # the final checkpoint does not delay training
             self.saving_s += values["seconds"]
-        if event.kind == "balance":  # what limits the run is what limits it with these shares
+        if event.kind == "balance":  # diagnose the bottleneck with the new local batch sizes only
             self.spent.clear()
             self.saving_s = 0.0
         if event.kind != "ticks":
@@ -142,7 +174,10 @@ class Totals:
             setattr(spent, name, getattr(spent, name) + values.get(name, 0))
 
     def take_up(self, events: Iterable[Event], step: int) -> None:
-        """What the run did before it is resumed at ``step``: its training loss and its time count, what it sent does not."""
+        """Restore the training losses and elapsed time from the events before a resume at ``step``.
+
+        Bytes sent and timings per worker start from zero.
+        """
         began = last = None
         for event in events:
             if event.kind == "plan" and last is not None and began is not None:
@@ -154,7 +189,7 @@ class Totals:
                 self.add(event)
         self.bytes_sent, self.saving_s = 0, 0.0
         self.spent.clear()
-        self.speed = Speed()  # the worker whose examples it counted may be no more
+        self.speed = Speed()  # the worker whose examples it counted may no longer exist
         self.go_back(step)
 
     def go_back(self, step: int) -> None:
@@ -163,7 +198,7 @@ class Totals:
         self.losses += kept
         self.speed.begin_anew()
         self.step = step
-        self.best, self.ended_early = {}, ""  # they are told again at the end
+        self.best, self.ended_early = {}, ""  # both are reported again at the end
 
     @property
     def train_loss(self) -> float:
@@ -196,7 +231,7 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
 
 
 def bottleneck_of(prepared: Prepared, totals: Totals) -> str:
-    """What limited the run, in words."""
+    """Describe the run's bottleneck."""
     config = prepared.config
     setting = Setting(
         transport=prepared.links[0].transport,

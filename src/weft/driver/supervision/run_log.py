@@ -1,4 +1,4 @@
-"""What a run tells while it goes on: events and output, written into its folder and shown to whoever looks on."""
+"""Logging of a run's events and output to its folder and its observer."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from weft.report.exporters import Observer
 
 
 class RunLog:
-    """Writes events and output, adds events up to ``totals``, and passes everything on to ``observer``.
+    """An observer that writes events and output to the run folder, updates ``totals``, and forwards to ``observer``.
 
-    It is an Observer itself, for the temporary workers between two attempts.
+    It also observes the temporary workers that run between two attempts.
     """
 
     def __init__(self, folder: RunFolder, observer: Observer, totals: Totals) -> None:
@@ -37,16 +37,16 @@ class RunLog:
             file.close()
 
     def begin_attempt(self, processes: int, lead: int) -> None:
-        """``lead``: whose steps count; another may have led when the run broke off."""
+        """Reset for a new attempt. ``lead`` is the process whose steps count, which may differ between attempts."""
         self._losses = LossJoiner(processes)
         self.totals.lead = lead
 
     def take_up(self, step: int) -> None:
-        """The totals go on from what the run had told before it was resumed at ``step``."""
+        """Restore the totals from the events logged before the run was resumed at ``step``."""
         self.totals.take_up(read_events(self.folder.events), step)
 
     def tell(self, kind: str, **values: Any) -> None:
-        """An event of the launcher's own."""
+        """Log an event from the launcher itself."""
         self.on_event(Event(kind=kind, role="driver", step=self.totals.step, values=values))
 
     def on_event(self, event: Event) -> None:
@@ -74,12 +74,12 @@ class RunLog:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """A full disk does not end the run here; a checkpoint that finds no room does."""
+        """Turn a write error into a single warning. A full disk ends the run only when a checkpoint cannot be saved."""
         try:
             yield
         except OSError as error:
             if not self._disk_refused:
-                self._disk_refused = True  # before it is told: that is an event, too
+                self._disk_refused = True  # set first, because the warning is written to the log too
                 what = f"cannot write in {str(self.folder.path)!r}: {error.strerror}"
                 self.tell(
                     "warning",

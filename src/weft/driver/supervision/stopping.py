@@ -1,6 +1,7 @@
-"""From Ctrl-C to the checkpoint: signals are counted, all processes are asked to stop and save, and ended if they do not.
+"""Graceful shutdown: count signals, ask all processes to save and stop, and kill them if they do not.
 
-The workers then agree on a step (``patterns/training/gradient_mean``), their loop ends at its safe point, and ``runtime/main`` saves.
+The workers agree on a step (``patterns/training/gradient_mean``) and leave the training loop at its next safe point.
+``runtime/main`` then saves the checkpoint.
 """
 
 from __future__ import annotations
@@ -17,18 +18,20 @@ from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.run_log import RunLog
 from weft.errors import Interrupted
 
-STOP_S = 30.0  # of silence beyond the deadline, while processes are on their way to where they stop and save
+STOP_S = 30.0  # how long stopping processes may stay silent, in addition to the run's timeout
 
 
 class Interrupts:
-    """Counts Ctrl-C and SIGTERM while it is entered (in the main thread; elsewhere Python gives no signals).
+    """A context manager that counts Ctrl-C and SIGTERM. It has no effect outside the main thread.
 
-    ``lasting``: and goes on to do so, for a program that has nothing else to do but to say how it ended. ``once``: a second
-    signal counts for nothing: torchrun passes on what the terminal has sent us already, and ends us itself in time.
-    ``over``: the run has ended, and what is left is to say how: no signal cuts that short. ``pause_at``: the part of its steps
-    after which the run stops without a signal.
+    SIGTERM counts only as the first signal, because schedulers and wrappers repeat it and later send SIGKILL.
 
-    SIGTERM counts only as the first signal. Schedulers and wrappers repeat it, and send SIGKILL when time is up.
+    Attributes:
+        lasting: Keep the handlers after exit, for a program that only has to print its result.
+        pause_at: The fraction of the steps after which the run stops without a signal.
+        once: Ignore further signals. torchrun forwards the Ctrl-C that the terminal has already sent, and eventually
+            kills this process itself.
+        over: The run has ended, so signals must not interrupt the final report.
     """
 
     def __init__(self, lasting: bool = False, pause_at: float | None = None) -> None:
@@ -61,7 +64,10 @@ class Interrupts:
 
 
 def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
-    """The step nearest to this part of a run, after step ``done``, at which a pause changes nothing; 0: there is none."""
+    """Return the step after ``done`` closest to the fraction ``part`` of the run at which it can pause, or 0.
+
+    Only steps at which a pause does not affect training are considered.
+    """
     every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.save_every
     if part is None or not every:
         return 0
@@ -70,7 +76,7 @@ def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
 
 
 class StopRequest:
-    """Asks the processes of one attempt to stop, once the user wants it."""
+    """The request for an attempt's processes to stop, sent after the user's first signal."""
 
     def __init__(self, interrupts: Interrupts, session: Session, log: RunLog, deadline_s: float) -> None:
         self.interrupts, self.session, self.log = interrupts, session, log
@@ -78,7 +84,7 @@ class StopRequest:
         self._sent_s = math.inf
 
     def send_if_wanted(self) -> None:
-        """After the first signal: all stop at the next step where they can, and save."""
+        """After the first signal, ask all processes to save and stop at the next safe step."""
         if not self.interrupts.count or self._sent_s < math.inf:
             return
         self._sent_s = time.monotonic()
@@ -87,7 +93,9 @@ class StopRequest:
         self.session.request_stop()
 
     def is_over(self, heard_s: float) -> bool:
-        """Whether the processes are ended at once: after a second signal, or if they have been silent for too long.
-        ``heard_s``: when one of them last spoke."""
+        """Return True if the processes should be killed, after a second signal or a long silence.
+
+        ``heard_s`` is the time of the last message from any process.
+        """
         silent_s = time.monotonic() - max(self._sent_s, heard_s)
         return self.interrupts.count > 1 or silent_s > self.patience_s

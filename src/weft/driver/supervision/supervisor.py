@@ -1,4 +1,4 @@
-"""While a run goes on: one attempt after another, each from the newest checkpoint, until it has finished or may not begin again."""
+"""The supervisor, which runs attempts from the latest checkpoint until the run finishes or has no restarts left."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ def supervise(
     interrupts: Interrupts,
     found: NewestCheckpoint | None = None,
 ) -> RunResult:
-    """Start the processes and see the run through to its result. ``found``: the checkpoint to go on from, if any.
+    """Start the processes, supervise them to the end, and return the result.
 
-    Raises MemberFailed if a process fails and the run may not begin again; Interrupted if the user stopped it.
+    ``found`` is the checkpoint to resume from, if any. Raises MemberFailed if a process fails and the run cannot be
+    restarted, and Interrupted if the user stops it.
     """
     config, started = prepared.config, time.monotonic()
     totals = Totals(prepared.total_steps, prepared.pattern.leader(config.workers))
@@ -54,7 +55,7 @@ def supervise(
 
 
 def tell_plan(prepared: Prepared, log: RunLog) -> None:
-    """What was settled before the run begins."""
+    """Log the plan, measurements, warnings and equivalence result at the start of a run."""
     log.tell("plan", text=f"{prepared.plan.task} x {prepared.plan.pattern}")
     if chosen := how_messages_travel(prepared.links):
         log.tell("collective", **chosen)
@@ -67,7 +68,7 @@ def tell_plan(prepared: Prepared, log: RunLog) -> None:
 
 
 def train(run: Run, found: NewestCheckpoint | None) -> None:
-    """Until an attempt ends without a failure."""
+    """Run attempts until one ends without a failure."""
     for number in itertools.count():
         failed = Attempt(run, number, found).watch()
         if failed is None:
@@ -76,7 +77,10 @@ def train(run: Run, found: NewestCheckpoint | None) -> None:
 
 
 def begin_again(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoint | None:
-    """The checkpoint from which the run goes on after ``failed``, its attempt of this number. Raises MemberFailed if it may not."""
+    """Prepare a restart after attempt ``number`` has failed, and return the checkpoint to resume from.
+
+    Raises MemberFailed if the run cannot be restarted.
+    """
     totals, log = run.log.totals, run.log
     decision = run.limit.decide(failed.culprit, number, failed.checkpoint, stopping=run.interrupts.count > 0)
     tell_failure(failed, run.folder, log)
@@ -93,7 +97,7 @@ def begin_again(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoin
 
 
 def check_finished(run: Run) -> None:
-    """Raises Interrupted if the run was stopped before its last step, MemberFailed if it ended there by itself."""
+    """Raise if the run ended before its last step: Paused, Interrupted, or MemberFailed if no stop was requested."""
     step, total = run.log.totals.step, run.prepared.total_steps
     if step >= total or run.log.totals.ended_early:
         return

@@ -1,7 +1,7 @@
-"""Runs a script so that its changes to files can be undone: ``python -m ...file_guard JOURNAL [-m] SCRIPT ARGS``.
+"""A wrapper that makes a script's file changes reversible: ``python -m ...file_guard JOURNAL [-m] SCRIPT ARGS``.
 
-It sees what goes through Python's ``open``, ``os`` and ``shutil``, and ``torch.save``. Caches are left alone, so that
-pretrained models are downloaded only once.
+It detects changes made through Python's ``open``, ``os`` and ``shutil``, and through ``torch.save``. Caches are exempt,
+so that pretrained models are downloaded only once.
 """
 
 from __future__ import annotations

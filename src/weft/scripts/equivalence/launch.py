@@ -12,7 +12,7 @@ from weft.scripts.equivalence import file_guard
 from weft.scripts.processes import run_workers
 from weft.scripts.request import Request, TrialSettings, say
 
-#: No tracker runs and no compilation in a trial, and full float32 precision on GPUs.
+#: Trials disable trackers and compilation, and use full float32 precision on GPUs.
 ENVIRONMENT = {"WANDB_MODE": "disabled", "TORCHDYNAMO_DISABLE": "1", "NVIDIA_TF32_OVERRIDE": "0"}
 
 
@@ -51,7 +51,10 @@ def check_equivalence(
 def run_trial(
     arguments: Sequence[str], request: Request, world: int, environment: Mapping[str, str], settings: TrialSettings
 ) -> str:
-    """Trials always use plain ``allreduce``, because they test the script and not the pattern."""
+    """Run one trial and return its verdict.
+
+    It uses plain ``allreduce``, because it tests the script, not the pattern.
+    """
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
     journal = Path(settings.tape, f"journal-{world}")
     journal.mkdir()

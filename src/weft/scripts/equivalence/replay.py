@@ -1,4 +1,4 @@
-"""Removes the differences between a single process and several workers that are expected.
+"""Elimination of the expected differences between a single process and several workers.
 
 Dropout and shuffling within a batch are switched off. The single process records all other random tensors and its
 BatchNorm statistics, and each worker uses its part of them.
@@ -29,7 +29,7 @@ aten = torch.ops.aten
 
 
 class Tape:
-    """What the single process records for the workers: one file per key, in a private temporary folder."""
+    """The values that the single process records for the workers, as one file per key in a temporary folder."""
 
     def __init__(self, folder: Path, records: bool) -> None:
         self.folder, self.records = folder, records
@@ -50,17 +50,18 @@ class Tape:
 
 
 class Replay(TorchDispatchMode):
-    """Intercepts torch's random operations and BatchNorm. Once entered, it stays active until the process ends."""
+    """A dispatch mode that intercepts random operations and BatchNorm. Once entered, it stays active until exit."""
 
     def __init__(self, tape: Tape) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.tape = tape
-        self.dtypes = set[torch.dtype]()  # of all floating-point results
+        self.dtypes = set[torch.dtype]()  # the dtypes of all floating-point results
         self.switched_off = set[str]()
         self.unreplayed = set[str]()  # sources of randomness that make the workers differ from the single process
         self._position: tuple[int, ...] = ()
-        self._counts, self._pid = Counter[bool](), os.getpid()  # by grad mode: only worker 0 may draw previews
-        self.draws = 0  # with gradients enabled
+        # counted per grad mode, because only worker 0 may sample previews
+        self._counts, self._pid = Counter[bool](), os.getpid()
+        self.draws = 0  # random operations with gradients enabled
         self.is_order_known = True  # a custom collate_fn may sort the examples
         self._shares: list[Share] = []
         self._batch_norm, F.batch_norm = F.batch_norm, self._fixed_batch_norm

@@ -1,4 +1,4 @@
-"""One process of an equivalence trial: it records its first steps, or compares them with the recording."""
+"""One process of an equivalence trial, which records its first steps or compares them with the recording."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ from weft.scripts.script_state import is_generator, script_variables
 
 #: The largest difference, relative to the gradient's norm, by the least precise dtype that the script computes in.
 TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 2**-7, torch.bfloat16: 2**-5}
-#: GradScaler starts at most here. Its default overflows in the first steps, and not at the same step on all layouts.
+#: The cap on GradScaler's initial scale. The default overflows early, at a step that depends on the worker count.
 MAX_LOSS_SCALE = 256.0
 MAX_BACKWARDS = 1000  # ends the trial of a script that never steps
-KEPT_BATCHES = 64  # before the first backward pass, so that a pass over all data does not fill the disk
+KEPT_BATCHES = 64  # the most batches kept before the first backward pass, so that the disk does not fill up
 CAUSES = """Likely causes:
   - The loss is a sum over the batch. Write run.prepare(..., reduction="sum"), and divide any term that does not
     depend on the examples, such as a penalty, by run.workers.
@@ -44,10 +44,10 @@ CAUSES = """Likely causes:
 
 
 class Trial:
-    """Receives the events of the script's loop. It ends the process after the last checked step.
+    """An observer of the script's loop that ends the process after the last checked step.
 
     Args:
-        settings: What the launcher has asked for.
+        settings: The launcher's settings for the trial.
         lockstep: The connection to the other workers. A single process records, and several workers compare.
         end: Reports the verdict to the launcher and exits.
     """
@@ -124,7 +124,7 @@ class Trial:
                 self._outside.setdefault(id(leaf), (leaf, set()))[1].add(self.lockstep.batches)
 
     def after_backward(self, in_closure: bool) -> None:
-        """A closure runs many times within one step, and only its first run starts from equal parameters."""
+        """Record the gradients. In a closure, keep only the first call's, which starts from equal parameters."""
         self._backwards += 1
         if self._backwards > MAX_BACKWARDS:
             self.finish()
@@ -241,7 +241,7 @@ class Trial:
         )
 
     def _compare_outside_parameters(self) -> None:
-        """Inputs that require a gradient are leaves too, but each of them is used by one batch only."""
+        """Fail if an unprepared parameter differs between workers. A leaf used by only one batch counts as an input."""
         leaves = [
             leaf for leaf, batches in self._outside.values() if isinstance(leaf, nn.Parameter) or len(batches) > 1
         ]
