@@ -215,7 +215,7 @@ def test_a_disk_that_fills_up_is_told_in_words(tmp_path: Path) -> None:
         observer = FillsTheDisk(disk)
         with pytest.raises(MemberFailed, match="No space left on device .* Free space"):
             run(Regression(), steps=4, cluster="inprocess", run_dir=disk / "run", observer=observer)
-        assert sum("The run goes on" in text for text in observer.told) == 1
+        assert sum("Training continues" in text for text in observer.told) == 1
 
 
 PRINTS = """
@@ -261,4 +261,4 @@ def test_a_run_whose_reader_goes_away_stops_and_saves(tmp_path: Path) -> None:
         cwd=tmp_path,
     )
     assert "Traceback" not in done.stderr
-    assert "and saved. Go on with: weft resume 'a run'" in done.stderr
+    assert "and saved a checkpoint. Resume with: weft resume 'a run'" in done.stderr

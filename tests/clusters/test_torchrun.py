@@ -104,7 +104,7 @@ def test_auto_means_torchrun_only_where_it_is_the_parent(monkeypatch: pytest.Mon
     ("settings", "kind", "words"),
     [
         ({"workers": 3}, ConfigError, "workers=3 contradicts torchrun, which started 4"),
-        ({"batch": 3}, ConfigError, "batch 3 is smaller than the world of 4"),
+        ({"batch": 3}, ConfigError, "batch=3 is smaller than the number of workers, 4"),
         ({"restarts": 2}, Incompatible, "--max-restarts 2"),
     ],
 )
@@ -429,7 +429,7 @@ def test_a_member_that_is_killed_is_named_and_restarted(tmp_path: Path, truth: d
     command = program(tmp_path, kills=[{"rank": 1, "step": 31}])
     code, _, err = finished(torchrun(*command, options=("--max-restarts", "1"), cwd=tmp_path))
     assert code == 0, err
-    assert "worker 1 failed, last heard of after step" in err
+    assert "Worker 1 failed after step" in err
     assert "killed by SIGKILL" in err
     assert_bit_equal(only_run(tmp_path), truth)
 

@@ -97,7 +97,7 @@ def test_an_observer_need_not_derive() -> None:
 
 @pytest.mark.parametrize("given", [{"observer": Prints}, {"observer": print}, {"pattern": weft.LocalSGD}])
 def test_what_is_no_instance_is_refused(given: dict[str, Any]) -> None:
-    with pytest.raises(weft.ConfigError, match="give an instance"):
+    with pytest.raises(weft.ConfigError, match="an instance"):
         weft.run("digits-mlp", **JOB, **given)
 
 
@@ -113,7 +113,7 @@ def test_what_is_no_instance_is_refused(given: dict[str, Any]) -> None:
         ("run", ["digits"], {"epoch": 2}, "Did you mean 'epochs'?"),
         ("run", ["digits"], {"batch_size": 2}, "Did you mean 'batch'?"),
         ("resume", ["run"], {"every": 5}, "pattern_options={'every': 5}"),
-        ("resume", ["run"], {"steps": 5}, "'steps' cannot change"),
+        ("resume", ["run"], {"steps": 5}, "'steps' cannot be changed"),
         ("resume", ["nowhere"], {"lr": 5}, "start a new run"),
     ],
 )
@@ -153,7 +153,7 @@ print("steps", weft.run(Mine("plain"), workers=2, steps=2, batch=8).steps)
     [
         (["mine.py"], "steps 2"),
         (["-c", "import mine"], "mine.py, line 10, starts a run when it is imported"),
-        (["-m", "weft", "run", "mine:Mine"], 'below `if __name__ == "__main__":`'),
+        (["-m", "weft", "run", "mine:Mine"], 'under `if __name__ == "__main__":`'),
     ],
 )
 def test_a_file_without_a_guard(monkeypatch: pytest.MonkeyPatch, command: list[str], said: str) -> None:

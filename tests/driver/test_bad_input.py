@@ -81,7 +81,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"task_options": {"lr": 1}}, ConfigError, ["given by name"]),
         ({"cluster": "lokal"}, UnknownName, ["'lokal'", "local", "inprocess"]),
         ({"workers": 0}, ConfigError, ["workers=0", "1 or more"]),
-        ({"workers": 3, "batch": 2}, ConfigError, ["batch 2", "world of 3", "--batch 3"]),
+        ({"workers": 3, "batch": 2}, ConfigError, ["batch=2", "number of workers, 3", "--batch 3"]),
         ({"workers": 5000, "batch": 9999}, ConfigError, ["5000", "4096"]),
         ({"batch": 0}, ConfigError, ["batch=0"]),
         ({"steps": 0}, ConfigError, ["steps=0"]),
@@ -96,8 +96,8 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"port": 5000, "workers": 2}, Incompatible, ["port=5000", "--link tcp"]),
         ({"port": 70000, "workers": 2, "link": "tcp"}, ConfigError, ["port=70000", "65535"]),
         ({"deadline_s": 0}, ConfigError, ["deadline=0"]),
-        ({"deadline_s": 1e-6}, ConfigError, ["deadline=1e-06", "0.01 or more"]),
-        ({"deadline_s": math.nan}, ConfigError, ["deadline=nan", "0.01 or more"]),
+        ({"deadline_s": 1e-6}, ConfigError, ["deadline=1e-06", "0.01 seconds or more"]),
+        ({"deadline_s": math.nan}, ConfigError, ["deadline=nan", "0.01 seconds or more"]),
         ({"keep": 0}, ConfigError, ["keep=0"]),
         ({"restarts": -1}, ConfigError, ["restarts=-1"]),
         ({"save_every": -1}, ConfigError, ["save-every=-1"]),
@@ -105,7 +105,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"partition": "dirichlet:-1"}, ConfigError, ["alpha=-1"]),
         ({"partition": "by-key"}, TaskError, ["def client_of(self, index)"]),
         ({"balance": "equal", "workers": 2}, UnknownName, ["'equal'", "none", "auto"]),
-        ({"balance": "auto"}, Incompatible, ["'auto'", "only one", "--balance out"]),
+        ({"balance": "auto"}, Incompatible, ["--balance auto", "only one", "Remove --balance"]),
         (
             {"balance": "auto", "workers": 2, "partition": "contiguous"},
             Incompatible,
@@ -127,7 +127,7 @@ def test_is_refused_in_words(settings: dict[str, Any], kind: type[WeftError], wo
 
 def test_balance_is_refused_of_a_pattern_that_knows_no_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(weft.AllReduce, "balances", False)
-    with pytest.raises(Incompatible, match=r"balance 'auto' needs every worker's time.*pattern 'allreduce'"):
+    with pytest.raises(Incompatible, match=r"--balance auto .*pattern 'allreduce'.*needs every worker's time"):
         run(workers=2, balance="auto")
 
 
@@ -396,7 +396,7 @@ def test_a_live_task_is_asked_for_again(tmp_path: Path) -> None:
         run(steps=9, run_dir=run_dir, faults=[raise_error(rank=0, step=5)])
     with pytest.raises(RunFolderError, match="task=") as caught:
         weft.resume(run_dir)
-    assert "live object" in str(caught.value)
+    assert "task instance" in str(caught.value)
     assert weft.resume(run_dir, task=Regression()).steps == 9
 
 
@@ -421,7 +421,7 @@ def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path: Path, failed_run: P
     assert re.search(r"step-00000020  DAMAGED", listed.stdout)
     done = weft_command("resume", str(run_dir), "--json")
     assert done.returncode == 0, done.stderr
-    assert "skipped a damaged checkpoint" in done.stderr
+    assert "Skipped a damaged checkpoint" in done.stderr
     assert "resumed at step 10" in done.stderr
     assert json.loads(done.stdout.splitlines()[-1])["steps"] == 40
 
@@ -435,7 +435,7 @@ def test_no_good_checkpoint_left(tmp_path: Path, failed_run: Path, harm: str) ->
         data = file.read_bytes()
         bad = {"truncate": data[:-7], "foreign": b"PK\x03\x04" + data[4:], "flip": data[:-1] + bytes([data[-1] ^ 4])}
         file.write_bytes(bad[harm])
-    with pytest.raises(CheckpointError, match="no checkpoint of .* is good"):
+    with pytest.raises(CheckpointError, match="has no intact checkpoint"):
         weft.resume(run_dir)
 
 

@@ -46,7 +46,7 @@ def test_of_a_step(tmp_path: Path, finished: Path) -> None:
         load_file(weft.export(finished, output=tmp_path / f"{step}", step=step).path) for step in (2, 6)
     )  # fmt: skip
     assert not torch.equal(first["0.weight"], last["0.weight"])
-    with pytest.raises(CheckpointError, match=r"has no checkpoint of step 3: it has 2, 4, 6\."):
+    with pytest.raises(CheckpointError, match=r"has no checkpoint for step 3\. Available steps: 2, 4, 6\."):
         weft.export(finished, output=tmp_path / "3", step=3)
 
 
@@ -116,7 +116,7 @@ def test_what_is_alike_is_not_taken_for_tied(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
     weft.run(Unusual(extra=True), cluster="inprocess", workers=1, steps=2, run_dir=tmp_path / "run")
-    with pytest.raises(ConfigError, match="4._extra_state of this model is none: use --to torch"):
+    with pytest.raises(ConfigError, match="4._extra_state is not one. Use --to torch"):
         weft.export(tmp_path / "run")
     assert not (tmp_path / "run" / "model.safetensors").exists()
     assert torch.load(weft.export(tmp_path / "run", "torch").path)["4._extra_state"] == {"version": 2}
@@ -124,7 +124,7 @@ def test_what_safetensors_cannot_hold_is_named(tmp_path: Path) -> None:
 
 def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
     (tmp_path / "mine").write_text("mine")
-    with pytest.raises(ConfigError, match=r"mine' exists already: give force \(--force\)"):
+    with pytest.raises(ConfigError, match=r"mine' already exists. Pass force \(--force\)"):
         weft.export(finished, output=tmp_path / "mine")
     assert (tmp_path / "mine").read_text() == "mine"
     assert load_file(weft.export(finished, output=tmp_path / "mine", force=True).path)
@@ -174,12 +174,12 @@ def test_from_the_command_line_under_another_pattern(tmp_path: Path) -> None:
     command = ["resume", str(run_dir), "--pattern", "sharded", "-o", "replicas=2", "--workers", "2", "--json"]
     done = weft_command(*command, check=True)
     assert json.loads(done.stdout.splitlines()[-1])["world"] == 2
-    assert "goes on from step 4 of allreduce with 1 worker" in done.stderr
+    assert "Resuming from step 4 of allreduce with 1 worker" in done.stderr
     newest = run_dir / "checkpoints" / "step-00000008" / "worker-0.safetensors"
     newest.write_bytes(newest.read_bytes()[:-1])
     done = weft_command("export", str(run_dir), "--output", str(tmp_path / "m"), "--json", check=True)
     assert json.loads(done.stdout)["step"] == 6
-    assert "skipped a damaged checkpoint" in done.stderr
+    assert "Skipped a damaged checkpoint" in done.stderr
     assert weft_command("export", str(run_dir), "--to", "torch", "--step", "6", check=True).stdout.startswith(
         str(run_dir / "model.pt")
     )

@@ -109,7 +109,7 @@ def test_a_single_example_and_its_companion_have_the_weight_of_one(tmp_path: Pat
 
 @pytest.mark.full
 def test_the_equivalence_check_names_batchnorm_and_does_not_crash(tmp_path: Path) -> None:
-    with pytest.raises(weft.WeftError, match="BatchNorm normalises each worker's share"):
+    with pytest.raises(weft.WeftError, match="BatchNorm normalizes each local batch"):
         train(tmp_path, Normed(), 3, batch=4, check_equivalence=True)
 
 

@@ -635,7 +635,7 @@ def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
     faults = [raise_error(0, step=5)]
     with pytest.raises(MemberFailed, match="raised as"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=faults)
-    with pytest.raises(ConfigError, match="has made 3 steps, and would have ended after 2"):
+    with pytest.raises(ConfigError, match="completed 3 steps, but these settings end it after 2"):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 2})
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 4, "sample": 2})
 
@@ -665,14 +665,16 @@ def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
-    with pytest.raises(Incompatible, match="leaves no whole model: with personal=head"):
+    with pytest.raises(Incompatible, match="does not produce a complete model: with personal=head"):
         weft.export(tmp_path / "run")
 
 
 def test_rounds_are_no_steps(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=2), save_every=1)
     (tmp_path / "run" / "result.json").unlink()
-    with pytest.raises(Incompatible, match="counts rounds of pattern 'federated', and 'allreduce' cannot go on"):
+    with pytest.raises(
+        Incompatible, match="counts rounds of pattern 'federated', so it cannot be resumed with 'allreduce'"
+    ):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern="allreduce")
 
 
@@ -734,8 +736,8 @@ def test_without_a_word_there_are_some_clients(
     ("options", "settings", "error", "says"),
     [
         ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500 clients: give -o"),
-        ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both say how long"),
-        ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both say how long"),
+        ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both set the training length"),
+        ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both set the training length"),
         ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "known of SGD"),
         (
             {"clients": 5, "rounds": 2, "normalise": True},
@@ -771,7 +773,7 @@ def test_refused(tmp_path: Path, options: dict[str, Any], settings: dict[str, An
     [
         ({"clients": 5, "sample": 6}, "sample=6 cannot be drawn from clients=5"),
         ({"clients": -1}, "clients=-1"),
-        ({"local_epochs": 2, "local_steps": 2}, "both say how long a client trains"),
+        ({"local_epochs": 2, "local_steps": 2}, "both set the training length a client trains"),
         ({"prox": math.nan}, "prox=nan"),
         ({"prox": 0.1, "normalise": True}, "use one of them"),
         ({"combine": Combine("median"), "weights": "examples"}, "counts every client alike"),

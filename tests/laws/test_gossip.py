@@ -328,12 +328,12 @@ def test_two_liars_of_nine_do_not_keep_the_others_from_learning(tmp_path: Path, 
     ("pattern", "more", "cause"),
     [
         (Gossip(graph="ring", combine=weft.Combine("trimmed", f=2)), {}, "in the graph ring one has 3 with its own"),
-        (Gossip(), {"attack": "nan"}, "attack=nan and attackers=0 go together"),
+        (Gossip(), {"attack": "nan"}, "attack=nan and attackers=0 must be set together"),
         (Gossip(), {"attack": "nan", "attackers": 5}, "attackers=5 leaves no honest peer of 5"),
         (Gossip(), {"attack": "lies", "attackers": 1}, "unknown attack 'lies'"),
         (Gossip(rule="adpsgd"), {"attack": "nan", "attackers": 1}, "do not mix under rule=adpsgd"),
         (Gossip(compress="int8"), {"attack": "nan", "attackers": 1}, "do not mix under compress=int8"),
-        (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "nobody can lie under localsgd"),
+        (weft.LocalSGD(), {"attack": "nan", "attackers": 1}, "is not supported with localsgd"),
         (weft.AllReduce(combine=weft.Combine("krum", f=2)), {}, "needs 7 workers, and there are 5"),
     ],
 )
@@ -345,7 +345,7 @@ def test_liars_that_no_run_can_have(tmp_path: Path, pattern: Any, more: dict[str
 @pytest.mark.full
 @pytest.mark.parametrize("pattern", [Gossip, weft.AllReduce])
 def test_more_liars_than_the_rule_bears_are_told(tmp_path: Path, pattern: Any) -> None:
-    with pytest.warns(UserWarning, match="attackers=2 are more than the 1 that"):
+    with pytest.warns(UserWarning, match="attackers=2 is more than the 1 that"):
         train(tmp_path, Regression(), 5, pattern(combine=weft.Combine("trimmed", f=1)), attack="ipm", attackers=2)
 
 

@@ -97,13 +97,13 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
         for address in addresses:
             with pytest.raises(CommError, match=r"it has a key file \(--key\)"):
                 weft.join(address, task=Regression())
-            with pytest.raises(CommError, match="it has another key file"):
+            with pytest.raises(CommError, match="requires a different key file"):
                 weft.join(address, task=Regression(), key=str(other))
-            with pytest.raises(ConfigError, match="trains Regression, and who asks brings Odd"):
+            with pytest.raises(ConfigError, match="trains Regression, but this client passed Odd"):
                 weft.join(address, task=Odd(), key=str(key))
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(join_client, "__version__", "0.0.0")
-                with pytest.raises(ConfigError, match="of 0.0.0: use the same version"):
+                with pytest.raises(ConfigError, match="uses 0.0.0. Use the same version"):
                     weft.join(address, task=Regression(), key=str(key))
 
 
@@ -162,5 +162,5 @@ def test_where_one_that_joined_listens() -> None:
         printed_by_signpost("0.0.0.0")
     with pytest.raises(Incompatible, match="the run's pattern is 'ps'"):
         printed_by_signpost("127.0.0.1", "ps")
-    with pytest.raises(ConfigError, match="is no address"):
+    with pytest.raises(ConfigError, match="is not a valid address"):
         printed_by_signpost("127.0.0.1:x")

@@ -107,7 +107,7 @@ def test_after_a_mistake_nobody_trains_on(tmp_path: Path, monkeypatch: pytest.Mo
 
     monkeypatch.setattr(Attempt, "on_exit", hear_late)
     given = {**SETTINGS, "cluster": "inprocess", "workers": 2, "steps": 50, "save_every": 1}
-    with pytest.raises(MemberFailed, match="worker 1"):
+    with pytest.raises(MemberFailed, match="[Ww]orker 1"):
         weft.run(Regression("plain"), Gossip(), run_dir=tmp_path, faults=[raise_error(1, step=6)], **given)
     assert {event.values["last"] for event in events_of(tmp_path, "ticks")} <= set(range(1, 6))
     assert {event.step for event in events_of(tmp_path, "saved")} <= set(range(1, 6))

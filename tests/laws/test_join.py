@@ -274,7 +274,7 @@ def test_the_run_says_why_nobody_may_come() -> None:
         own = Hello(weft.__version__, "here")
         answers = [msgspec.to_builtins(Hello("0.0.0", "here")), msgspec.to_builtins(own)]
         told = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
-        assert "use the same version" in told[0].why
+        assert "Use the same version" in told[0].why
         assert told[1].waits  # no attempt is under way
         with pytest.raises(Closed):
             ask(server, {"who": "me"})
@@ -320,7 +320,7 @@ def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
     visit = Visit(cast(Any, None), unused_address, None, None, print, Interrupts())
     config = Config(task=TaskRef("mine", target="mine.py:Mine", pickled=b"cos\nsystem\n"), pattern="ps")
     assert visit.own(config).task == TaskRef("mine", target="mine.py:Mine")
-    with pytest.raises(ConfigError, match="does not say where its task is found"):
+    with pytest.raises(ConfigError, match="does not specify where to import its task from"):
         visit.own(msgspec.structs.replace(config, task=TaskRef("mine", pickled=b"cos\nsystem\n")))
     with pytest.raises(ConfigError, match="threads=0"):
         weft.join(unused_address, threads=0)
@@ -329,29 +329,29 @@ def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_an_address_where_no_run_is(unused_address: str) -> None:
-    with pytest.raises(ConfigError, match="names no port"):
+    with pytest.raises(ConfigError, match="has no port"):
         weft.join("127.0.0.1")
-    with pytest.raises(ConfigError, match="'127.0.0.1:x' is no address"):
+    with pytest.raises(ConfigError, match="'127.0.0.1:x' is not a valid address"):
         weft.join("127.0.0.1:x")
     with pytest.raises(CommError, match=f"nobody answers at {unused_address} "):
         weft.join(unused_address)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         threading.Thread(target=lambda: server.accept()[0].sendall(b"SSH-2.0-OpenSSH\r\n")).start()
-        with pytest.raises(CommError, match="is no run of Weft's"):
+        with pytest.raises(CommError, match="is not a Weft run"):
             weft.join(f"127.0.0.1:{port}")
 
 
 @pytest.mark.parametrize(
     ("pattern", "settings", "error", "match"),
     [
-        ("allreduce", {"max_workers": 2}, Incompatible, "nobody can join a run: use --pattern ps"),
-        ("ps", {"max_workers": 2, "cluster": "inprocess"}, Incompatible, "nobody can join the cluster 'inprocess'"),
+        ("allreduce", {"max_workers": 2}, Incompatible, "cannot join a run with pattern 'allreduce'. Use --pattern ps"),
+        ("ps", {"max_workers": 2, "cluster": "inprocess"}, Incompatible, "cannot join the cluster 'inprocess'"),
         ("ps", {"max_workers": 2, "workers": 3}, ConfigError, "workers=3 is more than max-workers=2"),
         ("ps", {"max_workers": 2, "min_workers": 3}, ConfigError, "min-workers=3 is more than max-workers=2"),
-        ("ps", {"min_workers": 2}, Incompatible, "--min-workers is of a run that workers may join"),
-        ("ps", {"join_at": "127.0.0.1"}, Incompatible, "--join-at is of a run that workers may join"),
-        ("ps", {"max_workers": 2, "join_at": "here:99999"}, ConfigError, "'here:99999' is no address"),
+        ("ps", {"min_workers": 2}, Incompatible, "--min-workers applies only to a run that workers can join"),
+        ("ps", {"join_at": "127.0.0.1"}, Incompatible, "--join-at applies only to a run that workers can join"),
+        ("ps", {"max_workers": 2, "join_at": "here:99999"}, ConfigError, "'here:99999' is not a valid address"),
         pytest.param(
             "ps",
             {"max_workers": 2, "join_at": "0.0.0.0"},
@@ -378,6 +378,6 @@ def test_a_batch_is_cut_for_all_that_may_come(tmp_path: Path) -> None:
         run_dir = tmp_path / str(cut)
         weft.run(Regression(), "ps", pattern_options=options, max_workers=5, batch=24, steps=2, run_dir=run_dir)
         plan = json.loads((run_dir / "plan.json").read_text())
-        assert plan["choices"]["workers"] == "1 when it begins; others may join, up to 5"
+        assert plan["choices"]["workers"] == "1 at the start; others may join, up to 5"
         (_, tick) = [e for e in events_of(run_dir, "ticks") if e.values.get("staleness")]
         assert sum(tick.values["staleness"].values()) == cut

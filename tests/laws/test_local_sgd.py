@@ -369,8 +369,8 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
     ("options", "says"),
     [
         ({"every": "0"}, "every=0 is not possible: give a whole number of 1 or more"),
-        ({"every": "never"}, "every='never' of pattern 'localsgd' is not possible: give int|epoch"),
-        ({"every": "2.5"}, "every='2.5' of pattern 'localsgd' is not possible: give int|epoch"),
+        ({"every": "never"}, "every='never' of pattern 'localsgd' is invalid. Use int|epoch"),
+        ({"every": "2.5"}, "every='2.5' of pattern 'localsgd' is invalid. Use int|epoch"),
         ({"every": "2", "start": "14"}, "start=14 is not before the end of the run of 14 steps"),
         ({"every": "2", "start": "-1"}, "start=-1 is not possible"),
         ({"every": "2", "island": "2"}, "island=2 does not divide the 3 workers"),
@@ -402,5 +402,5 @@ def test_bad_options_are_refused_before_any_worker_starts(tmp_path: Path, option
 
 
 def test_local_sgd_in_local_sgd_is_refused() -> None:
-    with pytest.raises(Incompatible, match="within=localsgd cannot stand in pattern 'localsgd'"):
+    with pytest.raises(Incompatible, match="within=localsgd is not supported in pattern 'localsgd'"):
         weft.run(Regression(), LocalSGD(within=LocalSGD()), "inprocess", workers=2)

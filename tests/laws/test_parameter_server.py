@@ -420,14 +420,14 @@ def test_what_a_dead_worker_was_at_begins_from_the_servers_statistics(tmp_path: 
 @pytest.mark.multiprocess
 def test_who_was_done_without_is_not_blamed_for_what_comes_later(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=1, step=2), kill(rank=3, step=8)]}
-    with pytest.raises(MemberFailed, match="server 3 failed.*SIGKILL"):
+    with pytest.raises(MemberFailed, match="Server 3 failed.*SIGKILL"):
         train(tmp_path, Regression(), 3, ParameterServer(), restarts=0, **settings)
 
 
 @pytest.mark.multiprocess
 def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "faults": [kill(rank=0, step=3), kill(rank=1, step=3)]}
-    with pytest.raises(MemberFailed, match="worker [01] failed.*SIGKILL"):
+    with pytest.raises(MemberFailed, match="Worker [01] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(), **settings)
 
 
@@ -442,7 +442,7 @@ def test_a_killed_server_ends_the_run_which_goes_on_from_its_checkpoint(tmp_path
         "restarts": 0,
         "faults": [kill(rank=2 + server, step=6)],
     }
-    with pytest.raises(MemberFailed, match=f"server {2 + server} failed.*SIGKILL"):
+    with pytest.raises(MemberFailed, match=f"Server {2 + server} failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), save_every=4, **settings)
     weft.resume(tmp_path / "run", pattern=ParameterServer(servers=3), task=Regression(), workers=1)
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL

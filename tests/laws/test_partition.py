@@ -209,7 +209,7 @@ def test_the_only_copy_that_is_cut_off_is_named_and_the_run_goes_on_from_its_che
     with course(tmp_path, {"servers": 2}, workers=2, save_every=1, deadline_s=3.0) as run:
         run.cut([3], [0, 1, 2])
         _, error = run.process.communicate(timeout=WAIT_S)
-        for words in ("server [23] failed", "no sign of life", "weft resume"):  # each side misses the other
+        for words in ("Server [23] failed", "no sign of life", "weft resume"):  # each side misses the other
             assert re.search(words, error), error
     Path(f"{tmp_path / 'run'}-go").touch()
     weft.resume(tmp_path / "run", task=Gated(f"{tmp_path / 'run'}-go"))

@@ -109,7 +109,7 @@ def test_where_all_copies_are_gone_the_run_ends_and_goes_on_from_its_checkpoint(
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     faults = [kill(rank=2, step=6), kill(rank=3, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
-    with pytest.raises(MemberFailed, match="server [23] failed.*SIGKILL"):
+    with pytest.raises(MemberFailed, match="Server [23] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), restarts=0, **settings)
     assert not events_of(tmp_path / "run", "back", "restarted")
     weft.resume(tmp_path / "run", task=Regression(), pattern=AllReduce())
@@ -121,7 +121,7 @@ def test_without_any_worker_the_run_ends_and_names_one(tmp_path: Path) -> None:
     """No server mistakes the loss of all workers for the end of the run."""
     faults = [drop(rank=0, step=6), drop(rank=1, step=6)]
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4, "faults": faults}
-    with pytest.raises(MemberFailed, match="worker [01] failed"):
+    with pytest.raises(MemberFailed, match="Worker [01] failed"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), **settings)
     assert events_of(tmp_path / "run", "saved")[-1].step == 4
 
@@ -150,7 +150,7 @@ def test_a_run_that_lost_a_server_is_stopped_and_resumed_with_any_number(tmp_pat
     truth = train_plainly(Regression(), steps=STEPS, batch=24, run_seed=3)
     settings: dict[str, Any] = {"cluster": "local", "batch": 24, "save_every": 4}
     faults = [kill(rank=2, step=3), kill(rank=0, step=9), kill(rank=1, step=9)]
-    with pytest.raises(MemberFailed, match="worker [01] failed.*SIGKILL"):
+    with pytest.raises(MemberFailed, match="Worker [01] failed.*SIGKILL"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2, replicas=2), faults=faults, **settings)
     weft.resume(tmp_path / "run", task=Regression(), workers=1, pattern=ParameterServer(servers=4, replicas=3))
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL

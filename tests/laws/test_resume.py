@@ -196,7 +196,7 @@ def test_resume_is_bit_exact(
         result = weft.run(task, pattern, run_dir=run_dir, faults=faults, restarts=1, **settings)
     else:
         if how == "kill":
-            with pytest.raises(MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"):
+            with pytest.raises(MemberFailed, match=r"Worker 1 failed after step \d+: killed by SIGKILL"):
                 weft.run(task, pattern, run_dir=run_dir, faults=faults, **settings)
         else:
             shutil.copytree(expected.run_dir, run_dir)
@@ -401,7 +401,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
         (
             (AllReduce(compress="topk:0.05"), 2),
             (AllReduce(compress="int8"), 2),
-            ["goes on from step 4 of allreduce with 2 workers; what topk held back of gradients is dropped"],
+            ["Resuming from step 4 of allreduce with 2 workers; what topk held back of gradients is dropped"],
         ),
         (
             (LocalSGD(every=2, outer=SLOWMO, compress="int8"), 3),
@@ -412,7 +412,7 @@ def test_the_outer_momentum_goes_on_however_meetings_are_sent(
                 "what int8 held back of parameter deltas is dropped",
             ],
         ),
-        ((AllReduce(), 1), (LocalSGD(every=2), 2), ["goes on from step 4 of allreduce with 1 worker\n"]),
+        ((AllReduce(), 1), (LocalSGD(every=2), 2), ["Resuming from step 4 of allreduce with 1 worker.\n"]),
         ((AllReduce(compress="topk:0.05"), 2), (AllReduce(compress="topk:0.05"), 1), ["held back of gradients is dropped"]),
         ((AllReduce(compress="topk:0.05"), 2), (LocalSGD(every=2, compress="topk:0.05"), 2), ["is dropped"]),
     ], keep=2),
@@ -433,7 +433,7 @@ def test_what_stays_is_not_talked_about(tmp_path: Path, compress: str, options: 
     stop(tmp_path / "run", AllReduce(compress=compress), 2, Regression(), **INPROCESS)
     weft.resume(tmp_path / "run", task=Regression(), pattern_options=options)
     notes = notes_of(tmp_path / "run")
-    assert "goes on" not in notes
+    assert "Resuming" not in notes
     assert "dropped" not in notes
 
 
@@ -458,7 +458,7 @@ def test_options_that_are_not_given_stay_and_the_newest_pattern_is_kept(tmp_path
     config, plan = RunFolder(run_dir).config(), json.loads((run_dir / "plan.json").read_text())
     assert registry.build(config.pattern, config.pattern_options) == AllReduce(clip_norm=3.0), "as it was trained"
     assert plan["pattern"] == "allreduce"
-    assert "goes on from step 4 of localsgd" in notes_of(run_dir)  # nothing was saved in between
+    assert "Resuming from step 4 of localsgd" in notes_of(run_dir)  # nothing was saved in between
 
 
 @pytest.mark.parametrize(
@@ -484,7 +484,7 @@ def test_another_pattern_trains_by_the_same_recipe(
 def test_what_another_pattern_has_no_option_for_is_said() -> None:
     config = make_config(Regression(), AllReduce(clip_norm=0.5), "local", {}, {}, 24, 2, partition="shuffle")
     assert with_pattern(config, "federated", {})[1] == [
-        "clip_norm=0.5: not from now on, for federated has no such option"
+        "clip_norm=0.5 no longer applies, because federated has no such option"
     ]
 
 
@@ -506,7 +506,7 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
     assert weft.resume(tmp_path / "run", task=Regression(), pattern="localsgd").steps == STEPS
     config = RunFolder(tmp_path / "run").config()
     assert (config.balance, config.measured) == ("none", None)
-    assert "balance: equal shares from now on" in notes_of(tmp_path / "run")
+    assert "balance: local batches are equal from now on" in notes_of(tmp_path / "run")
 
 
 @pytest.mark.full
@@ -515,10 +515,14 @@ def test_what_was_chosen_for_one_pattern_is_not_forced_on_another(tmp_path: Path
     [
         ({"pattern": "sharted"}, UnknownName, "Did you mean 'sharded'"),
         ({"pattern_options": {"evry": "2"}}, UnknownName, "evry"),
-        ({"pattern": AllReduce(), "pattern_options": {"accumulate": 2}}, ConfigError, "set them on the pattern itself"),
+        (
+            {"pattern": AllReduce(), "pattern_options": {"accumulate": 2}},
+            ConfigError,
+            "Set the options on the pattern instance",
+        ),
         ({"pattern": "localsgd", "pattern_options": {"start": "99"}}, ConfigError, "start=99 is not before the end"),
         ({"pattern": "sharded"}, Incompatible, "use --cluster local"),
-        ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "leave --balance out"),
+        ({"pattern": "localsgd", "balance": "auto"}, Incompatible, "remove --balance"),
     ],
 )
 def test_what_cannot_be_is_refused_and_changes_nothing(
@@ -575,7 +579,7 @@ def test_too_little_memory_is_refused_and_the_run_can_still_go_on(
     with monkeypatch.context() as patch:
         module = sys.modules[memory_shortage.__module__]  # weft.driver has a function of this name
         patch.setattr(module, "memory_shortage", lambda each, n, left, split: memory_shortage(each, n, 99, split))
-        with pytest.raises(ConfigError, match="99 B of memory are left: use --pattern sharded .* or a smaller model"):
+        with pytest.raises(ConfigError, match="99 B of memory is free. Use --pattern sharded .* or a smaller model"):
             weft.resume(run_dir, task=Regression(), workers=3)
     assert (run_dir / "config.json").read_bytes() == before
     assert weft.resume(run_dir, task=Regression()).steps == STEPS

@@ -106,7 +106,7 @@ class HungrySGD(torch.optim.SGD):
 def test_a_server_without_memory_ends_the_run_and_is_named(tmp_path: Path, truth: dict[str, Tensor]) -> None:
     with pytest.raises(MemberFailed) as caught:
         train(tmp_path, Hungry(tmp_path / "mark", "limit"), 2, ParameterServer(servers=2), **LOCAL)
-    assert re.match(r"server [23] failed, last heard of after step \d+: ", caught.value.message)
+    assert re.match(r"Server [23] failed after step \d+: ", caught.value.message)
     assert re.search(SHORTAGES["limit"][1], caught.value.message)
     assert f"weft resume {tmp_path / 'run'}" in caught.value.message
     assert saved_steps(tmp_path / "run") == [4]
@@ -134,7 +134,7 @@ def test_all_servers_without_memory_end_the_run_and_one_is_named(tmp_path: Path,
             self.mark = self.mark.with_name(f"mark-{os.getpid()}")
             return super().optimizer(params)
 
-    with pytest.raises(MemberFailed, match="server [23] failed.*MemoryError: out of memory"):
+    with pytest.raises(MemberFailed, match="Server [23] failed.*MemoryError: out of memory"):
         train(tmp_path, Insatiable(tmp_path / "mark", "plain"), 2, ParameterServer(servers=2, replicas=2), **LOCAL)
     assert saved_steps(tmp_path / "run") == [4]
     weft.resume(tmp_path / "run", task=Regression())
@@ -318,7 +318,7 @@ def test_a_frozen_server_without_copies_is_named_and_the_run_goes_on_from_its_ch
     tmp_path: Path, truth: dict[str, Tensor]
 ) -> None:
     settings = LOCAL | {"deadline_s": 2.0, "faults": [freeze(rank=3, step=6)]}
-    with pytest.raises(MemberFailed, match="server 3 failed.*(no sign of life|stopped)"):
+    with pytest.raises(MemberFailed, match="Server 3 failed.*(no sign of life|stopped)"):
         train(tmp_path, Regression(), 2, ParameterServer(servers=2), **settings)
     weft.resume(tmp_path / "run", task=Regression())
     assert distance(final_parameters(tmp_path / "run"), truth) <= EQUAL

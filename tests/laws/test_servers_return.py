@@ -152,10 +152,8 @@ def test_one_that_dies_at_once_each_time_is_given_up(tmp_path: Path, long_truth:
     settings = LOCAL | {"steps": LONG, "observer": Watcher(see), "faults": [kill(rank=3, step=6)]}
     assert distance(train(tmp_path, Doomed(tmp_path / "done"), 2, pattern, **settings), long_truth) <= EQUAL
     assert len(events_of(tmp_path / "run", "left")) == RestartBudget.MOST + 1
-    (said,) = [
-        text for e in events_of(tmp_path / "run", "warning") if "not started again" in (text := e.values["text"])
-    ]
-    assert said.startswith("server 3 was lost 6 times within 60 s")
+    (said,) = [text for e in events_of(tmp_path / "run", "warning") if "is not restarted" in (text := e.values["text"])]
+    assert said.startswith("Server 3 was lost 6 times within 60 s")
 
 
 @pytest.mark.smoke

@@ -101,7 +101,7 @@ def test_sequence_parallelism_changes_neither_dropout_nor_validation(tmp_path: P
 def test_a_frozen_worker_is_named_and_not_who_waits_for_it(tmp_path: Path, layout: str) -> None:
     pattern, workers = LAYOUTS[layout]
     last = workers - 1
-    with pytest.raises(MemberFailed, match=f"worker {last} failed") as caught:
+    with pytest.raises(MemberFailed, match=f"Worker {last} failed") as caught:
         train(tmp_path / "run", Wide(), pattern, workers, faults=[freeze(rank=last, step=3)], deadline_s=3.0)
     assert caught.value.member == last
 

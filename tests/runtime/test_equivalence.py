@@ -173,7 +173,7 @@ def test_random_numbers_are_those_of_the_workers(tmp_path: Path, task: weft.Task
     values = checked(tmp_path, task, workers=3, pattern=AllReduce(accumulate=accumulate))
     assert values["by_shares"]
     assert difference(values) <= EQUAL
-    assert "with its own random numbers" in values["text"]
+    assert "using each worker's random state" in values["text"]
 
 
 @pytest.mark.full
@@ -216,8 +216,8 @@ def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
             (Summed(), "", "is a sum over the examples, not their mean: "),
             (Scaling(), "2.weight", "on a whole batch is not the mean of its parts' gradients"),
             (Uncounted(), "", "is a mean, but not over examples: "),
-            (Normed(), "", "BatchNorm normalises each worker's share"),
-            (Drawing(), "", "the task may use random numbers"),
+            (Normed(), "", "BatchNorm normalizes each local batch"),
+            (Drawing(), "", "The task may use random numbers"),
         ],
         keep=2,
     ),
@@ -277,7 +277,7 @@ def test_a_wrong_exchange_is_refused_though_clipping_would_hide_it(
     error = refused(tmp_path, Regression(), workers=2, pattern=AllReduce(clip_norm=clip_norm))
     assert error.parameter == "0.weight"
     assert "at step 2" in str(error)
-    assert "a fault of Weft's" in str(error)
+    assert "a bug in Weft" in str(error)
 
 
 @pytest.mark.full
@@ -285,7 +285,7 @@ def test_bf16_does_not_hide_a_wrong_gradient(tmp_path: Path, monkeypatch: pytest
     scale_one(monkeypatch, "0.weight", 1.1)
     error = refused(tmp_path, Regression(), workers=2, dtype="float32", pattern=AllReduce(autocast="bf16"))
     assert error.parameter == "0.weight"
-    assert "some thousandths" in str(error)
+    assert "a few thousandths" in str(error)
 
 
 @pytest.mark.full
@@ -294,7 +294,7 @@ def test_a_gradient_that_is_no_number_is_refused(tmp_path: Path, monkeypatch: py
     error = refused(tmp_path, Regression(), workers=2)
     assert error.parameter == "2.bias"
     assert "at step 1" in str(error)
-    assert "A gradient is no number" in str(error)
+    assert "A gradient is NaN or infinite" in str(error)
 
 
 def test_a_wrong_optimizer_step_shows_in_the_next_gradient(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -332,11 +332,11 @@ def test_sharded_workers_are_refused_too(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("task", "chunks", "why"),
     [
-        (Normed(), 1, "BatchNorm normalises each micro-batch by itself"),
+        (Normed(), 1, "BatchNorm normalizes each micro-batch separately"),
         (
             Sequences(partial(Plain, num_layers=2, dropout=0.5)),
             2,
-            "each stage of a pipeline draws its own for each time chunk",
+            "each pipeline stage draws its own for every time chunk",
         ),
     ],
     ids=lambda value: type(value).__name__,
@@ -360,7 +360,7 @@ def test_a_member_that_fails_is_named_and_nothing_is_left(tmp_path: Path) -> Non
                 raise RuntimeError("the second batch")
             return super().loss(model, batch)
 
-    with pytest.raises(MemberFailed, match="failed in the steps that are compared with one process's: .*second batch"):
+    with pytest.raises(MemberFailed, match="failed during the equivalence check: .*second batch"):
         checked(tmp_path, Fails(), workers=2)
     assert not (tmp_path / "run").exists()
 
@@ -373,13 +373,13 @@ def test_one_process_that_fails_says_so(tmp_path: Path) -> None:
                 raise RuntimeError("no memory")
             return super().loss(model, batch)
 
-    with pytest.raises(TaskError, match=r"in one process, on the global batch of all workers:\n[\s\S]*no memory"):
+    with pytest.raises(TaskError, match=r"in a single process, on the global batch:\n[\s\S]*no memory"):
         checked(tmp_path, Large(), workers=2)
     assert not (tmp_path / "run").exists()
 
 
 def test_a_disk_that_cannot_hold_the_gradients_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(RunFolderError, match=r"must hold 1,?220 PB .*--check-equivalence=1"):
+    with pytest.raises(RunFolderError, match=r"needs 1,?220 PB .*--check-equivalence=1"):
         equivalence_check.make_room(tmp_path / "place", 1_220 * 10**15)
 
 
@@ -387,7 +387,7 @@ def test_a_disk_that_cannot_hold_the_gradients_is_refused(tmp_path: Path) -> Non
 @pytest.mark.full
 def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    with pytest.raises(MemberFailed, match="worker 1 failed, last heard of after step"):
+    with pytest.raises(MemberFailed, match="Worker 1 failed after step"):
         weft.run(
             Regression(), workers=2, steps=4, check_equivalence=2, save_every=1, faults=[kill(1, 2)], run_dir=run_dir
         )
@@ -405,13 +405,17 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
             (
                 {"check_equivalence": -1},
                 ConfigError,
-                "check-equivalence=-1 is not possible: give a whole number of 0 or more",
+                "check-equivalence=-1 is invalid. Use an integer of 0 or more",
             ),
             ({"check_equivalence": 5}, ConfigError, "check_equivalence=5 is more than the 4 steps of the run"),
-            ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is not possible: .* from 0 to below 1"),
-            ({"tolerance": -1e-9}, ConfigError, "tolerance=-1e-09 is not possible"),
-            ({"tolerance": math.nan}, ConfigError, "tolerance=nan is not possible"),
-            ({"tolerance": 0.1, "check_equivalence": 0}, Incompatible, "not asked for: add --check-equivalence"),
+            ({"tolerance": 1.0}, ConfigError, "tolerance=1.0 is invalid. .* from 0 to below 1"),
+            ({"tolerance": -1e-9}, ConfigError, "tolerance=-1e-09 is invalid"),
+            ({"tolerance": math.nan}, ConfigError, "tolerance=nan is invalid"),
+            (
+                {"tolerance": 0.1, "check_equivalence": 0},
+                Incompatible,
+                "only to the equivalence check. Add --check-equivalence",
+            ),
             (
                 {"pattern": AllReduce(compress="topk:0.1")},
                 Incompatible,
@@ -481,7 +485,5 @@ def test_the_command_ends_with_3_and_says_why(tmp_path: Path) -> None:
     assert done.returncode == 3
     told = json.loads(done.stdout.strip().splitlines()[-1])
     assert told["kind"] == "NotEquivalent"
-    assert "most in 2.weight (1x16)" in told["error"]
-    assert "equivalence = first 3 steps are compared with one process's" in done.stderr.replace("\n", " ").replace(
-        "  ", " "
-    )
+    assert "largest in 2.weight (1x16)" in told["error"]
+    assert "equivalence = the first 3 steps are compared with a single process" in " ".join(done.stderr.split())

@@ -55,7 +55,7 @@ def test_a_failure_is_named_and_the_same_command_goes_on(tmp_path: Path) -> None
     command = [*LAUNCH, "-p", "localsgd", "-o", "every=2", "--track", "tensorboard", "train.py", "--workers", "7", "-o"]
     failed = start(tmp_path, command, TRAINS)
     assert failed.returncode == 1
-    assert "worker 1 failed: EOFError: bad file" in failed.stderr
+    assert "Worker 1 failed: EOFError: bad file" in failed.stderr
     assert "run.barrier()" in failed.stderr
     assert 'train.py", line 14' in failed.stderr
     with pytest.raises(ConfigError, match="weft launch"):
@@ -85,11 +85,11 @@ def test_torchrun_starts_it_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "status", "said"),
     [
-        pytest.param("print()", 2, "gave Weft no model", marks=pytest.mark.smoke),
+        pytest.param("print()", 2, "did not prepare a model", marks=pytest.mark.smoke),
         (
             "import os, time\nos.abort() if '\"rank\":1' in os.environ['WEFT_LAUNCH'] else time.sleep(600)",
             1,
-            "worker 1 failed: it was killed by SIGABRT",
+            "Worker 1 failed: it was killed by SIGABRT",
         ),
     ],
 )

@@ -92,7 +92,7 @@ def test_feedback_that_differs_between_workers_is_rejected(tmp_path):
         for number, _ in enumerate(loader):
             loader.sampler.level = run.rank * number
 
-    with pytest.raises(DataError, match=r"batch 3 .* run\.gather"):
+    with pytest.raises(DataError, match=r"Batch 3 .* run\.gather"):
         on_workers(script, tmp_path)
 
 

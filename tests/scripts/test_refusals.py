@@ -53,18 +53,18 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
         ({"before": "loader = DataLoader(early, batch_size=4)"}, "not the same. Call weft.attach"),
         (
             {"before": "loader = DataLoader(rows, 4, sampler=np.roll(np.arange(12), run.rank))"},
-            "batch 1 .* not the same",
+            "Batch 1 .* not the same",
         ),
         ({"after": "loader = loader.original"}, "a batch that Weft has not seen"),
-        ({"after": "optimizer = torch.optim.Adam(model.parameters())"}, "Adam steps the model"),
+        ({"after": "optimizer = torch.optim.Adam(model.parameters())"}, "Adam updates the model"),
         ({"after": "run.prepare(nn.Linear(1, 1))"}, "to one call"),
         pytest.param(
             {"within": "run.is_main and run.mean(loss)"},
             r"rank 0 calls run.mean \(train.py:14\); rank 1 calls backward",
             marks=pytest.mark.smoke,
         ),
-        ({"within": "if run.rank: break"}, "rank 1 has come to the end"),
-        ({"within": "if run.rank: break", "pattern": "localsgd every=2"}, "rank 1 has come to the end"),
+        ({"within": "if run.rank: break"}, "rank 1 has reached the end"),
+        ({"within": "if run.rank: break", "pattern": "localsgd every=2"}, "rank 1 has reached the end"),
         *(
             (
                 {
@@ -79,12 +79,12 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
         ({"end": "run.is_main and run.save()"}, "rank 0 calls run.save"),
         ({"within": "optimizer.param_groups[0]['lr'] = 1e-7 * (1 + run.rank)"}, "learning rates"),
         ({"within": "model[0].bias.data += torch.randn(2)"}, "models differ"),
-        ({"after": "(quiet := run.no_sync()).__enter__()"}, "within run.no_sync"),
+        ({"after": "(quiet := run.no_sync()).__enter__()"}, "outside run.no_sync"),
         (
             {"before": "model[0].requires_grad_(False)", "after": "model.requires_grad_()", "pattern": "gossip"},
-            "freeze it after",
+            "Freeze it after",
         ),
-        ({"end": "run.is_main and model(rows)", "pattern": "sharded"}, "evaluate outside"),
+        ({"end": "run.is_main and model(rows)", "pattern": "sharded"}, "Evaluate outside"),
         (
             {
                 "before": "kept = [*model.parameters()]",
@@ -151,7 +151,7 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
     start(tmp_path, end="run.save()")
     before = {path: path.read_bytes() for path in (tmp_path / "run").rglob("*.*")}
     scheduler = "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1); run.load()"
-    for lines, said in (({}, r"call run.load\(\) before"), ({"after": scheduler}, "the script has .*StepLR")):
+    for lines, said in (({}, r"Call run.load\(\) before"), ({"after": scheduler}, "the script has .*StepLR")):
         with pytest.raises(WeftError, match=said):
             start(tmp_path, "localsgd", end="run.save()", **lines)
     assert {path: path.read_bytes() for path in (tmp_path / "run").rglob("*.*")} == before
@@ -270,7 +270,7 @@ def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
     [
         *((name, r"Task\.") for name in PATTERNS if name not in POSSIBLE),
         ("allreduce clip_norm=1", "clip_grad_norm_"),
-        ("localsgd island=2", "can have every"),
+        ("localsgd island=2", "supports every"),
         ("gossip rule=adpsgd", "Task.loss"),
         ("localsgd evry=2", "every"),
     ],
@@ -283,7 +283,7 @@ def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
 def test_command_and_script_must_not_contradict_each_other() -> None:
     command = Request(pattern="localsgd", options={"every": "5"})
     assert command.merged(Request(pattern="localsgd", options={"every": 5}, keep=1), "the script").keep == 1
-    with pytest.raises(ConfigError, match="every=5.* by the command.*every=6"):
+    with pytest.raises(ConfigError, match="every=5.* in the command.*every=6"):
         command.merged(Request(pattern="localsgd", options={"every": 6}), "the script")
 
 
@@ -301,7 +301,7 @@ def test_a_run_that_goes_on_keeps_its_trackers(tmp_path: Path) -> None:
 def test_what_is_for_tasks_and_what_is_for_scripts_is_told(tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     done = weft_command("launch", "--keep-best", "loss", "train.py", cwd=tmp_path)
-    assert (done.returncode, "--keep-best is for Weft's own loop" in done.stderr) == (2, True)
+    assert (done.returncode, "--keep-best applies only to tasks" in done.stderr) == (2, True)
     assert "weft launch train.py" in weft_command("run", "train.py", cwd=tmp_path).stderr
 
 

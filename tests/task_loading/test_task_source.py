@@ -106,7 +106,7 @@ def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, sou
 @pytest.mark.parametrize(
     ("task", "kind", "words"),
     [
-        ("two.py", TaskError, ["'two.py' defines 2 tasks, Sine, Cosine", "weft run two.py:Sine"]),
+        ("two.py", TaskError, ["'two.py' defines 2 tasks: Sine, Cosine", "weft run two.py:Sine"]),
         ("none.py", TaskError, ["'none.py' defines no task", "class Mine(weft.Task)"]),
         ("broken.py", TaskError, ["broken.py", "line 3", "SyntaxError"]),
         ("null.py", TaskError, ["null.py", "null bytes"]),
@@ -118,7 +118,7 @@ def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, sou
         ("package.task", UnknownName, ["'package.task'", "digits", "path/to/file.py"]),
         ("digit", UnknownName, ["Did you mean 'digits'"]),
         ("other", UnknownName, ["'other'", "digits"]),
-        (":Sine", TaskError, ["names no file", "path/to/file.py:Sine"]),
+        (":Sine", TaskError, ["has no file", "path/to/file.py:Sine"]),
         ("", UnknownName, ["''", "digits"]),
         (".", UnknownName, ["'.'", "digits"]),
     ],
@@ -136,7 +136,7 @@ def test_a_file_that_starts_a_run_when_imported_is_told_so(tmp_path: Path) -> No
     file = tmp_path / "unguarded.py"
     file.write_text("import weft\n" + a_task("class Mine(weft.Task)") + "weft.run(Mine(), steps=1)\n")
     with pytest.raises(
-        TaskError, match=r"(?s)line 7, in <module>\n    weft.run\(.*below `if __name__ == .__main__.:`"
+        TaskError, match=r"(?s)line 7, in <module>\n    weft.run\(.*under `if __name__ == .__main__.:`"
     ) as caught:
         load_class(f"{file}:Mine")
     assert "requests.py" not in str(caught.value)

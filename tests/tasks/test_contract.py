@@ -164,7 +164,7 @@ def test_sparse_gradients_and_histograms_are_the_same_in_processes_and_threads(t
 )
 def test_options_that_must_be_positive(task: type[weft.Task], invalid: dict[str, float]) -> None:
     for name, value in invalid.items():
-        with pytest.raises(ConfigError, match="give a positive number"):
+        with pytest.raises(ConfigError, match="Use a positive number"):
             task(**{name: value})
 
 

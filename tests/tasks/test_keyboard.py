@@ -52,7 +52,7 @@ def test_one_may_type(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_others_suggest_nothing(tmp_path: Path) -> None:
     weft.run("diabetes", steps=1, cluster="inprocess", run_dir=tmp_path / "run")
-    with pytest.raises(Incompatible, match="Diabetes suggests nothing"):
+    with pytest.raises(Incompatible, match="Diabetes has no method suggest"):
         suggester(tmp_path / "run")
 
 

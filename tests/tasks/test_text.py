@@ -99,4 +99,4 @@ def test_data_is_refused_where_a_task_has_no_such_option_or_is_given_twice(tmp_p
     assert "'data' is given twice" in " ".join(done.stderr.split())
     done = weft_command("run", "text", "--cluster", "inprocess", cwd=tmp_path)
     assert done.returncode == 2
-    assert "needs the option 'data'" in " ".join(done.stderr.split())
+    assert "Option 'data' of task 'text' is required" in " ".join(done.stderr.split())

@@ -289,7 +289,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
 @pytest.mark.parametrize(
     ("asked", "cause"),
     [
-        ({"space": {"lr": "0..1"}}, "lr=0.0 is not possible"),
+        ({"space": {"lr": "0..1"}}, "lr=0.0 is invalid"),
         ({"space": {"pattern": "allreduce,localsgd", "every": "5,often"}}, "every='often'"),
         ({"space": SPACE, "task_options": {"lr": 1}}, "lr is both searched and set"),
         ({"space": SPACE, "goal": "acuracy"}, "accuracy"),

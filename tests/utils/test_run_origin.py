@@ -72,7 +72,7 @@ def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypat
     assert find(None, first, command) == (old.with_name(f"{old.name}-2"), False), "the same command a second time"
     assert find(None, again, {"seed": "2"}) == (old.with_name(f"{old.name}-2"), False)
     assert find(old, again, command) == (old, True)
-    with pytest.raises(RunFolderError, match=r"holds a run already, which another command .*\(seed 1, here 2\)"):
+    with pytest.raises(RunFolderError, match=r"holds a run already, started by another command .*\(seed 1, here 2\)"):
         find(old, again, {"seed": "2"})
     with pytest.raises(RunFolderError, match=r"holds a run already: choose"):
         find(old, first, command)
@@ -182,7 +182,7 @@ def test_other_data_than_when_the_run_began_is_told(tmp_path: Path) -> None:
     task.write_text(task.read_text().replace("sorted(set(words))", "reversed(sorted(set(words)))"))
     weft.resume(run)
     told = [e.values["text"] for e in read_events(run / "events.jsonl") if e.kind == "warning"]
-    assert any("data() gives other examples than when the run began (16 of 16" in text for text in told), told
+    assert any("data() returns different examples than when the run started (16 of 16" in text for text in told), told
     assert any("PYTHONHASHSEED=0" in text for text in told)
 
 

@@ -14,7 +14,7 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
-    help="Train one task under any distributed pattern. Start with: weft run digits --workers 2",
+    help="Train a PyTorch task with any distributed training pattern. To get started: weft run digits --workers 2",
 )
 app.callback()(listings.common)
 app.command("run", cls=training.TrainingCommand)(training.run)
@@ -38,7 +38,7 @@ for command in (
 ):
     app.command()(command)
 
-ckpt = typer.Typer(no_args_is_help=True, help="Look at the checkpoints of a run.")
+ckpt = typer.Typer(no_args_is_help=True, help="Inspect the checkpoints of a run.")
 ckpt.command("list")(run_folders.ckpt_list)
 ckpt.command("verify")(run_folders.ckpt_verify)
 app.add_typer(ckpt, name="ckpt")

@@ -11,27 +11,32 @@ import typer
 TaskArgument = Annotated[
     str,
     typer.Argument(
-        help="a shipped task (see `weft tasks`), path/to/file.py or package.module; with several tasks in it, path/to/file.py:MyTask"
+        help=(
+            "A built-in task (see `weft tasks`), path/to/file.py or package.module. If the file has several tasks, "
+            "use path/to/file.py:MyTask."
+        )
     ),
 ]
-PatternOption = Annotated[str, typer.Option("--pattern", "-p", help="how it is distributed (see `weft patterns`)")]
+PatternOption = Annotated[str, typer.Option("--pattern", "-p", help="The training pattern (see `weft patterns`).")]
 TaskSettings = Annotated[
     list[str],
     typer.Option(
         "-t",
         metavar="KEY=VALUE",
-        help="an option of the task; may be given again",
+        help="A task option. Can be repeated.",
         default_factory=list,
         show_default=False,
     ),
 ]
-Data = Annotated[str | None, typer.Option(metavar="FILE", help="short for -t data=FILE, a file or a glob in quotes")]
+Data = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Shorthand for -t data=FILE. Takes a file or a quoted glob.")
+]
 PatternSettings = Annotated[
     list[str],
     typer.Option(
         "-o",
         metavar="KEY=VALUE",
-        help="an option of the pattern; may be given again",
+        help="A pattern option. Can be repeated.",
         default_factory=list,
         show_default=False,
     ),
@@ -39,21 +44,27 @@ PatternSettings = Annotated[
 Compress = Annotated[
     str | None,
     typer.Option(
-        help="fewer bytes for what is exchanged: none, int8, topk:0.01, ... (`weft patterns`), or auto: what pays here; short for -o compress="
+        help=(
+            "Compression codec: none, int8, topk:0.01, ... (see `weft patterns`), or auto to choose by measurement. "
+            "Shorthand for -o compress=."
+        )
     ),
 ]
-RunDir = Annotated[Path | None, typer.Option(help="folder of the run [default: a new one in runs/]")]
+RunDir = Annotated[Path | None, typer.Option(help="The run folder. [default: a new folder in runs/]")]
 Cluster = Annotated[
     str,
     typer.Option(
-        help="where it runs: local (processes), inprocess (threads), torchrun (the processes it started), or auto: torchrun if it started us, else local"
+        help=(
+            "Where workers run: local (processes), inprocess (threads), torchrun, or auto, which means torchrun if "
+            "it started this command and local otherwise."
+        )
     ),
 ]
 Json = Annotated[
     bool,
-    typer.Option("--json", help="print the result, or the error, as one JSON object, the last line of stdout"),
+    typer.Option("--json", help="Print the result or error as one JSON object on the last line of stdout."),
 ]
-RunArgument = Annotated[Path, typer.Argument(help="the folder of a run")]
+RunArgument = Annotated[Path, typer.Argument(help="The run folder.")]
 
 
 def data_option(data: str) -> str:

@@ -42,7 +42,7 @@ def exit_status_of(app: typer.Typer) -> int:
         discard_output()
         return READER_GONE
     except OSError as error:
-        cure = "Get access to it, or choose another path" if isinstance(error, PermissionError) else cure_of(error)
+        cure = "Fix its permissions, or choose another path" if isinstance(error, PermissionError) else cure_of(error)
         if not cure:
             raise
         what = f"{error.strerror}: {error.filename}" if error.filename else error.strerror
@@ -63,12 +63,12 @@ def _refuse(error: typer.TyperException) -> int:
     names = [*getattr(getattr(error, "param", None), "opts", ())]
     given = _value_of(names)
     if given is not None:
-        text = f"{names[0]} {given!r} is not possible: {wanted(error.message)}"
+        text = f"{names[0]} {given!r} is invalid. {wanted(error.message)}"
     command, context = list[str](), getattr(error, "ctx", None)
     while context is not None and context.parent is not None:
         command, context = [context.info_name, *command], context.parent
     text += "" if text.endswith("?") else "."
-    _tell(ConfigError(f"{text} All that is possible: {weft_command(*command, '--help')}"))
+    _tell(ConfigError(f"{text} For usage, run: {weft_command(*command, '--help')}"))
     _print_error(sanitize(text), "UsageError")
     return error.exit_code
 

@@ -13,7 +13,7 @@ from weft.errors import UnknownName
 T = TypeVar("T")
 
 
-def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
+def tasks(name: Annotated[str | None, typer.Argument(help="Show only this task.")] = None) -> None:
     """List the built-in tasks and their options."""
     from weft.report.terminal import render_tasks
     from weft.settings.options import describe
@@ -27,7 +27,7 @@ def tasks(name: Annotated[str | None, typer.Argument(help="only this one")] = No
     PipedConsole().print(render_tasks(rows))
 
 
-def patterns(name: Annotated[str | None, typer.Argument(help="only this one")] = None) -> None:
+def patterns(name: Annotated[str | None, typer.Argument(help="Show only this pattern.")] = None) -> None:
     """List the training patterns and their options."""
     from weft.patterns.registry import PATTERNS
     from weft.report.terminal import render_patterns

@@ -29,7 +29,10 @@ def compare(
         typer.Option(
             "--patterns",
             "-p",
-            help="all, or names with commas between them, each with its options: allreduce,localsgd:every=10,allreduce:compress=topk:0.01",
+            help=(
+                "The patterns to compare: all, or a comma-separated list with options, as in "
+                "allreduce,localsgd:every=10,allreduce:compress=topk:0.01."
+            ),
         ),
     ] = "all",
     data: Data = None,
@@ -37,42 +40,51 @@ def compare(
         str | None,
         typer.Option(
             metavar="METRIC=VALUE",
-            help="what they race for: accuracy=0.95, rmse:min=0.2 [default: nearly the best that one of them comes to]",
+            help=(
+                "The metric value to reach, such as accuracy=0.95 or rmse:min=0.2. [default: close to the best that "
+                "any pattern reaches]"
+            ),
         ),
     ] = None,
     seconds: Annotated[
-        float | None, typer.Option(help="train each for so long (instead of --steps or --epochs)")
+        float | None, typer.Option(help="Train each pattern for this many seconds, instead of --steps or --epochs.")
     ] = None,
     examples: Annotated[
-        int | None, typer.Option(help="train each on so many examples (instead of --steps or --epochs)")
+        int | None, typer.Option(help="Train each pattern on this many examples, instead of --steps or --epochs.")
     ] = None,
     network: Annotated[
         str | None,
         typer.Option(
             metavar="RATE",
-            help="what joins the workers, each on a host of its own: 100mbit, 1gbit [default: this machine's memory]",
+            help=(
+                "Emulate one host per worker on a network of this speed, such as 100mbit or 1gbit. [default: shared "
+                "memory on this machine]"
+            ),
         ),
     ] = None,
     rounds: Annotated[
-        int, typer.Option(help="how often each is run; 0: again as long as that takes less than a minute")
+        int, typer.Option(help="Number of runs per pattern. 0 repeats them while the total stays under a minute.")
     ] = 0,
     max_slowdown: Annotated[
         float | None,
         typer.Option(
             metavar="FACTOR",
-            help="stop a pattern once it has trained FACTOR times as long as the fastest one [default: never]",
+            help="Stop a pattern once it has trained FACTOR times as long as the fastest one. [default: never]",
         ),
     ] = None,
     checks: Annotated[
         bool,
         typer.Option(
-            help="compare what is predicted of other links with some steps over one of 100 Mbit/s, if this machine can have it"
+            help=(
+                "Check the predictions for other networks with a few steps over an emulated 100 Mbit/s link, if this "
+                "machine supports it."
+            )
         ),
     ] = True,
     *,
     run_dir: Annotated[
         Path | None,
-        typer.Option(help="folder of the comparison; the same command goes on there [default: a new one in runs/]"),
+        typer.Option(help="The comparison folder. Repeat the command to resume it. [default: a new folder in runs/]"),
     ] = None,
     json_: Json = False,
     **settings: Any,
@@ -113,7 +125,9 @@ def compare(
         print_json(found.as_json())
 
 
-@takes_settings(COMPARED, left_open=COMPARED, unset={"workers": "1; 2 where patterns, their options or bytes matter"})
+@takes_settings(
+    COMPARED, left_open=COMPARED, unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes"}
+)
 def tune(
     t: TaskSettings,
     o: PatternSettings,
@@ -121,38 +135,56 @@ def tune(
         list[str],
         typer.Option(
             metavar="NAME=VALUES",
-            help="a setting to search: lr=1e-4..1:log, every=1,10,50, pattern=allreduce,localsgd; may be given again",
+            help=(
+                "A setting to search, such as lr=1e-4..1:log, every=1,10,50 or pattern=allreduce,localsgd. Can be "
+                "repeated."
+            ),
             default_factory=list,
             show_default=False,
         ),
     ],
-    task: Annotated[str | None, typer.Argument(help="as for `weft run` [default: that of --study]")] = None,
-    trials: Annotated[int | None, typer.Option(help="of the whole study, whoever runs them [default: 20]")] = None,
+    task: Annotated[
+        str | None, typer.Argument(help="The task, as for `weft run`. [default: the task of --study]")
+    ] = None,
+    trials: Annotated[
+        int | None, typer.Option(help="Total number of trials in the study, across all machines. [default: 20]")
+    ] = None,
     goal: Annotated[
         str | None,
         typer.Option(
-            help="accuracy, rmse:min, or several, also of seconds and bytes: loss,bytes [default: the task's first metric]"
+            help=(
+                "The metric to optimize, such as accuracy or rmse:min. Several can be combined, including seconds "
+                "and bytes, as in loss,bytes. [default: the task's first metric]"
+            )
         ),
     ] = None,
     halving: Annotated[
         bool | None,
-        typer.Option(help="stop the worse half of trials early, twice [default: if the space has 8 points or more]"),
+        typer.Option(
+            help=(
+                "Stop the worse half of the trials early, twice. [default: on if the search space has 8 points or more]"
+            )
+        ),
     ] = None,
-    seeds: Annotated[int | None, typer.Option(help="train the finalists with so many seeds [default: 1]")] = None,
-    parallel: Annotated[int, typer.Option(help="trials at once; 0: as many as cores and GPUs allow")] = 0,
+    seeds: Annotated[int | None, typer.Option(help="Number of seeds to train the finalists with. [default: 1]")] = None,
+    parallel: Annotated[
+        int, typer.Option(help="Number of concurrent trials. 0 runs as many as the cores and GPUs allow.")
+    ] = 0,
     study: Annotated[
         str | None,
         typer.Option(
             metavar="PATH|URL",
-            help="a folder or a database; a study that is there is joined [default: a new one in runs/]",
+            help="A folder or database for the study. An existing study is joined. [default: a new folder in runs/]",
         ),
     ] = None,
-    show: Annotated[bool, typer.Option("--show", help="train nothing: print what --study has found")] = False,
-    pattern: Annotated[str | None, typer.Option("--pattern", "-p", help="of all trials [default: allreduce]")] = None,
+    show: Annotated[bool, typer.Option("--show", help="Print the results of --study without training.")] = False,
+    pattern: Annotated[
+        str | None, typer.Option("--pattern", "-p", help="The pattern for all trials. [default: allreduce]")
+    ] = None,
     data: Data = None,
     *,
     run_dir: Annotated[
-        Path | None, typer.Option(help="with a database: the folder of the trials, which all hosts share")
+        Path | None, typer.Option(help="With a database, the folder for the trials. All hosts must share it.")
     ] = None,
     json_: Json = False,
     **settings: Any,

@@ -34,19 +34,24 @@ def diff(
         echo("largest difference 0: all parameters are equal")
     else:
         echo(
-            f"largest difference {found.max_abs:.3g} (in {found.name}), {found.relative_to_norm:.3g} of the global norm of {run_a}"
+            f"largest difference {found.max_abs:.3g} (in {found.name}), "
+            f"{found.relative_to_norm:.3g} of the global norm of {run_a}"
         )
 
 
 def export(
     run_dir: RunArgument,
-    to: Annotated[str, typer.Option(help="safetensors, or torch: a state_dict saved by torch.save")] = "safetensors",
+    to: Annotated[
+        str, typer.Option(help="The format: safetensors, or torch for a state_dict saved with torch.save.")
+    ] = "safetensors",
     output: Annotated[
-        Path | None, typer.Option(help="the file to write [default: model.safetensors or model.pt in the run's folder]")
+        Path | None, typer.Option(help="The output file. [default: model.safetensors or model.pt in the run folder]")
     ] = None,
-    step: Annotated[int | None, typer.Option(help="of this checkpoint [default: the newest good one]")] = None,
-    best: Annotated[bool, typer.Option("--best", help="of the checkpoint that --keep-best has kept")] = False,
-    force: Annotated[bool, typer.Option("--force", help="overwrite the file if it exists")] = False,
+    step: Annotated[
+        int | None, typer.Option(help="Export the checkpoint of this step. [default: the latest intact one]")
+    ] = None,
+    best: Annotated[bool, typer.Option("--best", help="Export the checkpoint kept by --keep-best.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
     json_: Json = False,
 ) -> None:
     """Export a run's model to a file that plain PyTorch can load."""
@@ -55,7 +60,7 @@ def export(
 
     done = write(run_dir, to, output, step=step, best=best, force=force)
     for why in done.skipped:
-        echo(f"warning: skipped a damaged checkpoint: {why}", stderr=True)
+        echo(f"warning: Skipped a damaged checkpoint: {why}", stderr=True)
     if json_:
         print_json({"path": str(done.path), "step": done.step, "tensors": done.num_tensors, "bytes": done.bytes})
     else:
@@ -64,7 +69,7 @@ def export(
 
 def suggest(
     run_dir: RunArgument,
-    text: Annotated[str | None, typer.Argument(help="what was typed [default: line by line, as you type]")] = None,
+    text: Annotated[str | None, typer.Argument(help="The text to continue. [default: read lines from stdin]")] = None,
 ) -> None:
     """Suggest the next word with a trained `keyboard` model."""
     from weft.finished_run.text_suggestions import suggester
@@ -82,9 +87,7 @@ def suggest(
 
 def report(
     run_dir: RunArgument,
-    out: Annotated[
-        Path | None, typer.Option(help="the page to write [default: report.html in the run's folder]")
-    ] = None,
+    out: Annotated[Path | None, typer.Option(help="The output file. [default: report.html in the run folder]")] = None,
 ) -> None:
     """Write an HTML report of a run.
 
@@ -97,9 +100,7 @@ def report(
 
 def trace(
     run_dir: RunArgument,
-    out: Annotated[
-        Path | None, typer.Option(help="the file to write [default: trace.json in the run's folder]")
-    ] = None,
+    out: Annotated[Path | None, typer.Option(help="The output file. [default: trace.json in the run folder]")] = None,
 ) -> None:
     """Write the trace of a run whose launcher was killed.
 

@@ -24,7 +24,8 @@ class LaunchCommand(TyperCommand):
             flag = getattr(error, "option_name", "")
             if type(error).__name__ == "NoSuchOption" and flag.lstrip("-").replace("-", "_") in SETTINGS:
                 raise Incompatible(
-                    f"{flag} is for Weft's own loop, in `weft run` of a task. A script decides that itself; its own options stand after its name."
+                    f"{flag} applies only to tasks started with `weft run`. A script controls this itself. Put the "
+                    "script's own options after its name."
                 ) from None
             raise
 
@@ -43,41 +44,48 @@ def launch(
     script: Annotated[
         list[str],
         typer.Argument(
-            metavar="SCRIPT [ARGS]...", help="a Python file that calls weft.attach(); all that follows is its own"
+            metavar="SCRIPT [ARGS]...", help="A Python file that calls weft.attach(), followed by its own arguments."
         ),
     ],
     o: PatternSettings,
-    workers: Annotated[int, typer.Option("--workers", "-w", help="how many workers")] = 1,
+    workers: Annotated[int, typer.Option("--workers", "-w", help="Number of workers.")] = 1,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", "-p", help="allreduce, localsgd, gossip or sharded [default: allreduce]")
+        str | None,
+        typer.Option(
+            "--pattern", "-p", help="The pattern: allreduce, localsgd, gossip or sharded. [default: allreduce]"
+        ),
     ] = None,
-    compress: Annotated[str | None, typer.Option(help="short for -o compress=")] = None,
+    compress: Annotated[str | None, typer.Option(help="Shorthand for -o compress=.")] = None,
     run_dir: Annotated[
         str | None,
         typer.Option(
             metavar="PATH",
-            help="folder of the run; run.load() goes on from what it holds [default: a new one in runs/]",
+            help="The run folder, from which run.load() resumes. [default: a new folder in runs/]",
         ),
     ] = None,
     track: Annotated[str | None, typer.Option(metavar="NAMES", help=SETTINGS["track"].help)] = None,
-    keep: Annotated[int | None, typer.Option(help="how many checkpoints are kept [default: 3]")] = None,
+    keep: Annotated[int | None, typer.Option(help="Number of checkpoints to keep. [default: 3]")] = None,
     threads: Annotated[
-        int | None, typer.Option(min=1, help="compute threads of each worker [default: its part of the cores]")
+        int | None, typer.Option(min=1, help="Compute threads per worker. [default: the cores divided by the workers]")
     ] = None,
     deadline: Annotated[
-        float | None, typer.Option(help="seconds that a worker waits for another [default: 1800]")
+        float | None, typer.Option(help="Timeout in seconds for a worker waiting on another. [default: 1800]")
     ] = None,
     check_equivalence: Annotated[
         int,
         typer.Option(
             metavar="[K]",
             show_default=False,
-            help="first compare the gradients of K steps with a single process, and do not train if they differ "
-            f"[default: off; without a number {CHECKED_STEPS}]",
+            help=(
+                "First compare the gradients of K steps with a single process, and do not train if they differ. "
+                f"[default: off; {CHECKED_STEPS} if K is omitted]"
+            ),
         ),
     ] = 0,
-    tolerance: Annotated[float | None, typer.Option(help=f"{SETTINGS['tolerance'].help} [default: by dtype]")] = None,
-    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m")] = False,
+    tolerance: Annotated[
+        float | None, typer.Option(help=f"{SETTINGS['tolerance'].help} [default: depends on the dtype]")
+    ] = None,
+    module: Annotated[bool, typer.Option("--module", "-m", help="Run SCRIPT as a module, like python -m.")] = False,
 ) -> None:
     """Run a training script on several workers.
 

@@ -89,7 +89,9 @@ def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path
     from weft import driver
 
     if run_dir is not None:
-        raise ConfigError(f"run_dir={str(run_dir)!r}: explain writes nothing, leave --run-dir out.")
+        raise ConfigError(
+            f"run_dir={str(run_dir)!r} is not supported, because explain writes no files. Remove --run-dir."
+        )
     terminal.brief = False
     plan = driver.explain(config, session, terminal)
     if terminal.as_json:
@@ -106,10 +108,10 @@ def resume(
     run_dir: RunArgument,
     o: PatternSettings,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", "-p", help="another pattern (see `weft patterns`)")
+        str | None, typer.Option("--pattern", "-p", help="Switch to this pattern (see `weft patterns`).")
     ] = None,
     compress: Compress = None,
-    cluster: Annotated[str | None, typer.Option(help="another place: local, inprocess, torchrun")] = None,
+    cluster: Annotated[str | None, typer.Option(help="Switch to this cluster: local, inprocess or torchrun.")] = None,
     *,
     json_: Json = False,
     **settings: Any,
@@ -143,16 +145,22 @@ def join(
     address: Annotated[
         str,
         typer.Argument(
-            help="HOST:PORT, as the run prints it (`weft run ... --max-workers N`), or under gossip any `weft join`"
+            help=(
+                "The HOST:PORT printed by `weft run ... --max-workers N`. With gossip, the address printed by any "
+                "`weft join` also works."
+            )
         ),
     ],
-    threads: Annotated[int | None, typer.Option(help="compute threads [default: as the run's own]")] = None,
-    key: Annotated[str, typer.Option(metavar="FILE", help="the run's key file, if it has one")] = "",
+    threads: Annotated[int | None, typer.Option(help="Compute threads. [default: the run's setting]")] = None,
+    key: Annotated[str, typer.Option(metavar="FILE", help="The run's key file, if it has one.")] = "",
     join_at: Annotated[
         str,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="under gossip: where others may join through this machine [default: the address by which it reaches the run, any free port]",
+            help=(
+                "With gossip, the address at which others can join through this machine. [default: a free port on "
+                "the interface that reaches the run]"
+            ),
         ),
     ] = "",
     json_: Json = False,
@@ -172,12 +180,12 @@ def join(
         console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     stay = join(address, threads=threads, key=key, join_at=join_at, say=say, interrupts=Interrupts(lasting=True))
-    say(f"{stay.run}: {'the run has ended' if stay.ended else 'left; the others go on'}")
+    say(f"{stay.run}: {'the run has ended.' if stay.ended else 'this worker has left, and the others continue.'}")
     if json_:
         print_json(dataclasses.asdict(stay))
 
 
-def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="FILE")]) -> None:
+def key(file: Annotated[Path, typer.Argument(help="The key file to create.", metavar="FILE")]) -> None:
     """Create a key file for runs that other hosts join.
 
     Copy the file to each host. With --key, only workers that have the file can join, and all traffic is encrypted.
@@ -186,7 +194,7 @@ def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="
 
     make_key(file)
     PipedConsole(stderr=True).print(
-        f"{file} is written. Copy it to each host, and give --key {file} to `weft run` and `weft join`.",
+        f"Wrote {file}. Copy it to each host, and pass --key {file} to `weft run` and `weft join`.",
         markup=False,
         soft_wrap=True,
     )
@@ -196,11 +204,11 @@ def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="
 def probe(
     t: TaskSettings,
     task: Annotated[
-        str | None, typer.Argument(help="whose gradients are to be exchanged [default: 25 MB of matrices]")
+        str | None, typer.Argument(help="The task whose gradients are exchanged. [default: 25 MB of matrices]")
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option("--workers", "-w", help="how many workers [default: 2, or as many as torchrun started]"),
+        typer.Option("--workers", "-w", help="Number of workers. [default: 2, or as many as torchrun started]"),
     ] = None,
     *,
     cluster: Cluster = "auto",

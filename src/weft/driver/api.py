@@ -230,7 +230,8 @@ def resume(
         return result
     if task is None and not saved.task.target:
         raise RunFolderError(
-            f"the task of {str(run_dir)!r} was a live object: resume with weft.resume(run_dir, task=...)."
+            f"The run in {str(run_dir)!r} was started with a task instance, which is not saved. Resume it with "
+            "weft.resume(run_dir, task=...)."
         )
     config, notes = resumed_config(saved, place, task, pattern, pattern_options or {}, settings)
     with Audience(observer, quiet) as audience, open_cluster(config) as session:

@@ -55,7 +55,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
                 msgspec.to_builtins(order),
                 links,
                 on_message=lambda _: None,
-                doing="in the steps that are compared with one process's",
+                doing="during the equivalence check",
                 silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
             )
         except MemberFailed as error:
@@ -68,8 +68,8 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
             observer,
             "weft.runtime.equivalence:compare",
             msgspec.to_builtins(order),
-            doing="in one process, on the global batch of all workers",
-            who="comparing",
+            doing="in a single process, on the global batch",
+            who="reference",
         )
     except BaseException:
         session.kill()  # stop all writers before the folder is removed
@@ -91,9 +91,9 @@ def make_room(place: Path, nbytes: int) -> None:
         place.mkdir()
         free = shutil.disk_usage(place).free
     except OSError as error:
-        raise RunFolderError(f"cannot write {str(place)!r}: {error.strerror}. Choose a writable --run-dir.") from error
+        raise RunFolderError(f"Cannot write {str(place)!r}: {error.strerror}. Choose a writable --run-dir.") from error
     if free < nbytes:
         raise RunFolderError(
-            f"{str(place)!r} must hold {format_bytes(nbytes)} of gradients until they are compared, and {format_bytes(free)} are free: "
-            "compare fewer steps (--check-equivalence=1), or choose another --run-dir."
+            f"The equivalence check needs {format_bytes(nbytes)} for gradients in {str(place)!r}, but only "
+            f"{format_bytes(free)} are free. Compare fewer steps (--check-equivalence=1), or choose another --run-dir."
         )

@@ -86,7 +86,7 @@ def join(
     """
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
-        raise ConfigError(f"threads={threads} is not possible: give a whole number of 1 or more.")
+        raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
     signpost = Signpost(join_at, key, say)
     with contextlib.closing(signpost), pick_cluster("local").open(PRELOAD) as session, interrupts:
         try:
@@ -119,12 +119,13 @@ class Signpost:
         config, has_peers = place.job.config, place.link.open_from is not None
         if self.at is not None and not has_peers:
             raise Incompatible(
-                f"--join-at lets others join through a peer of gossip, and the run's pattern is {config.pattern!r}: leave it out."
+                f"--join-at lets others join through a gossip peer, but the run's pattern is {config.pattern!r}. "
+                "Remove the option."
             )
         if has_peers and self.entrance is None:
             self.run_address = address_text(*to_run.sock.getpeername()[:2])
             self.entrance = Entrance(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
-            self.say(f"others may join here, too: {join_command(self.entrance.address, self.key)}")
+            self.say(f"Others can also join through this machine: {join_command(self.entrance.address, self.key)}")
 
     def answer(self) -> None:
         """Redirect all pending requests without blocking."""
@@ -167,27 +168,29 @@ class Visit:
             if isinstance(answer, Refusal):
                 if answer.waits and not self.interrupts.count:
                     return None
-                raise ConfigError(f"cannot join the run at {self.address}: {answer.why}")
+                raise ConfigError(f"Cannot join the run at {self.address}: {answer.why}")
             if isinstance(answer, Place):
                 return self.stay(pipe, answer, signpost)
         if redirected:
-            raise CommError(f"a peer said that the run listens at {self.address}, but another peer answers there.")
-        self.say(f"{self.address} is a peer of the run at {answer.address}")
+            raise CommError(
+                f"A peer redirected to {self.address}, but that address belongs to another peer, not the run."
+            )
+        self.say(f"{self.address} is a peer of the run at {answer.address}.")
         self.address = answer.address
         return self.run(signpost, redirected=True)
 
     def connect(self) -> Pipe:
         host, port = join_address(self.address)
         if not port:
-            raise ConfigError(f"{self.address!r} names no port: give HOST:PORT, as the run tells it.")
+            raise ConfigError(f"{self.address!r} has no port. Use the HOST:PORT that the run printed.")
         try:
             sock = secured(keep_alive(dial((host, port), CONNECT_S)), self.key, server_side=False)
             sock.settimeout(CONNECT_S)
             return Pipe(sock, MEMBER_BYTES)
         except CommError as error:
             raise CommError(
-                f"{error.message}: the run has ended, or it is another address. A run that can be joined tells where: "
-                "weft run ... --max-workers N"
+                f"{error.message.removesuffix('.')}. The run has ended, or the address is wrong. A run prints its "
+                "address if it is started with: weft run ... --max-workers N"
             ) from error
 
     def ask(self, pipe: Pipe) -> Place | Refusal | Redirect:
@@ -203,17 +206,18 @@ class Visit:
                         return msgspec.convert(said["redirect"], Redirect)
                     return msgspec.convert(said["place"], Place, strict=False)
         except (Closed, KeyError, TypeError, msgspec.ValidationError) as error:
+            detail = f" ({error})" if str(error) else ""
+            key = "a different key file" if self.key else "a key file (--key)"
             raise CommError(
-                f"who answers at {self.address} closed the connection{f' ({error})' if str(error) else ''}: it has {'another key file' if self.key else 'a key file (--key)'}, or is no run of "
-                "Weft's."
+                f"The server at {self.address} closed the connection{detail}. It requires {key}, or is not a Weft run."
             ) from error
-        raise CommError(f"who answers at {self.address} says nothing within {CONNECT_S:g} s")
+        raise CommError(f"The server at {self.address} did not respond within {CONNECT_S:g} s.")
 
     def stay(self, pipe: Pipe, place: Place, signpost: Signpost) -> Stay | None:
         config = self.own(place.job.config)
         job = msgspec.structs.replace(place.job, config=config)
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
-        self.say(f"joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
+        self.say(f"Joined {place.name} as {place.role} {place.member}: {config.task.name} x {config.pattern}")
         signpost.open(pipe, place)
         around = place.job.surroundings
         if self.task is not None:  # a local task instance resolves paths against this working directory
@@ -228,7 +232,7 @@ class Visit:
             signpost.answer()
             now = time.monotonic()
             if self.interrupts.count and self.left_s is None:
-                self.say("leaving after the share under way; Ctrl-C again leaves at once")
+                self.say("Leaving after the current local batch. Press Ctrl-C again to leave immediately.")
                 self.session.request_stop()
                 self.left_s = now
             too_late = self.left_s is not None and now - self.left_s > config.deadline_s + LEAVE_S
@@ -244,7 +248,9 @@ class Visit:
         """Apply the local task and thread count to ``config``. Data from the network is never unpickled."""
         task = refer(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
-            raise ConfigError(f"cannot join the run at {self.address}: it does not say where its task is found.")
+            raise ConfigError(
+                f"Cannot join the run at {self.address}: it does not specify where to import its task from."
+            )
         changed: dict[str, Any] = {"task": task}
         if self.threads is not None:
             changed["threads"] = self.threads
@@ -257,7 +263,7 @@ class Visit:
             for said in pipe.read():
                 self.over = msgspec.convert(said["over"], Over)
         except (Closed, KeyError, TypeError, msgspec.ValidationError):
-            self.over = Over("the connection with it ended", failed=True)
+            self.over = Over("the connection was closed", failed=True)
         if self.over is not None:
             self.over_s = time.monotonic()
             self.session.request_stop()
@@ -283,17 +289,19 @@ class Visit:
 
     def end(self, place: Place, failure: Failure, was_asked: bool) -> Stay | None:
         if self.interrupts.count > 1:
-            raise Interrupted("left at once: what it was at is done by others.")
+            raise Interrupted("Left the run immediately. Other workers take over the unfinished work.")
         if self.over is not None and self.over.again:
-            self.say(f"{self.over.why}: joining again")
+            self.say(f"Joining again, because {self.over.why}.")
             return None
         assert self.exited is not None
         if self.exited.error is not None and (self.over is None or not failure.is_echo):
             raise from_wire(self.exited.error)
         if self.over is not None and self.over.failed:
-            raise CommError(f"the run that was joined is gone: {self.over.why}")
+            raise CommError(f"The run has failed or is no longer reachable: {self.over.why}")
         if self.exited.failed and self.over is None:
             raise MemberFailed(
-                f"{place.role} {place.member} failed here: {failure.cause}", member=place.member, cause=failure.cause
+                f"{place.role.capitalize()} {place.member} failed on this machine: {failure.cause}",
+                member=place.member,
+                cause=failure.cause,
             )
         return Stay(place.member, place.name, ended=not was_asked)

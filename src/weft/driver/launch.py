@@ -82,7 +82,10 @@ def start_job_again(
     if (found := folder.result()) is not None:
         result = RunResult.from_json(found)
         figures = ", ".join(f"{name} {value:.4g}" for name, value in {"loss": result.loss, **result.metrics}.items())
-        text = f"the run in {str(folder.path)!r} had finished when its job was started anew, and this is its result: {figures}"
+        text = (
+            f"The run in {str(folder.path)!r} had already finished when its job was restarted. Its result was: "
+            f"{figures}."
+        )
         observer.on_event(Event(kind="warning", role="driver", values={"text": text}))
         return result
     before = folder.config()
@@ -129,7 +132,8 @@ def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
     if resumed_by is not None and launch.is_again(resumed_by, finished=True):
         return RunResult.from_json(result)
     raise RunFolderError(
-        f"the run in {str(folder.path)!r} has finished (step {result['steps']}): there is nothing to resume. Start a new run."
+        f"The run in {str(folder.path)!r} has finished (step {result['steps']}), so there is nothing to resume. Start "
+        "a new run."
     )
 
 

@@ -40,12 +40,12 @@ def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> 
     skipped = reply.pop("skipped")
     for reason in skipped:
         observer.on_event(
-            Event(kind="warning", role="driver", values={"text": f"skipped a damaged checkpoint: {reason}"})
+            Event(kind="warning", role="driver", values={"text": f"Skipped a damaged checkpoint: {reason}"})
         )
     if "path" in reply:
         return msgspec.convert(reply, NewestCheckpoint, strict=False)
     if skipped:
-        raise CheckpointError(f"no checkpoint of {str(folder.path)!r} is good: {'; '.join(skipped)}")
+        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return None
 
 
@@ -53,8 +53,9 @@ def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
     saved = registry.build(found.pattern, found.pattern_options)
     if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
         raise Incompatible(
-            f"the run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, and {now.name!r} cannot go on from there: resume it under "
-            f"{saved.name!r}, or take its model from there (weft export)."
+            f"The run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, "
+            f"so it cannot be resumed with {now.name!r}. Resume it with {saved.name!r}, or export its model (weft "
+            "export)."
         )
 
 
@@ -66,7 +67,7 @@ def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
     if not lost and (saved.name, found.world) == (now.name, config.workers):
         return []
     of = f"step {found.step} of {saved.name} with {found.world} worker{'s' * (found.world != 1)}"
-    return ["; ".join([f"goes on from {of}", *lost])]
+    return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 
 def about_samples(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -> str:
@@ -74,7 +75,13 @@ def about_samples(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -
     others, compared = differing(then, now)
     if not others:
         return ""
-    why = "was its code, a file or an option changed, or does something in it follow the order of a folder?"
+    why = (
+        "Check whether its code, a file or an option changed, or whether it depends on the order of a directory "
+        "listing."
+    )
     if cluster == "inprocess":
-        why = f"words or labels numbered by the order of a set are others in each Python process, unless it is started with {HASH_SEED}=0"
-    return f"data() gives other examples than when the run began ({others} of {compared} that were compared): {why}"
+        why = (
+            "If words or labels are numbered in the order of a set, they differ in each Python process unless it is "
+            f"started with {HASH_SEED}=0."
+        )
+    return f"data() returns different examples than when the run started ({others} of {compared} compared). {why}"

@@ -43,7 +43,7 @@ def make_config(
     name, options = name_pattern(pattern, pattern_options)
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
-        raise ConfigError(f"batch={batch} is not possible: give a whole number of 1 or more.")
+        raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster)
     config = Config(
@@ -79,9 +79,11 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
         registry.build(pattern, options)
         return pattern, dict(options)
     if isinstance(pattern, type):
-        raise ConfigError(f"the pattern is the class {pattern.__name__}: give an instance, weft.{pattern.__name__}().")
+        raise ConfigError(f"The pattern is the class {pattern.__name__}. Pass an instance, weft.{pattern.__name__}().")
     if options:
-        raise ConfigError("pattern_options are for a pattern given by name: set them on the pattern itself.")
+        raise ConfigError(
+            "pattern_options require a pattern that is given by name. Set the options on the pattern instance instead."
+        )
     return pattern.name, registry.options_of(pattern)
 
 
@@ -96,7 +98,7 @@ def make_probe_config(
         workers = 2
     if task is None and task_options:
         raise ConfigError(
-            f"task options {sorted(task_options)} are given, and no task: write weft probe TASK -t key=value."
+            f"Task options {sorted(task_options)} were given without a task. Write weft probe TASK -t key=value."
         )
     config = Config(
         task=refer(task, task_options) if task else TaskRef(name="25 MB"),
@@ -117,7 +119,9 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
     """
     if not isinstance(task, str):
         if options:
-            raise ConfigError("task_options are for a task given by name: set them on the task itself.")
+            raise ConfigError(
+                "task_options require a task that is given by name. Set the options on the task instance instead."
+            )
         from weft.task_loading import check_task
 
         check_task(task)
@@ -132,10 +136,11 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         task = find_class(task) or unknown_task(task)
     place, _, name = task.rpartition(":")
     if not place:
-        raise TaskError(f"task {task!r} names no file: write path/to/file.py:{name} or package.module:{name}.")
+        raise TaskError(f"Task {task!r} has no file or module. Write path/to/file.py:{name} or package.module:{name}.")
     if place == "__main__":
         raise TaskError(
-            f"task {task!r} cannot be found by the workers, which do not run this program: give an instance, {name}()."
+            f"Workers cannot import the task {task!r}, because they do not run this program. Pass an instance, "
+            f"{name}()."
         )
     if place.endswith(".py"):
         place = str(check_file(place).resolve())  # the run may be resumed from another directory
@@ -144,7 +149,7 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
 
 def unknown_task(name: str) -> NoReturn:
     file = Path(f"{name}.py")
-    own = f"Your own: {file if file.is_file() else 'path/to/file.py'}, or path/to/file.py:MyTask."
+    own = f"For your own task, pass {file if file.is_file() else 'path/to/file.py'} or path/to/file.py:MyTask."
     raise UnknownName.of("task", name, tasks.TASKS, own)
 
 

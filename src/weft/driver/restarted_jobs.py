@@ -47,7 +47,7 @@ def find_place(
         origin = folder.origin()
         if another(path, origin, now, command) is None and folder.writer() is None:
             return path, origin
-    raise AssertionError("names never end")
+    raise AssertionError("unreachable: _by_name never ends")
 
 
 def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
@@ -68,4 +68,4 @@ def another(path: Path, origin: Origin, now: Launch, command: Mapping[str, str])
         for name in sorted(origin.command.keys() | command.keys())
         if origin.command.get(name) != command.get(name)
     ]
-    return f"which another command of this job began ({'; '.join(changed)})" if changed else None
+    return f"started by another command of this job ({'; '.join(changed)})" if changed else None

@@ -46,7 +46,9 @@ def resumed_config(
         and "balance" not in changed
     ):
         changed["balance"] = "none"
-        notes.append(f"balance: equal shares from now on, for {config.pattern} does not go by each worker's time")
+        notes.append(
+            f"balance: local batches are equal from now on, because {config.pattern} does not support balancing"
+        )
     if place.name == "torchrun" or "workers" in changed:
         changed["workers"] = place.world(changed.get("workers"))
     if "cluster" in changed and place.name != config.cluster:
@@ -70,7 +72,7 @@ def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
     names = parse_trackers(settings.get("track", config.track))
     if settings.get("tensorboard") is False and "tensorboard" in names:
         if "track" in settings:
-            raise Incompatible("--track tensorboard and --no-tensorboard contradict each other: leave one out.")
+            raise Incompatible("--track tensorboard and --no-tensorboard contradict each other. Remove one of them.")
         names.remove("tensorboard")
     kept = config.tensorboard and "track" not in settings
     return {"track": ",".join(names), "tensorboard": settings.get("tensorboard", kept)}
@@ -113,7 +115,7 @@ def with_training(config: Config, name: str, options: Mapping[str, Any]) -> tupl
         elif inner:
             result = changed({inner[0]: {option: value}}, result)
         else:
-            notes.append(f"{option}={value}: not from now on, for {name} has no such option")
+            notes.append(f"{option}={value} no longer applies, because {name} has no such option.")
     return result, notes
 
 

@@ -25,8 +25,9 @@ def pickled(task: Task) -> bytes:
         found = dict(culprits(task, who, set()))
         what = " and ".join(f"{name} ({kind_of(value)})" for name, value in list(found.items())[:SHOWN]) or str(error)
     raise TaskError(
-        f"{who} cannot be sent to the workers, for only the process that made it can use {what}. Each worker needs its own: open it in the task's data() or "
-        f"model(), or when it is first used; or give the task by name, weft.run('path/to/file.py:{who}'), and each worker makes its own from the file."
+        f"{who} cannot be sent to the workers, because {what} cannot be pickled. Each worker needs its own, so create "
+        "it in the task's data() or model(), or on first use. Alternatively, pass the task by name, as in "
+        f"weft.run('path/to/file.py:{who}'), so that each worker builds it from the file."
     )
 
 

@@ -32,11 +32,11 @@ def call(
     if ended.error is not None:
         error = errors.from_wire(ended.error)
         if not hasattr(errors, ended.error["kind"]):
-            raise TaskError(f"the task failed {doing}:\n{for_user(ended.error['traceback']).rstrip()}")
+            raise TaskError(f"The task failed {doing}:\n{for_user(ended.error['traceback']).rstrip()}")
         raise error
     if ended.failed:
         failure = failure_of(ended, who)
-        raise MemberFailed(f"the {who} process was lost: {failure.cause}", cause=failure.cause)
+        raise MemberFailed(f"The {who} process was lost: {failure.cause}", cause=failure.cause)
     return ask.reply
 
 
@@ -47,7 +47,7 @@ def call_all(
     payload: dict[str, Any],
     links: Sequence[LinkSpec],
     on_message: Callable[[dict[str, Any]], None],
-    doing: str = "while the link was measured",
+    doing: str = "while measuring the link",
     silence_s: float = SILENCE_S,
 ) -> None:
     """Run ``entry`` in one temporary worker per rank of the first link, and pass their messages to ``on_message``.
@@ -68,7 +68,7 @@ def call_all(
                 observer.on_output(event.member, event.text)
             elif isinstance(event, StopAsked):
                 raise Interrupted(
-                    f"stopped before training began (by a signal to rank {event.rank}): nothing was lost."
+                    f"Stopped before training started (by a signal to rank {event.rank}). Nothing was lost."
                 )
             elif isinstance(event, Exited):
                 alive.discard(event.member)
@@ -83,13 +83,13 @@ def call_all(
     if failures:
         failure = culprit(failures)
         raise MemberFailed(
-            f"worker {failure.member} failed {doing}: {failure.cause}",
+            f"Worker {failure.member} failed {doing}: {failure.cause}",
             member=failure.member,
             cause=failure.cause,
             traceback=for_user(failure.traceback),
         )
     if killed:
-        raise DeadlineExceeded(f"nothing was heard of the workers for {deadline_s + silence_s:g} s {doing}")
+        raise DeadlineExceeded(f"The workers did not respond for {deadline_s + silence_s:g} s {doing}.")
 
 
 def failure_of(event: Exited, role: str) -> Failure:

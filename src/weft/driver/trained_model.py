@@ -55,7 +55,8 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
                 raise RunFolderError(
-                    f"the task of {str(folder.path)!r} was a live object: give it, as in result.model(task=...)."
+                    f"The run in {str(folder.path)!r} was started with a task instance, which is not saved. Pass it "
+                    "as result.model(task=...)."
                 )
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
@@ -79,9 +80,9 @@ def best_step(folder: RunFolder) -> int:
     if (best := best_of(folder)) is not None:
         return best.step
     metric = folder.config().keep_best
-    why = f"no evaluation has given a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
+    why = f"no evaluation has produced a finite {metric} yet" if metric else "it was trained without --keep-best METRIC"
     raise CheckpointError(
-        f"the run {str(folder.path)!r} has no best checkpoint: {why}. Leave out best (--best) to take the newest."
+        f"The run {str(folder.path)!r} has no best checkpoint, because {why}. Omit best (--best) to use the latest one."
     )
 
 
@@ -89,7 +90,7 @@ def check_whole(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
     if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
-        raise Incompatible(f"the run {str(folder.path)!r} leaves no whole model: {why}.")
+        raise Incompatible(f"The run {str(folder.path)!r} does not produce a complete model: {why}.")
 
 
 def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
@@ -101,17 +102,19 @@ def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
     if not paths:
         when = "every --save-every steps, when it is stopped, and at the end"
         if folder.config().cluster == SCRIPT:
-            when = "where its script calls run.save()"
-        raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint yet: it saves one {when}.")
+            when = "when its script calls run.save()"
+        raise CheckpointError(f"The run {str(folder.path)!r} has no checkpoint yet. It saves one {when}.")
     if step is not None:
         steps = {checkpoint.step_of(path): path for path in paths}  # if a step has two checkpoints, the later one wins
         if step not in steps:
             have = ", ".join(map(str, steps))
-            raise CheckpointError(f"the run {str(folder.path)!r} has no checkpoint of step {step}: it has {have}.")
+            raise CheckpointError(
+                f"The run {str(folder.path)!r} has no checkpoint for step {step}. Available steps: {have}."
+            )
         return checkpoint.load(steps[step], only=(FIRST_PART,)), []
     found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
     if found is None:
-        raise CheckpointError(f"no checkpoint of {str(folder.path)!r} is good: {'; '.join(skipped)}")
+        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return found, skipped
 
 

@@ -63,16 +63,16 @@ class _Call:
         for pattern in self._patterns():
             if options := _take(rest, _options_of(pattern)):
                 example = self._as_option(pattern, options)
-                sentences.append(f"Options of {pattern.name} go to the pattern: write {example}.")
+                sentences.append(f"Options of {pattern.name} belong to the pattern. Write {example}.")
         if isinstance(self.task, Task) and (options := _take(rest, inspect.signature(type(self.task)).parameters)):
             sentences.append(
-                f"Options of the task go to its class: write {type(self.task).__name__}({_written(options)})."
+                f"Task options belong to the task's constructor. Write {type(self.task).__name__}({_written(options)})."
             )
         guesses = {name: self._guess(name, value) for name, value in rest.items()}
         sentences += filter(None, guesses.values())
         unplaced = {name: value for name, value in rest.items() if not guesses[name]}
         if unplaced and self.function == "resume":
-            sentences.append("A run keeps the options of its task: for others, start a new run.")
+            sentences.append("Task options cannot be changed when resuming. To change them, start a new run.")
         elif unplaced and not isinstance(self.task, Task):
             items = ", ".join(f"{name!r}: {_shown(value)}" for name, value in unplaced.items())
             sentences.append(f"For an option of the task, write task_options={{{items}}}.")
@@ -85,11 +85,11 @@ class _Call:
         if ours in self.arguments:
             return f"Did you mean {ours!r}?"
         if ours in SETTING_NAMES:
-            why = "cannot change in a run that has begun" if self.function == "resume" else "is for single runs"
-            return f"{ours!r} {why}: give it to weft.run()."
+            why = "cannot be changed when resuming" if self.function == "resume" else "applies only to single runs"
+            return f"{ours!r} {why}. Pass it to weft.run()."
         if owners := [pattern for pattern in PATTERNS.values() if name in _options_of(pattern)]:
             names, example = ", ".join(each.name for each in owners), self._as_option(owners[0], {name: value})
-            return f"{name!r} is an option of {names}: write {example}."
+            return f"{name!r} is an option of {names}. Write {example}."
         options = {option: pattern for pattern in self._patterns() for option in _options_of(pattern)}
         for near in difflib.get_close_matches(name, [*self.arguments, *options], n=1, cutoff=0.75):
             meant = repr(near) if near in self.arguments else self._as_option(options[near], {near: value})

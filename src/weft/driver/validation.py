@@ -41,11 +41,10 @@ def check(config: Config) -> None:
     _at_least("workers", config.workers, 1)
     _at_least("batch", config.batch, 0)
     _at_least("threads", config.threads, 1)
-    if config.threads > (
-        most := max(MANY_THREADS, os.cpu_count() or 1)
-    ):  # more than this would take minutes for a step
+    most = max(MANY_THREADS, os.cpu_count() or 1)
+    if config.threads > most:  # with more threads, a step can take minutes
         raise ConfigError(
-            f"threads={config.threads} is not possible on {os.cpu_count()} cores: give {most} at most, or leave it out."
+            f"threads={config.threads} is too many for {os.cpu_count()} cores. Use at most {most}, or omit the option."
         )
     _at_least("keep", config.keep, 1)
     _at_least("min-workers", config.min_workers, 1)
@@ -61,15 +60,15 @@ def check(config: Config) -> None:
         _at_least("save-every", config.save_every, 0)
     if config.steps is not None and config.epochs is not None:
         raise ConfigError(
-            f"steps={config.steps} and epochs={config.epochs} both say how long to train: give one of them."
+            f"steps={config.steps} and epochs={config.epochs} both set the training length. Use only one of them."
         )
     if config.steps is not None:
         _at_least("steps", config.steps, 1)
     if config.epochs is not None and not (config.epochs > 0 and math.isfinite(config.epochs)):
-        raise ConfigError(f"epochs={config.epochs} is not possible: give a positive number.")
+        raise ConfigError(f"epochs={config.epochs} is invalid. Use a positive number.")
     if not (config.deadline_s >= MIN_DEADLINE_S and math.isfinite(config.deadline_s)):
         raise ConfigError(
-            f"deadline={config.deadline_s} is not possible: give seconds, {MIN_DEADLINE_S:g} or more (--deadline)."
+            f"deadline={config.deadline_s} is invalid. Use {MIN_DEADLINE_S:g} seconds or more (--deadline)."
         )
     pattern = registry.build(config.pattern, config.pattern_options)
     _check_processes(config, pattern)
@@ -77,49 +76,53 @@ def check(config: Config) -> None:
     if pattern.workload.fixed_updates is not None and (config.steps is not None or config.epochs is not None):
         asked = f"steps={config.steps}" if config.steps is not None else f"epochs={config.epochs}"
         raise ConfigError(
-            f"rounds={pattern.workload.fixed_updates} and {asked} both say how long to train: give one of them."
+            f"rounds={pattern.workload.fixed_updates} and {asked} both set the training length. Use only one of them."
         )
     shares = pattern.workload.num_local_batches(config.workers)
     if 0 < config.batch < shares:
         raise ConfigError(
-            f"batch {config.batch} is smaller than the world of {shares}: the global batch is shared by all workers, "
-            f"so give --batch {shares} or more, or fewer workers."
+            f"batch={config.batch} is smaller than the number of workers, {shares}. The global batch is split across "
+            f"all workers. Use --batch {shares} or more, or fewer workers."
             if shares == config.workers
-            else f"batch {config.batch} is smaller than the {shares} shares into which {config.pattern} cuts it: give --batch {shares} or more."
+            else f"batch={config.batch} is smaller than the {shares} local batches that {config.pattern} splits it "
+            f"into. Use --batch {shares} or more."
         )
     if config.port:
         if not 1 <= config.port <= 65536 - config.workers:
             raise ConfigError(
-                f"port={config.port} is not possible: worker r listens on port + r, within 1 to 65535; 0 takes free ports."
+                f"port={config.port} is invalid. Worker r listens on port + r, which must be from 1 to 65535. Use 0 "
+                "to pick free ports."
             )
         if config.link != "tcp":
             raise Incompatible(
-                f"port={config.port} says where workers listen, and link {config.link!r} has no ports: add --link tcp."
+                f"port={config.port} is not supported with link {config.link!r}, which has no ports to set. Add "
+                "--link tcp."
             )
     check_collective(config.collective, config.link)
     if not -1 <= config.metrics_port <= 65535:
         raise ConfigError(
-            f"metrics_port={config.metrics_port} is not possible: give 1 to 65535, 0 for any free port, -1 for none."
+            f"metrics_port={config.metrics_port} is invalid. Use 1 to 65535, 0 for any free port, or -1 for none."
         )
     if config.link == "nccl" and config.device == "cpu":
         raise Incompatible(
-            "link 'nccl' moves data between GPUs, and the device is cpu: use --device cuda, or --link gloo or shm."
+            "Link 'nccl' requires GPUs, but the device is cpu. Use --device cuda, or --link gloo or shm."
         )
     if config.device == "cuda" and config.link in ("shm", "tcp", "inproc", HIERARCHICAL):
-        raise Incompatible(f"link {config.link!r} moves data in main memory, and the device is cuda: use --link nccl.")
+        raise Incompatible(f"Link {config.link!r} supports only CPU tensors, but the device is cuda. Use --link nccl.")
     if config.cluster == "torchrun" and config.restarts:
         raise Incompatible(
-            f"restarts={config.restarts}: under torchrun it is torchrun that restarts: start by torchrun --max-restarts {config.restarts} "
-            "instead, and the run goes on from its newest checkpoint."
+            f"restarts={config.restarts} is not supported under torchrun, which handles restarts itself. Use torchrun "
+            f"--max-restarts {config.restarts} instead. The run then resumes from its latest checkpoint."
         )
     if config.insecure and config.cluster != "torchrun" and not config.join_at:
         raise Incompatible(
-            f"--insecure lets several hosts talk in the clear, and the cluster {config.cluster!r} stays on this one: leave it out."
+            f"--insecure allows unencrypted traffic between hosts, but the cluster {config.cluster!r} runs on a "
+            "single host. Remove the option."
         )
     _check_room(config)
     if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
-            f"link {config.link!r} joins workers, and there is only one: leave --link out, or use more workers."
+            f"Link {config.link!r} connects workers, but there is only one. Remove --link, or use more workers."
         )
     if config.balance == "auto":
         _check_balance(config)
@@ -132,7 +135,7 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
         counts["workers"], counts["max-workers"] = 0, config.max_workers
     if sum(counts.values()) > MAX_PROCESSES:
         named = " and ".join(f"{name}={count}" for name, count in counts.items() if count)
-        raise ConfigError(f"{named} is more than {MAX_PROCESSES} processes, the most that one launcher supervises.")
+        raise ConfigError(f"{named} is more than {MAX_PROCESSES} processes, which is the limit for one launcher.")
 
 
 def _check_room(config: Config) -> None:
@@ -140,25 +143,30 @@ def _check_room(config: Config) -> None:
     if not config.max_workers:
         for name, value in (("min-workers", config.min_workers > 1), ("join-at", config.join_at), ("key", config.key)):
             if value:
-                raise Incompatible(f"--{name} is of a run that workers may join: add --max-workers N, or leave it out.")
+                raise Incompatible(
+                    f"--{name} applies only to a run that workers can join. Add --max-workers N, or remove the option."
+                )
         return
     if not registry.PATTERNS[config.pattern].capabilities.is_elastic:
         can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.is_elastic)
         raise Incompatible(
-            f"max-workers={config.max_workers}: under pattern {config.pattern!r} nobody can join a run: use --pattern {can}, or leave it out."
+            f"max-workers={config.max_workers} is not supported, because workers cannot join a run with pattern "
+            f"{config.pattern!r}. Use --pattern {can}, or remove the option."
         )
     if config.cluster != "local":
         raise Incompatible(
-            f"max-workers={config.max_workers}: nobody can join the cluster {config.cluster!r}: use --cluster local."
+            f"max-workers={config.max_workers} is not supported, because workers cannot join the cluster "
+            f"{config.cluster!r}. Use --cluster local."
         )
     for name, number in (("min-workers", config.min_workers), ("workers", config.workers)):
         if number > config.max_workers:
             raise ConfigError(
-                f"{name}={number} is more than max-workers={config.max_workers}: raise the one or lower the other."
+                f"{name}={number} is more than max-workers={config.max_workers}. Lower --{name}, or raise "
+                "--max-workers."
             )
     join_address(config.join_at)
     if config.key and config.insecure:
-        raise Incompatible(f"key={config.key!r} encrypts, and --insecure says that nothing shall be: use one of them.")
+        raise Incompatible(f"key={config.key!r} enables encryption, but --insecure disables it. Use only one of them.")
     if config.key:
         context_of(config.key, server_side=True)
 
@@ -173,7 +181,7 @@ def join_address(text: str) -> tuple[str, int]:
         host, _, port = text.partition(":")
     if port and not (port.isdecimal() and int(port) < 65536):
         raise ConfigError(
-            f"{text!r} is no address: give HOST or HOST:PORT, with a port from 0 (any free one) to 65535."
+            f"{text!r} is not a valid address. Use HOST or HOST:PORT, with a port from 0 (any free port) to 65535."
         )
     return host or "127.0.0.1", int(port or 0)
 
@@ -184,45 +192,46 @@ def check_collective(collective: str, transport: str) -> None:
         return
     if transport == "none":
         raise Incompatible(
-            f"collective {collective!r} joins workers, and there is only one: leave --collective out, or use more workers."
+            f"Collective {collective!r} needs several workers, but there is only one. Remove --collective, or use "
+            "more workers."
         )
     raise Incompatible(
-        f"collective {collective!r} says how messages travel, and link {transport!r} has a way of its own: add --link tcp, or leave "
-        "--collective out."
+        f"Collective {collective!r} is not supported with link {transport!r}, which has its own all-reduce algorithm. "
+        "Add --link tcp, or remove --collective."
     )
 
 
 def _check_balance(config: Config) -> None:
     if config.workers == 1:
-        raise Incompatible("balance 'auto' shares a batch between workers, and there is only one: leave --balance out.")
+        raise Incompatible("--balance auto splits each batch across workers, but there is only one. Remove --balance.")
     if parse_partitioner(config.partition).fixed:
         raise Incompatible(
-            f"balance 'auto' gives quick workers more of each batch, and partition {config.partition!r} lets a worker draw from "
-            "its own shard only: use --partition shuffle."
+            f"--balance auto gives faster workers more of each batch, but partition {config.partition!r} restricts "
+            "each worker to its own shard. Use --partition shuffle."
         )
     if not registry.PATTERNS[config.pattern].capabilities.supports_balancing:
         can = ", ".join(name for name, pattern in registry.PATTERNS.items() if pattern.capabilities.supports_balancing)
         raise Incompatible(
-            f"balance 'auto' needs every worker's time at each step, which pattern {config.pattern!r} does not "
-            f"go by: use --pattern {can}, or leave --balance out."
+            f"--balance auto is not supported with pattern {config.pattern!r}, because it needs every worker's time "
+            f"at each step. Use --pattern {can}, or remove --balance."
         )
 
 
 def _check_tolerance(tolerance: float, steps: int) -> None:
     if not 0 <= tolerance < 1:
         raise ConfigError(
-            f"tolerance={tolerance} is not possible: give the largest difference of gradients, relative to their norm, from 0 to below 1."
+            f"tolerance={tolerance} is invalid. It is the largest gradient difference relative to the gradient norm. "
+            "Use a number from 0 to below 1."
         )
     if not steps:
-        raise Incompatible(
-            f"tolerance={tolerance} is that of a comparison which was not asked for: add --check-equivalence."
-        )
+        raise Incompatible(f"tolerance={tolerance} applies only to the equivalence check. Add --check-equivalence.")
 
 
 def _check_attack(config: Config, pattern: Pattern) -> None:
     if (config.attack == "none") != (config.attackers == 0):
         raise ConfigError(
-            f"attack={config.attack} and attackers={config.attackers} go together: say how, and how many lie."
+            f"attack={config.attack} and attackers={config.attackers} must be set together. Specify both the attack "
+            "and the number of attackers."
         )
     _at_least("attackers", config.attackers, 0)
     if config.attackers and not pattern.capabilities.supports_robust_aggregation:
@@ -230,7 +239,7 @@ def _check_attack(config: Config, pattern: Pattern) -> None:
             name for name, each in registry.PATTERNS.items() if each.capabilities.supports_robust_aggregation
         )
         raise Incompatible(
-            f"attack={config.attack}: nobody can lie under {pattern.name}, which has no rule against it: use {able}."
+            f"attack={config.attack} is not supported with {pattern.name}, which has no robust aggregation. Use {able}."
         )
 
 
@@ -242,10 +251,11 @@ def _check_nesting(config: Config) -> None:
         kind = given.get("kind") if isinstance(given, Mapping) else given
         if kind is not None and kind not in allowed:
             raise Incompatible(
-                f"{option}={kind} cannot stand in pattern {config.pattern!r}: {reason}. Possible: {', '.join(allowed)}."
+                f"{option}={kind} is not supported in pattern {config.pattern!r}: {reason}. Choose from: "
+                f"{', '.join(allowed)}."
             )
 
 
 def _at_least(name: str, value: int, least: int) -> None:
     if isinstance(value, bool) or not isinstance(value, int) or value < least:
-        raise ConfigError(f"{name}={value} is not possible: give a whole number of {least} or more.")
+        raise ConfigError(f"{name}={value} is invalid. Use an integer of {least} or more.")

@@ -75,13 +75,15 @@ def export(
     if to not in FORMATS:
         raise UnknownName.of("format", to, FORMATS)
     if best and step is not None:
-        raise ConfigError(f"best and step={step} both say which checkpoint to export: give one of them.")
+        raise ConfigError(f"best and step={step} both select the checkpoint to export. Use only one of them.")
     folder = RunFolder.open(run_dir)
     path = Path(output) if output is not None else folder.path / f"model{FORMATS[to]}"
     if path.is_dir():
-        raise ConfigError(f"output={str(path)!r} is a folder: give the name of a file in it.")
+        raise ConfigError(f"output={str(path)!r} is a folder. Pass a file name.")
     if path.exists() and not force:
-        raise ConfigError(f"{str(path)!r} exists already: give force (--force) to overwrite it, or another output.")
+        raise ConfigError(
+            f"{str(path)!r} already exists. Pass force (--force) to overwrite it, or choose another output."
+        )
     check_whole(folder)
     found, skipped = pick(folder, best_step(folder) if best else step)
     model = model_of(found)
@@ -97,7 +99,7 @@ def export(
                 save_file(tensors, partial, further | metadata)
             partial.replace(path)
     except (SafetensorError, RuntimeError) as error:  # how safetensors and torch report write errors
-        raise CheckpointError(f"cannot write {path}: {error}. Free space, or choose another output.") from error
+        raise CheckpointError(f"Cannot write {path}: {error}. Free up disk space, or choose another output.") from error
     finally:
         with contextlib.suppress(OSError):  # the folder may not have been created
             partial.unlink()
@@ -111,9 +113,7 @@ def once_each(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, st
     further: dict[str, str] = {}
     for name, value in model.items():
         if not isinstance(value, Tensor) or value.layout is not torch.strided:
-            raise ConfigError(
-                f"safetensors holds dense tensors only, and {name} of this model is none: use --to torch."
-            )
+            raise ConfigError(f"safetensors supports only dense tensors, and {name} is not one. Use --to torch.")
         if (first := kept.setdefault(id(value), name)) == name:
             tensors[name] = value.contiguous()
         else:

@@ -23,7 +23,8 @@ def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:
     suggest = getattr(task, "suggest", None)
     if suggest is None:
         raise Incompatible(
-            f"{type(task).__name__} suggests nothing: give the run of a task with a method suggest(model, text), such as keyboard."
+            f"{type(task).__name__} has no method suggest(model, text). Pass the run of a task that has one, such as "
+            "keyboard."
         )
     check_whole(folder)
     found, _ = pick(folder, None)

@@ -47,7 +47,7 @@ class AllReduceTraining(Synchronous):
         self.compresses = pattern.compress != NONE
         if why := pattern.unoverlapped(self.facts, self.config, self.link.transport):
             if pattern.overlap == "on":
-                raise Incompatible(f"overlap=on is not possible: {why}. Leave it out (auto).")
+                raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
             self.exchange = GradientAllReduce(replica, self.link, compress=pattern.compress)
         else:
             self.exchange = OverlappedAllReduce(replica, self.link, pattern.bucket_bytes(self.config))
@@ -92,7 +92,8 @@ class AllReduceTraining(Synchronous):
         super().before_step(optimizer)
         if self._unjoined and not self.lockstep.skipping:
             raise Incompatible(
-                "the last backward before optimizer.step() stands within run.no_sync(), so each worker has only its own gradients: put it outside."
+                "optimizer.step() was called with unsynchronized gradients. Run the last backward pass outside "
+                "run.no_sync()."
             )
 
     def after_step(self) -> None:

@@ -90,7 +90,10 @@ class Process:
             if not self.run.finished and asked in (Request(), self.asked):
                 return self.run
             if self.world > 1:
-                raise ConfigError("the workers of a script attach once: for another model, call run.prepare again.")
+                raise ConfigError(
+                    "weft.attach() can be called only once with several workers. To train another model, call "
+                    "run.prepare again."
+                )
             self.run.finish()
         launched, self.asked = self.launched, asked
         if settings := launched and launched.trial:  # the launcher has chosen the pattern and the folder
@@ -105,7 +108,8 @@ class Process:
         patterns = all_gather_object(link, f"{config.pattern} {config.pattern_options or ''}".strip())
         if other := next((rank for rank, each in enumerate(patterns) if each != patterns[0]), 0):
             raise ConfigError(
-                f"rank 0 has the pattern {patterns[0]}, and rank {other} {patterns[other]}: start all alike."
+                f"Rank 0 uses the pattern {patterns[0]}, but rank {other} uses {patterns[other]}. Start all ranks "
+                "with the same pattern."
             )
         run_dir = launched.folder if launched and (launched.request.run_dir or not asked.run_dir) else request.run_dir
         folder = open_folder(run_dir, config) if link.rank == 0 else None
@@ -153,7 +157,7 @@ class Process:
         wire = to_wire(error, "".join(traceback.format_exception(error)))
         if isinstance(error, WeftError):
             if isinstance(error, Mismatch) and error.ranks:  # raised by a link, whose message has no advice for scripts
-                wire["message"] += f". {DECIDE_TOGETHER}"
+                wire["message"] = f"{wire['message'].removesuffix('.')}. {DECIDE_TOGETHER}"
             if line := line_of_script(traceback.extract_tb(stack)):
                 wire["message"] = f"{line}: {wire['message']}"
             if self.launched is None:

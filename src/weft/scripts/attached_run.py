@@ -74,8 +74,10 @@ class AttachedRun:
             self._unprepared.enter_context(UnpreparedSteps(self.is_main).handle)
 
     def __getattr__(self, name: str) -> NoReturn:
-        instead = f": write {here}" if (here := replacement_for(name)) else ""
-        raise AttributeError(f"what weft.attach() returns has no {name!r}{instead}.", name=name, obj=self)
+        instead = f" Instead, write {here}." if (here := replacement_for(name)) else ""
+        raise AttributeError(
+            f"The object returned by weft.attach() has no attribute {name!r}.{instead}", name=name, obj=self
+        )
 
     @property
     def workers(self) -> int:
@@ -90,9 +92,7 @@ class AttachedRun:
 
     def _training(self) -> Training:
         if self._current is None:
-            raise Incompatible(
-                "Weft has not seen the script's model: call run.prepare(model, optimizer, loader) first."
-            )
+            raise Incompatible("No model has been prepared. Call run.prepare(model, optimizer, loader) first.")
         return self._current
 
     def prepare(self, *objects: Any, reduction: str = "mean") -> Any:
@@ -124,8 +124,9 @@ class AttachedRun:
             if not (o is None or isinstance(o, DataLoader) or hasattr(o, "load_state_dict") or is_generator(o))
         ]:
             raise Incompatible(
-                f"run.prepare takes models, optimizers, DataLoaders, random generators and objects with a state_dict, and was given a {type(strange[0]).__name__}. Batches that come from no "
-                "DataLoader are cut by run.split(batch)."
+                "run.prepare takes models, optimizers, DataLoaders, random generators and objects with a state_dict, "
+                f"but got a {type(strange[0]).__name__}. For batches that do not come from a DataLoader, use "
+                "run.split(batch)."
             )
         self._lockstep.agree(Call.PREPARE)
         if modules := [each for each in objects if isinstance(each, nn.Module)]:
@@ -141,7 +142,7 @@ class AttachedRun:
             )
             self._on_prepared()
         elif reduction == "sum":
-            raise Incompatible("reduction='sum' belongs to the call of run.prepare that is given the model.")
+            raise Incompatible("reduction='sum' must be passed in the same run.prepare call as the model.")
         is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.is_verified)
         if self._has_read_workers and is_unverified and any(isinstance(each, LRScheduler) for each in objects):
             self._recorder.warn(SCALED_SCHEDULE)
@@ -196,7 +197,7 @@ class AttachedRun:
             run.weigh((labels != -100).sum())
         """
         if not 0 <= float(count) < float("inf"):
-            raise DataError(f"run.weigh({float(count)}) is not possible: give a count of 0 or more.")
+            raise DataError(f"run.weigh({float(count)}) is invalid. Use a count of 0 or more.")
         self._training().weigh(float(count))
 
     @contextlib.contextmanager
@@ -293,12 +294,13 @@ class AttachedRun:
             return self._gather(torch.from_numpy(value.copy())).numpy()
         if not isinstance(value, Tensor):
             raise DataError(
-                f"run.gather takes tensors and arrays, also in tuples, lists and dicts, but got a {type(value).__name__}. "
-                "Convert numbers with torch.tensor(...), and gather indices instead of strings."
+                "run.gather takes tensors and arrays, also in tuples, lists and dicts, but got a "
+                f"{type(value).__name__}. Convert numbers with torch.tensor(...), and gather indices instead of "
+                "strings."
             )
         if value.requires_grad and torch.is_grad_enabled():
             raise Incompatible(
-                "run.gather is for metrics, and no gradient flows through it: write run.gather(tensor.detach())."
+                "run.gather is for metrics and does not propagate gradients. Write run.gather(tensor.detach())."
             )
         rows: Tensor = torch.atleast_1d(value)
         share = self._current and self._current.share
@@ -345,14 +347,15 @@ class AttachedRun:
         """
         if "step" in more:
             raise ConfigError(
-                "run.log records at run.step, the optimizer's: leave step= out, or give that number another name."
+                "run.log always logs at the optimizer's step, run.step. Remove step=, or log that value under "
+                "another name."
             )
         numbers = {}
         for name, value in {**(values or {}), **more}.items():
             try:
                 numbers[str(name)] = float(value.detach() if isinstance(value, Tensor) else value)
             except (TypeError, ValueError, RuntimeError) as error:
-                raise ConfigError(f"run.log takes single numbers, and {name} is {value!r}.") from error
+                raise ConfigError(f"run.log takes only scalars, but {name} is {value!r}.") from error
         self._recorder.log(numbers)
 
     def print(self, *values: object, **options: Any) -> None:
@@ -402,7 +405,7 @@ class AttachedRun:
         """
         if self._lockstep.skipping:
             self._recorder.warn(
-                f"no checkpoint was written after step {self.step}, in a batch that another worker has skipped."
+                f"No checkpoint was saved after step {self.step}, because another worker skipped this batch."
             )
             return
         self._lockstep.agree(Call.SAVE)
@@ -432,7 +435,7 @@ class AttachedRun:
             return checkpoints.load(self._training(), self._stateful, path)
         if run_dir is not None:
             raise CheckpointError(
-                f"the run in {str(run_dir)!r} has no checkpoint: its script has not called run.save()."
+                f"The run in {str(run_dir)!r} has no checkpoint, because its script has not called run.save()."
             )
         return {}
 

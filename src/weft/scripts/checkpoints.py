@@ -60,7 +60,8 @@ def stateful(training: Training, prepared: Sequence[Any]) -> dict[str, Any]:
         others = [each for each in found if not any(each is known for known in prepared)]
         if len(others) > 1:
             raise CheckpointError(
-                f"the script has {len(others)} times a {name}, which a checkpoint cannot tell apart: give them to run.prepare."
+                f"The script has {len(others)} instances of {name}, which a checkpoint cannot tell apart. Pass them "
+                "to run.prepare."
             )
         if others:
             named[name] = others[0]
@@ -134,9 +135,9 @@ def newest(training: Training, root: Path) -> Path | None:
     found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
     path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:
-        raise CheckpointError(f"no checkpoint in {root} is good: {'; '.join(skipped)}")
+        raise CheckpointError(f"{root} has no intact checkpoint: {'; '.join(skipped)}")
     for why in skipped:
-        training.recorder.warn(f"skipped a damaged checkpoint: {why}")
+        training.recorder.warn(f"Skipped a damaged checkpoint: {why}")
     return Path(path) if path else None
 
 
@@ -177,7 +178,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     recorder.begin()
     recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:
-        say("; ".join([f"going on from step {manifest.step}", *filter(None, lost.values())]))
+        say("; ".join([f"Resuming from step {manifest.step}", *filter(None, lost.values())]) + ".")
     warn_of_unsaved(training, first.get("unsaved", ()))
     return dict(own["values"])
 
@@ -185,16 +186,19 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
 def check_fits(path: Path, first: Mapping[str, Any], training: Training, others: Mapping[str, Any]) -> None:
     if "optimizers" not in first:
         raise CheckpointError(
-            f"{path} is the checkpoint of a task: go on by `weft resume`, or take its model by `weft export`."
+            f"{path} is the checkpoint of a task, not a script. Resume it with `weft resume`, or export its model "
+            "with `weft export`."
         )
     shapes = {name: each for name, each in first["model"].items() if name in training.params}
     if differs := checkpoint.unlike(shapes, training.params, "the checkpoint", "the script's model"):
         raise CheckpointError(
-            f"{path} is of another model: {differs}. Start the script as it was, or choose another --run-dir."
+            f"{path} is for a different model: {differs}. Run the script with the original model, or choose another "
+            "--run-dir."
         )
     saved = [f"{len(first['optimizers'])} optimizer(s)", *sorted(first["others"])]
     here = [f"{len(training.optimizers)} optimizer(s)", *sorted(others)]
     if saved != here:
         raise CheckpointError(
-            f"{path} holds {', '.join(saved)}, and the script has {', '.join(here)}: call run.load() when all is made and prepared, just before the loop."
+            f"{path} holds {', '.join(saved)}, but the script has {', '.join(here)}. Call run.load() just before the "
+            "loop, after everything is created and prepared."
         )

@@ -7,15 +7,25 @@ import re
 NOT_SHARDED = "Or use --pattern allreduce."
 #: Keyed by a regular expression that matches the error.
 HINTS = {
-    r"^(EOFError|FileNotFoundError|UnpicklingError)|PytorchStreamReader": "If worker 0 writes this file, call run.barrier() before the others read it.",
+    r"^(EOFError|FileNotFoundError|UnpicklingError)|PytorchStreamReader": (
+        "If worker 0 writes this file, call run.barrier() before the others read it."
+    ),
     r"env:// rendezvous|default process group|^KeyError: '(LOCAL_RANK|RANK|WORLD_SIZE)'": (
-        "Weft joins the workers itself: leave out init_process_group, DistributedDataParallel and DistributedSampler, and write run.rank, run.device and run.mean."
+        "Weft connects the workers itself. Remove init_process_group, DistributedDataParallel and "
+        "DistributedSampler, and use run.rank, run.device and run.mean."
     ),
-    r"FSDP does not support deepcopy|pickle.*FSDP": f"A sharded model cannot be copied or pickled: take its state_dict(), or copy it before run.prepare. {NOT_SHARDED}",
+    r"FSDP does not support deepcopy|pickle.*FSDP": (
+        "A sharded model cannot be copied or pickled. Use its state_dict(), or copy it before run.prepare. "
+        f"{NOT_SHARDED}"
+    ),
     r"mixed torch.Tensor and DTensor": (
-        f"Outside of model(...) the parameters of a sharded model are in parts: read them by model.state_dict(), or in a loss by p.full_tensor(). {NOT_SHARDED}"
+        "Outside model(...), the parameters of a sharded model are shards. Read them with model.state_dict(), or "
+        f"with p.full_tensor() in a loss. {NOT_SHARDED}"
     ),
-    r"storage of size 0": "A sharded model frees its parameters after one backward, so it has no gradients of gradients: use --pattern allreduce.",
+    r"storage of size 0": (
+        "A sharded model frees its parameters after one backward pass, so it does not support higher-order "
+        "gradients. Use --pattern allreduce."
+    ),
 }
 
 
@@ -24,7 +34,9 @@ REPLACEMENTS = {
     "backward": "loss.backward(). If they accumulated k batches for you, write (loss / k).backward()",
     "accumulate": "(loss / k).backward() for each batch, and step the optimizer and the scheduler after every k-th",
     "autocast": "torch.autocast, and a torch.amp.GradScaler for float16",
-    "clip_grad_norm_ clip_gradients": "torch.nn.utils.clip_grad_norm_, after scaler.unscale_() if there is a GradScaler",
+    "clip_grad_norm_ clip_gradients": (
+        "torch.nn.utils.clip_grad_norm_, after scaler.unscale_() if there is a GradScaler"
+    ),
     "gather_for_metrics": "run.gather",
     "all_gather": "run.gather. It concatenates along dimension 0 instead of stacking, and passes no gradient",
     "reduce all_reduce": "run.sum or run.mean. Accelerate's default is the sum, and Fabric's the mean",
@@ -43,7 +55,7 @@ REPLACEMENTS = {
     "load_state": "run.load()",
     "log_dict": "run.log",
     "setup setup_dataloaders register_for_checkpointing": "run.prepare. A loader's batch_size is that of all workers",
-    "launch init_trackers end_training": "nothing in its place",
+    "launch init_trackers end_training": "nothing: Weft does not need this call",
 }
 
 

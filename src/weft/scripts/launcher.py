@@ -50,17 +50,17 @@ def launch(
             is_verified = False
             if list_checkpoints(folder.checkpoints):
                 if checked_steps:
-                    say("this run resumes from a checkpoint, so the equivalence check is not repeated")
+                    say("This run resumes from a checkpoint, so the equivalence check is not repeated.")
             elif checked_steps:
                 is_verified = check_equivalence(arguments, request, workers, environment, checked_steps, tolerance)
             elif workers > 1:
-                say("this launch is not checked against a single process; --check-equivalence does that")
+                say("This launch is not checked against a single process. To check it, add --check-equivalence.")
             notes = run_workers(arguments, request, workers, folder, environment, is_verified=is_verified)
         finally:
             if not RunFolder.holds_run(folder.path):
                 folder.remove_if_unused()
     if not any(note.prepared for note in notes) and not {"-h", "--help"} & {*command}:
         raise ConfigError(
-            f"{command[0]} gave Weft no model, so each worker has run it alone. Add `run = weft.attach()` and "
-            "`model, optimizer, loader = run.prepare(model, optimizer, loader)`. See docs/scripts.md."
+            f"{command[0]} did not prepare a model, so each worker ran it independently. Add `run = weft.attach()` "
+            "and `model, optimizer, loader = run.prepare(model, optimizer, loader)`. See docs/scripts.md."
         )

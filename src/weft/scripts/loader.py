@@ -117,7 +117,7 @@ class PreparedLoader:
                 ):
                     remedy = SAME_FEEDBACK if is_custom and number > 1 else DRAW_ALIKE
                     raise DataError(
-                        f"batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
+                        f"Batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
                 if training.trial is not None:
                     batch = training.trial.collate(batch, share, self.original.collate_fn)
@@ -300,9 +300,11 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
         *all_gather_object(link, [len(dataset), sampled(looked_at), sampled(looked_at)]), strict=True
     )
     if len({*sizes}) > 1:
-        raise DataError(f"the workers' datasets have {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}")
+        raise DataError(
+            f"The workers' datasets have different sizes: {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}"
+        )
     if first == second and not are_alike(first):
-        raise DataError(f"the workers' datasets of {sizes[0]} examples are not the same. {DRAW_ALIKE}")
+        raise DataError(f"The workers' datasets of {sizes[0]} examples are not the same. {DRAW_ALIKE}")
 
 
 def sampled(dataset: Any) -> float:
@@ -315,22 +317,22 @@ def sampled(dataset: Any) -> float:
 
 
 def check_loader(loader: DataLoader[Any], world: int) -> None:
-    cure = "leave it out of run.prepare, and cut each of its batches by run.split(batch)"
+    cure = "Leave it out of run.prepare, and split each of its batches with run.split(batch)"
     if type(loader).__iter__ is not DataLoader.__iter__:
-        raise Incompatible(f"{type(loader).__name__} has a way of its own to make batches: {cure}.")
+        raise Incompatible(f"{type(loader).__name__} overrides __iter__, so Weft cannot split its batches. {cure}.")
     if loader.batch_sampler is None:
-        raise Incompatible(f"a DataLoader with batch_size=None does not say what its examples are: {cure}.")
+        raise Incompatible(f"A DataLoader with batch_size=None has no individual examples for Weft to split. {cure}.")
     if not loader.in_order:
         raise Incompatible(
-            "a DataLoader with in_order=False would give workers parts of different batches: leave it out."
+            "A DataLoader with in_order=False would give workers parts of different batches. Remove that argument."
         )
     if isinstance(getattr(loader.batch_sampler, "sampler", None), DistributedSampler):
         raise Incompatible(
-            "run.prepare gives each worker its part of each batch, and a DistributedSampler would do so again: write shuffle=True in its place, with the "
-            "batch_size of all workers together."
+            "run.prepare already splits each batch across the workers, and a DistributedSampler would split it "
+            "again. Use shuffle=True instead, and set batch_size to the global batch size."
         )
     if loader.batch_size is not None and loader.batch_size < world:
         raise Incompatible(
-            f"batch_size={loader.batch_size} is the global batch, which {world} workers share: give {world} or more. A loader for evaluation may also be left out "
-            "of run.prepare."
+            f"batch_size={loader.batch_size} is the global batch size, which is too small for {world} workers. Use "
+            f"{world} or more. An evaluation loader can also be left out of run.prepare."
         )

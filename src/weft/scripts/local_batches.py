@@ -81,11 +81,11 @@ def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
     parts, form = tree_flatten(batch)
     if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
         raise DataError(
-            f"run.split takes tensors, in tuples, lists and dicts, and was given a {type(strange[0]).__name__}."
+            f"run.split takes tensors, also in tuples, lists and dicts, but got a {type(strange[0]).__name__}."
         )
     if len(rows := {rows_of(part, dim) for part in parts if part is not None}) != 1 or 0 in rows:
         raise DataError(
-            f"run.split takes tensors whose examples lie along dim={dim}, and these have {sorted(rows)} there."
+            f"run.split needs tensors with the same nonzero size along dim={dim}, but got sizes {sorted(rows)}."
         )
     if link.world > 1:
         shapes = all_gather_object(link, [None if part is None else [*part.shape] for part in parts])[0]

@@ -92,7 +92,8 @@ class LocalTraining(Training):
         super().add_optimizer(optimizer)
         if len(self.stepping) > 1 and self.exchange.rule_before_step:
             raise Incompatible(
-                f"rule={self.exchange.rule_before_step} comes before the step of one optimizer, and the script has several: use rule=atc."
+                f"rule={self.exchange.rule_before_step} runs before the optimizer step and supports only one "
+                "optimizer, but the script has several. Use rule=atc."
             )
 
     def set_factor(self, factor: float) -> None:
@@ -150,7 +151,8 @@ class LocalTraining(Training):
             every, steps = self.exchange.every, self.lockstep.steps - steps_before
             if isinstance(every, int) and every > steps and not steps_before:
                 self.recorder.warn(
-                    f"every={every} is more than the {steps} steps of an epoch, at whose end the workers of a script always average."
+                    f"every={every} is more than the {steps} steps of an epoch. The workers of a script always "
+                    "average at the end of an epoch."
                 )
             self._average()
 
@@ -180,7 +182,8 @@ class LocalTraining(Training):
             self.lockstep.agree(Call.WHOLE)
         else:
             self.recorder.warn(
-                "the script evaluates or saves one worker's own model, between two averages. For the model of all, call run.sync() on all workers before."
+                "The script evaluates or saves one worker's local model between two averaging rounds. To use the "
+                "averaged model, first call run.sync() on all workers."
             )
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -23,23 +23,24 @@ from weft.utils.tracebacks import PACKAGE
 
 LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
 DECIDE_TOGETHER = (
-    "All workers must take the same way through a script, but for printing and writing files: call run.mean, run.save and prepared loaders outside of "
-    "`if run.is_main:`, and decide together where a loss or a clock decides (`if run.any(condition): break`)."
+    "All workers must take the same path through a script, except for printing and writing files. Use run.mean, "
+    "run.save and prepared loaders outside `if run.is_main:`. If a branch depends on a loss or a clock, decide it "
+    "together with `if run.any(condition): break`."
 )
 
 
 class Call(Enum):
     PREPARE = "calls run.prepare"
-    EPOCH = "begins a loader"
+    EPOCH = "starts iterating a loader"
     BATCH = "asks for the next batch"
     SPLIT = "calls run.split"
     FORWARD = "calls the model"
     BACKWARD = "calls backward"
-    PARTS = "exchanges parts of the model, or of its gradients"
+    PARTS = "exchanges shards of the model or its gradients"
     STEP = "steps the optimizer"
     AVERAGE = "averages the models"
-    SYNC = "calls run.sync, or has come to the end of a loader"
-    WHOLE = "asks for the model of all workers"
+    SYNC = "calls run.sync, or has reached the end of a loader"
+    WHOLE = "asks for the full model"
     WEIGH = "calls run.weigh"
     MEAN = "calls run.mean"
     SUM = "calls run.sum"
@@ -48,7 +49,7 @@ class Call(Enum):
     BARRIER = "waits for the others"
     SAVE = "calls run.save"
     LOAD = "calls run.load"
-    EXIT = "has come to the end of the script"
+    EXIT = "has reached the end of the script"
 
 
 CALLS = list(Call)
@@ -97,7 +98,7 @@ class Lockstep:
         for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
             doing.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
         said = "; ".join(f"{name_ranks(ranks)} {what}" for what, ranks in doing.items())
-        raise Mismatch(f"after {positions[0].steps} steps the workers have parted: {said}. {cure}")
+        raise Mismatch(f"The workers diverged after {positions[0].steps} steps: {said}. {cure}")
 
 
 def is_script_file(filename: str) -> bool:

@@ -127,9 +127,9 @@ class UnpreparedSteps:
         packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_stack(None)]
         if package := next((each for each in reversed(packages) if each in self.TRAINERS), None):
             raise Incompatible(
-                f"The script trains with the {self.TRAINERS[package]} of {package}, whose loop Weft does not distribute, "
-                "so each worker would train alone on all data. Write the loop in the script and call run.prepare "
-                "(docs/scripts.md), or start the script with torchrun and without weft.attach()."
+                f"The script trains with the {self.TRAINERS[package]} of {package}, whose loop Weft does not "
+                "distribute, so each worker would train alone on all data. Write the loop in the script and call "
+                "run.prepare (docs/scripts.md), or start the script with torchrun and without weft.attach()."
             )
         if self.warns:
             self.warns = False
@@ -161,7 +161,7 @@ class OtherOptimizers:
         name, params = type(optimizer).__name__, parameters_of(optimizer)
         if {*map(id, params)} & {*map(id, prepared)}:
             raise Incompatible(
-                f"{name} steps the model, and Weft has not seen it: write optimizer = run.prepare(optimizer)."
+                f"{name} updates the model but was not prepared. Write optimizer = run.prepare(optimizer)."
             )
         gradients = [p.grad.to_dense() for p in params if p.grad is not None]
         if batch is None or not gradients or self._batch_of.setdefault(optimizer, batch) == batch:

@@ -40,7 +40,8 @@ def start_training(
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
     if not any(p.requires_grad for p in model.parameters()):
         raise Incompatible(
-            f"{type(modules[0]).__name__} has no parameter to train: give run.prepare the model that has, or leave this one out."
+            f"{type(modules[0]).__name__} has no trainable parameters. Pass the model that is trained to run.prepare, "
+            "or leave this one out."
         )
     facts = facts_of(model, config, rendezvous.hosts)
     is_verified = rendezvous.launched is not None and rendezvous.launched.is_verified
@@ -80,9 +81,11 @@ def check_alike(model: nn.Module, link: Link) -> None:
     for rank, theirs in enumerate(models):
         if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
             raise Incompatible(
-                f"the workers have made different models: {name} is {models[0].get(name, 'absent')} on rank 0, and {theirs.get(name, 'absent')} on rank {rank}."
+                f"The workers built different models: {name} is {models[0].get(name, 'absent')} on rank 0, but "
+                f"{theirs.get(name, 'absent')} on rank {rank}."
             )
     if len({*gpus}) < link.world:
         raise Incompatible(
-            "several workers have their model on the same GPU: write model.to(run.device), and start one worker for each GPU."
+            "Several workers have their model on the same GPU. Write model.to(run.device), and start one worker per "
+            "GPU."
         )

@@ -72,9 +72,9 @@ def run_workers(
         failed = watch(processes, logs, signals)
         received = msgspec.json.Decoder(Note).decode_lines(Path(notes).read_bytes())
     if signals and trial:
-        raise Interrupted("stopped during the equivalence check.")
+        raise Interrupted("Stopped during the equivalence check.")
     if signals:
-        raise Interrupted(f"stopped. To resume from the last run.save(), launch again with --run-dir {folder.path}")
+        raise Interrupted(f"Stopped. To resume from the last run.save(), launch again with --run-dir {folder.path}")
     if failed:
         raise first_failure(failed, received, folder)
     return received
@@ -199,9 +199,9 @@ def first_failure(failed: dict[int, int], notes: Sequence[Note], folder: RunFold
         cause = error.message
     else:
         status = failed[rank]
-        cause = f"it ended with status {status}" if status > 0 else f"it was killed by {signal.Signals(-status).name}"
+        cause = f"it exited with status {status}" if status > 0 else f"it was killed by {signal.Signals(-status).name}"
         shown = tail(log_of(folder, rank)) if rank else ""
-    return MemberFailed(f"worker {rank} failed: {cause}", member=rank, cause=cause, traceback=shown if rank else "")
+    return MemberFailed(f"Worker {rank} failed: {cause}", member=rank, cause=cause, traceback=shown if rank else "")
 
 
 def tail(path: Path) -> str:

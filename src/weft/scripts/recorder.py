@@ -69,7 +69,8 @@ class Recorder:
             options = "".join(f" {name}={value}" for name, value in changed_options(config).items())
             shared = f"each batch of {batch}" if batch else "each batch"
             say(
-                f"{config.pattern}{options}: {config.workers} workers share {shared}, over {transport}; the loss counts as a {'sum' if sums else 'mean'} over examples"
+                f"{config.pattern}{options}: {config.workers} workers split {shared} and communicate over "
+                f"{transport}. The loss is treated as a {'sum' if sums else 'mean'} over examples."
             )
         if not quiet:
             say(f"run folder {os.path.relpath(self.folder.path)}")
@@ -98,8 +99,8 @@ class Recorder:
     def check_may_train(self) -> None:
         if self.holds_earlier:
             raise RunFolderError(
-                f"{str(self.folder.path)!r} holds the checkpoints of an earlier run, and the script trains from the start: call run.load() before its loop, "
-                "or choose another --run-dir."
+                f"{str(self.folder.path)!r} holds checkpoints of an earlier run, but the script trains from the "
+                "start. Call run.load() before the loop, or choose another --run-dir."
             )
 
     def tell(self, kind: str, /, **values: Any) -> None:
@@ -114,7 +115,8 @@ class Recorder:
             self._events.write(event)
         except OSError as error:
             self.warn(
-                f"cannot write in {str(self.folder.path)!r}: {error.strerror}. The run goes on, and parts of its history will be missing."
+                f"Cannot write to {str(self.folder.path)!r}: {error.strerror}. Training continues, but parts of the "
+                "run's history will be missing."
             )
         self._observer.on_event(event)
 
@@ -185,8 +187,8 @@ def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
             for rank in range(config.workers)
         ],
         links=[],
-        checkpoints=f"where the script calls run.save(), the last {config.keep} are kept",
+        checkpoints=f"when the script calls run.save(), the last {config.keep} are kept",
         choices={"link": transport},
-        notes=["times and bytes are those of worker 0"] * (config.workers > 1),
+        notes=["Times and bytes are measured on worker 0."] * (config.workers > 1),
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )

@@ -48,8 +48,8 @@ class Rendezvous:
         self.address = place.address(os.environ)
         if not insecure and not self.address.startswith("127."):
             raise ConfigError(
-                f"the {self.world} processes stand on several hosts (this one is {self.address}), and what travels between them is neither encrypted "
-                "nor authenticated: write weft.attach(insecure=True) if you trust the network between them."
+                f"The {self.world} processes run on several hosts (this one is {self.address}), and their traffic is "
+                "neither encrypted nor authenticated. If you trust the network, write weft.attach(insecure=True)."
             )
         serve = self.rank == 0 and not place.agent_store
         store = connect_store(place.master_addr, place.master_port, prefix="weft", deadline_s=deadline_s, serve=serve)

@@ -38,11 +38,11 @@ POSSIBLE = {
 }
 #: Why each of the other patterns requires a Task.
 NEED_A_TASK = {
-    "ps": "it hands out the work itself (Task.data), and its servers make the steps (Task.optimizer)",
-    "federated": "it deals the examples to clients (Task.data, Task.client_of), and trains each of them itself",
+    "ps": "it assigns the batches itself (Task.data), and its servers run the optimizer (Task.optimizer)",
+    "federated": "it assigns the examples to clients (Task.data, Task.client_of) and trains each client itself",
     "pipeline": "it calls forward and backward itself, stage by stage (Task.loss, Task.blocks)",
-    "tensor": "it tries where matrices can be cut before it trains (Task.loss, Task.tensor_plan)",
-    "mesh": "it tries where the model can be cut before it trains (Task.loss, Task.blocks, Task.tensor_plan)",
+    "tensor": "it tests where matrices can be split before training (Task.loss, Task.tensor_plan)",
+    "mesh": "it tests where the model can be split before training (Task.loss, Task.blocks, Task.tensor_plan)",
 }
 #: Options that a script implements in its own loop.
 IN_THE_LOOP = {
@@ -50,7 +50,7 @@ IN_THE_LOOP = {
     "clip_norm": "call torch.nn.utils.clip_grad_norm_ before optimizer.step()",
     "autocast": "compute the loss under torch.autocast",
 }
-WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it by `weft run`"
+WRITE_A_TASK = "write a weft.Task (docs/getting_started.md) and start it with `weft run`"
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -69,9 +69,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         for name in said.keys() - {"options"}:
             own, theirs = self._meaning(name), other._meaning(name)
             if own not in (None, theirs):
-                raise ConfigError(
-                    f"{name} is {own!r} by the command, and {theirs!r} by {where}: leave one of them out."
-                )
+                raise ConfigError(f"{name} is {own!r} in the command, but {theirs!r} in {where}. Remove one of them.")
         return msgspec.structs.replace(self, **said)
 
     def _meaning(self, name: str) -> object:
@@ -133,7 +131,8 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
     if name in registry.PATTERNS and name not in POSSIBLE:
         why = NEED_A_TASK.get(name, "its workers train in Weft's loop (Task.loss)")
         raise Incompatible(
-            f"pattern {name!r} cannot run a script's own loop: {why}. Take one of {', '.join(POSSIBLE)}, or {WRITE_A_TASK}."
+            f"Pattern {name!r} cannot run a script's own loop, because {why}. Use one of {', '.join(POSSIBLE)}, or "
+            f"{WRITE_A_TASK}."
         )
     check_options(registry.build(name, request.options))
     config = Config(
@@ -170,14 +169,18 @@ def check_options(pattern: Pattern) -> None:
         if value == field.default or (name, value) == ("shared_step", "off"):
             continue
         if name in IN_THE_LOOP:
-            raise Incompatible(f"{name}={value} is for Weft's own loop. In a script, {IN_THE_LOOP[name]}.")
+            raise Incompatible(
+                f"{name}={value} applies only to Weft's own training loop. In a script, {IN_THE_LOOP[name]}."
+            )
         if name not in possible:
             raise Incompatible(
-                f"{name}={value} needs Weft's own loop, around Task.loss. A script under {pattern.name} can have {', '.join(possible)}; for more, {WRITE_A_TASK}."
+                f"{name}={value} needs Weft's own training loop, which calls Task.loss. With {pattern.name}, a script "
+                f"supports {', '.join(possible)}. For other options, {WRITE_A_TASK}."
             )
         if (name, value) in (("compress", AUTO), ("rule", "adpsgd")):
             raise Incompatible(
-                f"{name}={value} decides itself when to call Task.loss, which a script does not have: take another (`weft patterns {pattern.name}`), or {WRITE_A_TASK}."
+                f"{name}={value} needs to call Task.loss itself, which a script does not have. Choose another value "
+                f"(`weft patterns {pattern.name}`), or {WRITE_A_TASK}."
             )
 
 
@@ -189,6 +192,6 @@ def open_folder(run_dir: str | None, config: Config) -> RunFolder:
         return RunFolder.create(path)
     folder = RunFolder.open(path)
     if folder.config().cluster != SCRIPT:
-        raise RunFolder.taken(path, "that of a task")
+        raise RunFolder.taken(path, "started from a task")
     folder.began = True
     return folder

@@ -31,10 +31,12 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
     """
     if lazy := [name for name, p in model.named_parameters() if nn.parameter.is_lazy(p) or p.is_meta]:
         raise Incompatible(
-            f"parameter {lazy[0]!r} has no values yet: run a batch through the model before run.prepare."
+            f"Parameter {lazy[0]!r} is not initialized. Run a batch through the model before run.prepare."
         )
     if any(isinstance(each, nn.parallel.DistributedDataParallel | nn.DataParallel) for each in model.modules()):
-        raise Incompatible("the model is wrapped in (Distributed)DataParallel, whose work Weft does: leave that out.")
+        raise Incompatible(
+            "The model is wrapped in (Distributed)DataParallel, which Weft replaces. Remove the wrapper."
+        )
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     sparse = {id(table.weight) for table in tables if table.sparse}
     statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
@@ -108,8 +110,8 @@ class ScriptModel(PeerModel):
     def check_none_thawed(self) -> None:
         if name := self.thawed():
             raise Incompatible(
-                f"parameter {name!r} was frozen at run.prepare, where the workers settled what they exchange, and is trained now: freeze it after "
-                "run.prepare, not before."
+                f"Parameter {name!r} is trained now, but was frozen at run.prepare, when the workers agreed on what "
+                "to exchange. Freeze it after run.prepare, not before."
             )
 
 

@@ -35,13 +35,13 @@ from weft.scripts.synchronous import Synchronous
 from weft.scripts.training import LOAD_TOGETHER
 
 TOGETHER = (
-    "Under `sharded` all workers call the model, and read its parameters, together: evaluate outside of `if run.is_main:`, and leave out a batch by "
-    "`if run.any(condition): continue`."
+    "With `sharded`, all workers must call the model and read its parameters together. Evaluate outside `if "
+    "run.is_main:`, and skip a batch with `if run.any(condition): continue`."
 )
 SAME_BLOCKS = (
-    "Under `sharded`, the workers gather each block's parameters together, so all must run the same blocks of the model "
-    "in every step. A branch that depends on the examples or on chance breaks that. Compute both branches and select "
-    "with a mask, move the branch into one block, or use --pattern allreduce."
+    "With `sharded`, the workers gather each block's parameters together, so all must run the same blocks of the "
+    "model in every step. A branch that depends on the examples or on chance breaks that. Compute both branches and "
+    "select with a mask, move the branch into one block, or use --pattern allreduce."
 )
 
 
@@ -62,7 +62,7 @@ class AgreeingLink(WrappedLink):
         try:
             yield not self.lockstep.skipping
         except Mismatch as error:
-            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}") from error
+            raise Mismatch(f"The workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}") from error
 
     def all_reduce(self, buffers: Sequence[Tensor], op: Op = "sum") -> None:
         with self._together() as exchanges:
@@ -112,9 +112,8 @@ class ShardedTraining(Synchronous):
         self._helps = False
         self._loaded = 0.0  # checksum of the last state passed to load_state_dict
         self._stepped_at = -1  # the batch count at the last step
-        self._handed_out: list[
-            tuple[Tensor, int]
-        ] = []  # of the last state_dict: tensors that count its writes, and their counts
+        #: Version counters of the tensors in the last state_dict, with their values at that time.
+        self._handed_out: list[tuple[Tensor, int]] = []
         self._before_skip: dict[str, Tensor] | None = None  # the gradients before a skipped step
         for module in self.modules:
             gather = partial(self._make_whole, len(self.state_dicts))
@@ -125,8 +124,9 @@ class ShardedTraining(Synchronous):
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if type(optimizer) not in ELEMENTWISE:
             raise Incompatible(
-                f"under `sharded` a script's optimizer steps parts of parameters, and {type(optimizer).__name__} is not known to treat each number by itself, as "
-                f"torch's SGD and AdamW do. Use --pattern allreduce, or {WRITE_A_TASK}: Task.optimizer may return any."
+                f"With `sharded`, the optimizer updates parameter shards, but {type(optimizer).__name__} is not known "
+                f"to be elementwise like torch's SGD and AdamW. Use --pattern allreduce, or {WRITE_A_TASK}. "
+                "Task.optimizer may return any optimizer."
             )
         states = {id(p): state for p, state in optimizer.state.items()}
         optimizer.state.clear()
@@ -147,10 +147,11 @@ class ShardedTraining(Synchronous):
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False
         if not are_alike(self.lockstep.agree(Call.FORWARD, self._loaded)):
-            raise Mismatch(f"the workers have loaded their parts from different models. {LOAD_TOGETHER}")
+            raise Mismatch(f"The workers loaded their shards from different models. {LOAD_TOGETHER}")
         if any(counter._version != before for counter, before in self._handed_out):
             self.recorder.warn(
-                "the script writes to a state_dict, which under `sharded` is a copy: the model changes only by model.load_state_dict(...)."
+                "The script writes to a state_dict, which is a copy with `sharded`. To change the model, call "
+                "model.load_state_dict(...)."
             )
         self._handed_out = []
 
@@ -222,7 +223,7 @@ class ShardedTraining(Synchronous):
         self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
         last, first, late, *used = largest.tolist()
         if last != -first:
-            raise Mismatch(f"the workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}")
+            raise Mismatch(f"The workers disagree in step {self.lockstep.steps + 1}. {SAME_BLOCKS}")
         for p, is_used in zip(params, used, strict=True):
             self.log.used.discard(id(p))
             if not is_used:  # AdamW would update the parameter even with a zero gradient

@@ -34,8 +34,9 @@ class Synchronous(Training):
         skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
         self._skipper = skippers[0]
         self.recorder.warn(
-            f"{name_ranks(skippers)} skipped step {self.lockstep.steps + 1}, so all workers do. Counters of the script's own have gone on with the others; "
-            "`if run.any(condition): continue` keeps them equal too.",
+            f"Step {self.lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. The "
+            "script's own counters may now differ between workers. To keep them equal, write `if run.any(condition): "
+            "continue`.",
             about="skipping",
         )
         self.lockstep.skipping = self.link.rank not in skippers
@@ -77,8 +78,9 @@ class Synchronous(Training):
                 p.grad = None
         elif not are_alike(rates):
             raise Mismatch(
-                f"at step {steps + 1} the workers' learning rates, or other options of their optimizers, differ. Let them go by what all have alike: "
-                "scheduler.step(run.mean(loss)), not a worker's own loss; a total over a prepared loader needs run.sum."
+                f"At step {steps + 1}, the workers' learning rates or other optimizer options differ. Derive them "
+                "from values that are equal on all workers, as in scheduler.step(run.mean(loss)), and not from a "
+                "worker's local loss. For a total over a prepared loader, use run.sum."
             )
 
     def loss_of_closure(self, loss: Any) -> Any:

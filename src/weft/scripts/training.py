@@ -34,7 +34,7 @@ from weft.scripts.loop_checks import BufferCheck, LossChecks, OtherOptimizers
 from weft.scripts.recorder import Recorder
 from weft.scripts.script_state import UnsavedState
 
-LOAD_TOGETHER = "Load a model on all workers, and call run.barrier() before, if worker 0 has just written it."
+LOAD_TOGETHER = "Load a model on all workers. If worker 0 has just written it, call run.barrier() first."
 
 
 class Training:
@@ -255,8 +255,9 @@ class Training:
             )
         if self.factor is None:
             raise Incompatible(
-                "the script calls backward on a batch that Weft has not seen, so all workers may be doing the same work. Loop over the loader that "
-                "run.prepare returns; without a DataLoader write `x, y = run.split(x, y)`; where each worker has data of its own, call run.weigh(len(x))."
+                "The script calls backward on a batch that Weft has not seen, so all workers may be doing the same "
+                "work. Loop over the loader that run.prepare returns. Without a DataLoader, write `x, y = "
+                "run.split(x, y)`. If each worker has its own data, call run.weigh(len(x))."
             )
 
     # -- steps
@@ -273,8 +274,9 @@ class Training:
         known = {id(p) for p in self.model.parameters()}
         if strange := [p for group in optimizer.param_groups for p in group["params"] if id(p) not in known]:
             raise Incompatible(
-                f"{type(optimizer).__name__} steps {len(strange)} tensor(s) that no prepared model holds, the first of shape {tuple(strange[0].shape)}: each worker "
-                "would train its own. Give their module to run.prepare too, with the model (loose ones in a torch.nn.ParameterList)."
+                f"{type(optimizer).__name__} updates {len(strange)} tensor(s) that no prepared model holds, the first "
+                f"of shape {tuple(strange[0].shape)}. Each worker would train its own copy. Pass their module to "
+                "run.prepare together with the model, and put loose tensors in a torch.nn.ParameterList."
             )
 
     def completes_step(self, optimizer: Optimizer) -> bool:
@@ -347,8 +349,9 @@ class Training:
             self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))
         ):
             raise Mismatch(
-                f"after step {self.lockstep.steps} the workers' models differ. Beside loss.backward() and the optimizer, the script changes them by something that each "
-                f"worker has for itself: torch.autograd.grad, random numbers, a new layer, or a file. {LOAD_TOGETHER}"
+                f"The workers' models differ after step {self.lockstep.steps}. Besides loss.backward() and the "
+                "optimizer, the script changes them with something that differs between workers, such as "
+                f"torch.autograd.grad, random numbers, a new layer or a file. {LOAD_TOGETHER}"
             )
 
     def schedulers_and_scalers(self) -> dict[str, list[Any]]:
@@ -411,5 +414,6 @@ class Training:
 
 def refuse_replaced(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
     raise Incompatible(
-        "the script trains a model whose place a later run.prepare has given to another. Give all models that train together to one call: run.prepare(generator, critic, ...)."
+        "The script trains a model that a later run.prepare call has replaced. Pass all models that train together "
+        "to one call, as in run.prepare(generator, critic, ...)."
     )

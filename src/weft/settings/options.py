@@ -42,7 +42,7 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
         if not eq or not key.strip():
             flag = "-t" if what == "task" else "-o"
             raise ConfigError(
-                f"{what} option {text!r} is not of the form key=value: write {flag} {key.strip() or 'key'}=VALUE."
+                f"The {what} option {text!r} is not of the form key=value. Write {flag} {key.strip() or 'key'}=VALUE."
             )
         *path, last = key.strip().split(".")
         place = result
@@ -55,7 +55,9 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
             place, last = place[last], "kind"
         if last in place:
             first, second = hide_option(key, str(place[last])), hide_option(key, value)
-            raise ConfigError(f"{what} option {key!r} is given twice, {first!r} and {second!r}: leave one out.")
+            raise ConfigError(
+                f"The {what} option {key!r} is given twice, as {first!r} and {second!r}. Remove one of them."
+            )
         place[last] = value
     return CommandLineOptions(result) if what == "task" else result
 
@@ -89,7 +91,7 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
     except pydantic.ValidationError as error:
         by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # a union reports one error per alternative
         raise ConfigError(
-            "; ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
+            " ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
         ) from None
     values = {name: getattr(checked, name) for name in fields if name in raw}
     try:
@@ -126,12 +128,12 @@ def _nested(annotation: Any, value: Any, what: str) -> Any:
 
 def check_positive(name: str, value: float) -> None:
     if not value > 0:
-        raise ConfigError(f"{name}={value} is not possible: give a positive number.")
+        raise ConfigError(f"{name}={value} is invalid. Use a positive number.")
 
 
 def check_not_negative(name: str, value: float) -> None:
     if not value >= 0:
-        raise ConfigError(f"{name}={value} is not possible: give a number of 0 or more.")
+        raise ConfigError(f"{name}={value} is invalid. Use a number of 0 or more.")
 
 
 def describe(cls: type) -> list[Option]:
@@ -266,13 +268,13 @@ def _type_name(annotation: Any) -> str:
 def _explain(error: Any, what: str, name: str, annotation: Any) -> str:
     if error["type"] == "missing":
         flag = {"task": "-t ", "pattern": "-o "}.get(what.partition(" ")[0], "")
-        return f"{what} needs the option {name!r}: give {flag}{name}=..."
+        return f"Option {name!r} of {what} is required. Pass {flag}{name}=..."
     if len(error["loc"]) > 1:  # for a union, the error of a single alternative would be misleading
-        return f"option {name}={error['input']!r} of {what} is not possible: give {_type_name(annotation)}"
-    return f"option {name}={error['input']!r} of {what} is not possible: {wanted(error['msg'])}"
+        return f"Option {name}={error['input']!r} of {what} is invalid. Use {_type_name(annotation)}."
+    return f"Option {name}={error['input']!r} of {what} is invalid. {wanted(error['msg'])}."
 
 
 def wanted(message: str) -> str:
     """Rephrase a validation error as a remedy: "Input should be a valid integer" becomes "Use a valid integer"."""
-    text = re.sub(r"^Input should be (?=an? |')", "give ", message.partition(", unable to")[0])
-    return text[:1].lower() + text[1:]
+    text = re.sub(r"^Input should be (?=an? |')", "Use ", message.partition(", unable to")[0])
+    return text[:1].upper() + text[1:].removesuffix(".")

@@ -30,74 +30,87 @@ class Setting:
 
 #: Keyed by field name, in the order that --help lists them.
 SETTINGS: dict[str, Setting] = {
-    "workers": Setting("how many workers", "1, or as many as torchrun started", flags=("--workers", "-w")),
-    "steps": Setting("length in steps, each with one global batch", "the task's", resumes=False),
-    "epochs": Setting("length in passes over the training set (instead of --steps)", "the task's", resumes=False),
-    "batch": Setting("examples in a global batch, of all workers together", "the task's", resumes=False),
-    "seed": Setting("seed of all random numbers", resumes=False),
-    "dtype": Setting("dtype of parameters and data: float32 or float64; auto: as the task makes them", resumes=False),
-    "device": Setting("auto, cpu or cuda", resumes=False),
+    "workers": Setting("Number of workers.", "1, or as many as torchrun started", flags=("--workers", "-w")),
+    "steps": Setting("Number of training steps. Each step uses one global batch.", "set by the task", resumes=False),
+    "epochs": Setting("Number of epochs. Use this or --steps.", "set by the task", resumes=False),
+    "batch": Setting("Global batch size, summed over all workers.", "set by the task", resumes=False),
+    "seed": Setting("Random seed.", resumes=False),
+    "dtype": Setting(
+        "Dtype of parameters and data: float32, float64, or auto to keep the task's dtypes.", resumes=False
+    ),
+    "device": Setting("Device type: auto, cpu or cuda.", resumes=False),
     "partition": Setting(
-        "who gets which examples: shuffle (dealt anew each epoch), random, stratified, contiguous, dirichlet:0.3, ...",
+        "How examples are assigned to workers: shuffle (reshuffled every epoch), random, stratified, contiguous, "
+        "dirichlet:0.3, ...",
         resumes=False,
     ),
     "balance": Setting(
-        "none: equal shares of a batch; auto: shares by each worker's measured speed, for the same update"
+        "Local batch sizes: none keeps them equal, and auto adapts them to each worker's measured speed. The update "
+        "is the same."
     ),
-    "link": Setting("transport between workers: auto, shm, tcp, gloo, nccl"),
-    "port": Setting("with --link tcp: worker r listens on port + r of the loopback address (0: any free)"),
+    "link": Setting("Transport between workers: auto, shm, tcp, gloo or nccl."),
+    "port": Setting("With --link tcp, worker r listens on this port + r of the loopback address. 0 picks free ports."),
     "collective": Setting(
-        "all-reduce algorithm (--link tcp): direct, tree, ring, halving, or auto: by size, number of workers and the link's speed"
+        "All-reduce algorithm for --link tcp: direct, tree, ring, halving, or auto to choose by message size, worker "
+        "count and link speed."
     ),
-    "threads": Setting("compute threads of each worker"),
+    "threads": Setting("Compute threads per worker."),
     "deadline_s": Setting(
-        "seconds that a worker waits for another before the run fails, 0.01 or more", flags=("--deadline",)
+        "Timeout in seconds for a worker waiting on another. The run fails when it expires. At least 0.01.",
+        flags=("--deadline",),
     ),
-    "save_every": Setting("steps between checkpoints (0: only at the end)", "a tenth of the run"),
+    "save_every": Setting("Steps between checkpoints. 0 saves only at the end.", "a tenth of the run"),
     "eval_every": Setting(
-        "steps between evaluations on held-out data (0: only at the end; the plan chooses a period where a metric is watched)"
+        "Steps between validation passes. 0 validates only at the end, or picks an interval if a metric is monitored."
     ),
-    "keep": Setting("how many checkpoints are kept"),
+    "keep": Setting("Number of checkpoints to keep."),
     "keep_best": Setting(
-        "also keep the checkpoint that is best on held-out data: accuracy, loss, rmse:min", metavar="METRIC"
+        "Also keep the checkpoint with the best validation metric, such as accuracy, loss or rmse:min.",
+        metavar="METRIC",
     ),
     "stop_early": Setting(
-        "end when so many evaluations in a row bring no better one: accuracy:patience=5, loss:patience=3:min_delta=0.01",
+        "Stop when a validation metric no longer improves, as in accuracy:patience=5 or "
+        "loss:patience=3:min_delta=0.01.",
         metavar="METRIC",
     ),
     "restarts": Setting(
-        "how often the run restarts automatically after a failure",
-        "0; under ps whenever a server is killed, a few times",
+        "Maximum number of automatic restarts after a failure.",
+        "0; with ps, a few restarts if a server is killed",
     ),
-    "min_workers": Setting("with --max-workers: with fewer the run waits for others to join"),
-    "max_workers": Setting("others may join the run (`weft join`), until there are so many workers (0: nobody)"),
+    "min_workers": Setting("With --max-workers, wait for workers to join while there are fewer than this."),
+    "max_workers": Setting("Let workers join with `weft join`, up to this many in total. 0 disables joining."),
     "join_at": Setting(
-        "with --max-workers: the address of this host where others reach the run",
+        "With --max-workers, the address on this host that joining workers connect to.",
         "127.0.0.1, any free port",
         metavar="HOST[:PORT]",
     ),
     "key": Setting(
-        "with --max-workers: a file from `weft key`. Only who holds it can join, and all is encrypted", metavar="FILE"
+        "With --max-workers, a key file from `weft key`. Workers need it to join, and traffic is encrypted.",
+        metavar="FILE",
     ),
     "attack": Setting(
-        f"simulate Byzantine workers: {', '.join(ATTACK_NAMES)}; -o combine= chooses the defence", resumes=False
+        f"Simulate Byzantine workers: {', '.join(ATTACK_NAMES)}. Choose the defense with -o combine=.", resumes=False
     ),
-    "attackers": Setting("with --attack: number of attackers (the last workers or clients)", resumes=False),
-    "trace": Setting("record what each worker does when: trace.json, for Perfetto"),
-    "tensorboard": Setting("short for --track tensorboard"),
+    "attackers": Setting(
+        "With --attack, the number of attackers. They are the last workers or clients.", resumes=False
+    ),
+    "trace": Setting("Record a timeline of every worker in trace.json, for Perfetto."),
+    "tensorboard": Setting("Shorthand for --track tensorboard."),
     "track": Setting(
-        "show the run in wandb, mlflow or tensorboard; several with commas between them, or none", metavar="NAMES"
+        "Experiment trackers to log to, separated by commas: wandb, mlflow, tensorboard, or none.", metavar="NAMES"
     ),
-    "metrics_port": Setting("serve Prometheus metrics on this port of the loopback address (0: any free; -1: none)"),
-    "insecure": Setting("under torchrun, or with --join-at: let several hosts talk unencrypted and unauthenticated"),
+    "metrics_port": Setting("Serve Prometheus metrics on this loopback port. 0 picks a free port, and -1 disables it."),
+    "insecure": Setting("Under torchrun or with --join-at, allow unencrypted, unauthenticated traffic between hosts."),
     "check_equivalence": Setting(
-        "first compare K steps with one process's, gradient by gradient, and do not train if they differ",
-        f"off; without a number {CHECKED_STEPS}",
+        "First compare the gradients of K steps with a single process, and do not train if they differ.",
+        f"off; {CHECKED_STEPS} if K is omitted",
         metavar="[K]",
         resumes=False,
     ),
     "tolerance": Setting(
-        "of --check-equivalence: largest difference, relative to the gradient's norm", "by dtype", resumes=False
+        "Largest difference that --check-equivalence accepts, relative to the gradient norm.",
+        "depends on the dtype",
+        resumes=False,
     ),
 }
 #: Settings that default to None, so that the task or the cluster can choose them.

@@ -55,14 +55,14 @@ def load_class(target: str) -> type:
     """Import the class that ``target`` names. Raises TaskError unless it derives from ``Task``."""
     place, colon, name = target.rpartition(":")
     if not colon:
-        raise TaskError(f"task {target!r} names no class: write path/to/file.py:MyTask or package.module:MyTask.")
+        raise TaskError(f"Task {target!r} has no class name. Write path/to/file.py:MyTask or package.module:MyTask.")
     with _importing():
         module = _load_file(Path(place)) if place.endswith(".py") else _load_module(place)
     found = getattr(module, name, None)
     if not isinstance(found, type):
         classes = {k: v for k, v in vars(module).items() if isinstance(v, type) and v.__module__ == module.__name__}
         tasks = [k for k, v in classes.items() if issubclass(v, Task)]
-        hint = "" if classes else f"It defines no class: write one, class {name or 'Mine'}(weft.Task)."
+        hint = "" if classes else f"The module defines no classes. Add class {name or 'Mine'}(weft.Task)."
         raise UnknownName.of(f"task class in {place}:", name, tasks or classes, hint)
     if not issubclass(found, Task):  # the name may come from a run folder, and a constructor can do anything
         raise _not_a_task(found)
@@ -83,17 +83,17 @@ def find_class(task: str) -> str:
     except (SyntaxError, ValueError) as error:
         raise _import_failed(str(path), error.with_traceback(None)) from None
     except OSError as error:
-        raise TaskError(f"cannot read {place!r}: {error.strerror}.") from error
+        raise TaskError(f"Cannot read {place!r}: {error.strerror}.") from error
     if not names and not place.endswith(".py"):  # the name matches an unrelated module
         return ""
     if not names:
         raise TaskError(
-            f"{place!r} defines no task: write a class in it that derives from weft.Task, class Mine(weft.Task). A script with a "
-            f"loop of its own is started by {weft_command('launch', place)} (docs/scripts.md)."
+            f"{place!r} defines no task. Add a subclass of weft.Task, such as class Mine(weft.Task). If it is a "
+            f"script with its own training loop, use {weft_command('launch', place)} (see docs/scripts.md)."
         )
     if len(names) > 1:
         example = weft_command("run", f"{place}:{names[0]}")
-        raise TaskError(f"{place!r} defines {len(names)} tasks, {', '.join(names)}: say which, as in {example}")
+        raise TaskError(f"{place!r} defines {len(names)} tasks: {', '.join(names)}. Select one, as in {example}")
     return f"{place}:{names[0]}"
 
 
@@ -101,8 +101,8 @@ def check_file(place: str) -> Path:
     path = Path(place)
     if path.is_file():
         return path
-    what = f"{place!r} is a folder" if path.is_dir() else f"there is no file {place!r}"
-    raise TaskError(f"{what}{_near(path)}: give the path of a Python file, as in tasks/mine.py:MyTask.")
+    what = f"{place!r} is a folder" if path.is_dir() else f"There is no file {place!r}"
+    raise TaskError(f"{what}{_near(path)}. Pass the path of a Python file, as in tasks/mine.py:MyTask.")
 
 
 def _near(path: Path) -> str:
@@ -113,17 +113,19 @@ def _near(path: Path) -> str:
 
 def check_task(task: Any) -> None:
     if isinstance(task, type):
-        raise TaskError(f"the task is the class {task.__name__}: give an instance, {task.__name__}().")
+        raise TaskError(f"The task is the class {task.__name__}. Pass an instance, {task.__name__}().")
     missing = [m for m in REQUIRED if not callable(getattr(task, m, None))]
     if missing:
-        raise TaskError(f"{type(task).__name__} is no task: it has no method {', '.join(missing)}. See weft.Task.")
+        raise TaskError(
+            f"{type(task).__name__} is not a task, because it has no method {', '.join(missing)}. See weft.Task."
+        )
     if not isinstance(task, Task):
         raise _not_a_task(type(task))
     check_arguments(task)
 
 
 def _not_a_task(cls: type) -> TaskError:
-    return TaskError(f"{cls.__name__} does not derive from weft.Task: write class {cls.__name__}(weft.Task).")
+    return TaskError(f"{cls.__name__} does not derive from weft.Task. Write class {cls.__name__}(weft.Task).")
 
 
 #: The arguments that Weft passes to each task method.
@@ -146,7 +148,8 @@ def check_arguments(task: Task) -> None:
             inspect.signature(getattr(task, name)).bind(*arguments)
         except TypeError as error:
             raise TaskError(
-                f"{type(task).__name__}.{name} cannot be called with ({', '.join(arguments)}): {error}. Write def {name}({', '.join(['self', *arguments])})."
+                f"{type(task).__name__}.{name} cannot be called with ({', '.join(arguments)}): {error}. Write def "
+                f"{name}({', '.join(['self', *arguments])})."
             ) from None
         except ValueError:  # a builtin without a signature
             continue
@@ -177,7 +180,7 @@ def _load_module(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name and (name == error.name or name.startswith(error.name + ".")):
             raise TaskError(
-                f"there is no module {name!r}: give a shipped task, package.module:Class or path/to/file.py:Class."
+                f"There is no module {name!r}. Pass a built-in task, package.module:Class or path/to/file.py:Class."
             ) from error
         raise _import_failed(name, error) from error
     except Exception as error:
@@ -196,6 +199,6 @@ def check_not_imported() -> None:
     if IMPORTING.get():
         lines = [f"{f.filename}, line {f.lineno}," for f in traceback.extract_stack() if f.name == "<module>"]
         raise TaskError(
-            f"{lines[-1] if lines else 'the task'} starts a run when it is imported, and each worker imports it: "
-            'put that below `if __name__ == "__main__":`.'
+            f"{lines[-1] if lines else 'The task'} starts a run when it is imported, and every worker imports it. "
+            'Move that call under `if __name__ == "__main__":`.'
         )

@@ -44,7 +44,7 @@ def advised(facts: Facts, *args: Any, transport: str = "shm", **settings: Any) -
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_a_tiny_step_is_quickest_in_one_process(pattern: str) -> None:
     advice = advised(small(TINY), pattern)
-    assert "4 workers share a host that has cores for 2" in advice
+    assert "4 workers share a host with only 2 core(s)" in advice
     assert advice.endswith(f"use {'--pattern allreduce ' * (pattern != 'allreduce')}--workers 1.")
 
 
@@ -57,7 +57,7 @@ def test_exchanges_dominate_a_tiny_step_unless_they_are_rare() -> None:
 def test_workers_that_share_cores_repeat_the_fixed_part(pattern: str) -> None:
     """Four on two cores: 2 x (0.64 + 0.32). Two: 0.64 + 0.64. One: 0.64 + 1.28."""
     advice = advised(small(HALF_FIXED), pattern)
-    assert "1.28 s a step instead of 1.92 s" in advice
+    assert "1.28 s per step instead of 1.92 s" in advice
     assert advice.endswith("use --workers 2.")
     assert advised(small(HALF_FIXED, cores=4.0), pattern) == ""
     assert advised(small(DIVISIBLE), pattern) == ""

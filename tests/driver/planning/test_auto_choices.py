@@ -77,7 +77,7 @@ def test_threads_are_probed_with_and_without_a_task(task: str | None, monkeypatc
         found = driver.probe(config, session, Silent(), said.append)
     assert_whole(found, 3)
     assert (found.step_s > 0) == (task is not None)
-    assert found.choice.why == "inside this host nothing pays"
+    assert found.choice.why == "compression does not help on one host"
     assert said[1:5] == [
         "worker 0 and worker 1",
         "worker 0 and worker 2",
@@ -126,7 +126,7 @@ def test_between_processes_auto_is_told_what_has_no_momentum_to_take(tmp_path: P
     slow = [throttle(rank, 400_000) for rank in range(2)]
     auto = AllReduce(compress="auto")
     weft.run(WithoutMomentum("sgd"), auto, workers=2, steps=2, link="tcp", faults=slow, run_dir=tmp_path / "run")
-    assert "left out: SGD has no momentum to take before it" in plan_of(tmp_path / "run")["choices"]["compress"]
+    assert "excluded: SGD has no momentum that can be applied" in plan_of(tmp_path / "run")["choices"]["compress"]
 
 
 @pytest.mark.multiprocess
@@ -155,8 +155,8 @@ def test_the_table_has_a_row_for_each_link_and_codec() -> None:
 @pytest.mark.parametrize(
     ("task", "options", "workers", "settings", "says"),
     [
-        (None, {}, 1, {}, "one worker has no link to measure"),
-        (None, {"size": "2"}, 2, {}, "no task: write weft probe TASK"),
+        (None, {}, 1, {}, "A single worker has no link to measure"),
+        (None, {"size": "2"}, 2, {}, "without a task. Write weft probe TASK"),
         (None, {}, 2, {"link": "shm"}, "use --link inproc"),
         (None, {}, 2, {"link": "tpc"}, "unknown link 'tpc'"),
     ],
@@ -210,9 +210,9 @@ def test_two_hosts_at_100_mbit_are_found_to_be_so() -> None:
     ("workers", "pattern", "why"),
     rest_full(
         [
-            (1, AllReduce(compress="auto"), "one worker has nobody to talk to"),
-            (2, AllReduce(compress="auto"), "inside this host nothing pays"),
-            (2, LocalSGD(every=2, compress="auto"), "inside this host nothing pays"),
+            (1, AllReduce(compress="auto"), "a single worker does not communicate"),
+            (2, AllReduce(compress="auto"), "compression does not help on one host"),
+            (2, LocalSGD(every=2, compress="auto"), "compression does not help on one host"),
         ],
         keep=2,
     ),
@@ -269,10 +269,10 @@ def test_in_another_world_it_is_measured_anew(tmp_path: Path, before: int, after
     config, told = RunFolder(run_dir).config(), plan_of(run_dir)["choices"]["compress"]
     assert config.measured is not None
     assert config.measured.world == after
-    assert f"measured anew for {after} workers over tcp" in told
+    assert f"measured again for {after} workers over tcp" in told
     if before > 1:
         assert config.pattern_options["compress"] == was
-        assert "chosen when the run began, and kept" in told
+        assert "chosen when the run started, and kept" in told
     else:
         assert config.pattern_options["compress"] != "none"
 
@@ -289,7 +289,7 @@ def test_meetings_are_compressed_by_what_is_known_to_learn(tmp_path: Path) -> No
 @pytest.mark.multiprocess
 def test_who_dies_while_the_link_is_measured_is_named(tmp_path: Path) -> None:
     always = Fault("kill", 1)
-    with pytest.raises(MemberFailed, match="worker 1 failed while the link was measured: killed by SIGKILL"):
+    with pytest.raises(MemberFailed, match="Worker 1 failed while measuring the link: killed by SIGKILL"):
         weft.run(
             "digits-mlp", AllReduce(compress="auto"), workers=2, link="tcp", faults=[always], run_dir=tmp_path / "run"
         )

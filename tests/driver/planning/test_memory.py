@@ -181,7 +181,7 @@ def test_a_run_that_cannot_fit_ends_before_its_workers_start(
     task = CodeLM(size="tiny", seq_len=16, test_windows=8)
     module = sys.modules[memory_shortage.__module__]  # weft.driver has a function of this name
     monkeypatch.setattr(module, "memory_shortage", lambda each, n, left, split: memory_shortage(each, n, 9999, split))
-    with pytest.raises(ConfigError, match="use --pattern sharded .* or a smaller model"):
+    with pytest.raises(ConfigError, match="Use --pattern sharded .* or a smaller model"):
         weft.run(task, workers=2, cluster="local", steps=2, batch=4, run_dir=tmp_path / "run")
     assert not any(e["kind"] == "started" for e in events(tmp_path / "run"))
     monkeypatch.setattr(sys, "argv", ["weft", "explain", "digits", "--workers", "2", "--json"])

@@ -202,7 +202,7 @@ def test_the_quickest_is_taken_and_the_plan_says_what_was_seen(monkeypatch: pyte
     assert after.news["pipeline"] == msgspec.to_builtins(settled_in(after))
     why = pattern.resolver.choices(after.facts, after.config, "shm")["schedule"]
     assert why.startswith(f"{names[-1]}")
-    assert "tried before the run, a step took 2 s" in why
+    assert "step time in a trial before the run: 2 s" in why
     step = pattern.costs.step_time(after.facts, after.config, lambda n, w: n, "shm", after.tried_s)
     simulated = pattern.costs.step_time(after.facts, after.config, lambda n, w: n, "shm")
     assert step is not None
@@ -220,7 +220,7 @@ def test_one_that_fails_is_left_out_and_told(monkeypatch: pytest.MonkeyPatch) ->
     assert settled_in(decided(monkeypatch, takes, resolved_of(pattern), watching=watching)).schedule == names[2]
     assert takes.seen == [names, *([name] for name in names)]
     assert len(watching.warnings) == 1
-    assert "left out, since its trial failed: worker 1 failed: no memory" in watching.warnings[0]
+    assert "is skipped, because its trial failed: worker 1 failed: no memory" in watching.warnings[0]
     with pytest.raises(MemberFailed, match="no memory"):
         decided(monkeypatch, Takes({}, fails=(names[0],)), resolved_of(pattern))
 
@@ -339,7 +339,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     assert [weft.Pipeline().placement.describe(one) for one, _ in tried] == watching.tried[: len(tried)]
     last = tried[-1][0]
     assert (settled.schedule, settled.items) == (last.schedule, last.items)
-    assert "tried before the run" in settled.why
+    assert "in a trial before the run" in settled.why
     called = list[Any]()
     monkeypatch.setattr(schedule_trial, "try_out", lambda *a: called.append(a))
     assert weft.resume(run_dir, task=task).steps == 6
@@ -369,7 +369,7 @@ def test_a_plan_alone_tries_nothing_unless_asked(monkeypatch: pytest.MonkeyPatch
         with open_cluster(config, "local") as session:
             plan = explain(config, session, looks)
         assert len(called) == times
-        assert any("steps of what may be quickest are tried" in note for note in plan.notes) == (tries == "auto")
+        assert any("will time the most promising schedules" in note for note in plan.notes) == (tries == "auto")
 
 
 @pytest.mark.full

@@ -61,7 +61,7 @@ CASES: dict[str, tuple[Sleeper, list[Fault], str]] = {
     "latency": (Sleeper(), [delay(rank=1, seconds=SLOW_S)], "latency: "),
     "bandwidth": (Sleeper(width=512), [throttle(rank=r, bytes_per_s=3_000_000) for r in range(3)], "bandwidth: "),
     "slow loader": (Sleeper(), [slow_loading(rank=1, seconds=SLOW_S)], f"loading: worker 1 takes {SLOW_MS}"),
-    "slow worker": (Sleeper(), [SLOW_WORKER], f"waiting for worker 2: it computes {SLOW_MS}"),
+    "slow worker": (Sleeper(), [SLOW_WORKER], f"waiting for worker 2: it computes for {SLOW_MS}"),
 }
 
 

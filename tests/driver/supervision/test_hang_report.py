@@ -84,25 +84,25 @@ def test_a_rank_that_never_comes_back_from_the_loss_shows_its_line(tmp_path: Pat
         weft.run(Stuck(how, str(tmp_path / "marker")), **JOB, link=link, cluster=cluster, run_dir=run_dir)
     page, m = (run_dir / "hang.txt").read_text(), caught.value.member
     assert page == caught.value.page
-    assert f"What each rank did last: {run_dir / 'hang.txt'}" in str(caught.value)
-    assert f"worker {m} is at {line_of(how)}: " in str(caught.value)
+    assert f"The last activity of each rank is in {run_dir / 'hang.txt'}" in str(caught.value)
+    assert f"Worker {m} is at {line_of(how)}: " in str(caught.value)
     first, line, *rest = page.split("\n\n")
     if link != "inproc":  # there the others wait for the processor, not in a call
-        assert first.startswith(f"worker {m} did not come to call ")
+        assert first.startswith(f"Worker {m} did not reach call ")
         assert "all_reduce" in first
         assert "within 2 s" in first
         assert f"rank {m} did not come within 2 s to " in str(caught.value), "alike on every transport"
         assert "stopped, stuck, or much slower than the others. See what it does, or allow" in str(caught.value)
-    assert line.startswith(f"worker {m} is at {line_of(how)}")
+    assert line.startswith(f"Worker {m} is at {line_of(how)}")
     assert rest[0].startswith(f"worker {m} (process ")
-    assert "ended" in rest[0].splitlines()[1]
+    assert "finished" in rest[0].splitlines()[1]
     assert rest[0].index(line_of(how)) < rest[0].index("in loss")
     for other in {0, 1, 2} - {m}:
         (part,) = [p for p in rest if p.startswith(f"worker {other} ")]
-        assert "gave up: DeadlineExceeded" in part or link == "inproc"
-        assert "and not ended" in part or link == "inproc"
+        assert "failed with DeadlineExceeded" in part or link == "inproc"
+        assert "and not finished" in part or link == "inproc"
         assert "loop.py" in part
-    assert rest[-1].startswith("What to do: see what that line waits for")
+    assert rest[-1].startswith("What to do: check what that line is waiting for")
 
 
 @pytest.mark.multiprocess
@@ -111,7 +111,7 @@ def test_a_rank_that_skipped_a_call_is_told_by_its_step(tmp_path: Path) -> None:
     with pytest.raises(MemberFailed) as caught:
         weft.run("digits-mlp", **JOB, link="tcp", run_dir=tmp_path / "run", faults=[skip(rank=1, step=5)])
     page = caught.value.page
-    assert "some rank left out a call or made one too many" in page, page
+    assert "A rank skipped a call or made an extra one" in page, page
 
 
 LOCAL = ("-m", "weft.cli")
@@ -136,10 +136,10 @@ def test_the_command_line_shows_the_page(tmp_path: Path, launch: tuple[str, ...]
     assert "hang.txt" in done.stderr, done.stderr
     page = (run_dir / "hang.txt").read_text()
     assert f"is at {line_of('sleep')}: time.sleep(1e6)" in page.split("\n\n")[1]
-    assert "and not ended" in page
+    assert "and not finished" in page
     shown = [line.strip() for line in done.stderr.splitlines()]
     assert {line.strip() for line in page.splitlines()} <= set(shown)
-    last = f"What each rank did last: {run_dir / 'hang.txt'}"
+    last = f"The last activity of each rank is in {run_dir / 'hang.txt'}"
     assert shown[-1] == last if launch == LOCAL else last in shown
 
 
@@ -168,22 +168,30 @@ def hang(*answers: Asked, missing: int = 1, failed: tuple[int, ...] = (0,), kind
         (
             hang(asked(0, 4, 4, False), asked(1, 3, 3, True, state="T")),
             "is stopped; its last call",
-            "who stopped process 101",
+            "what stopped process 101",
         ),
-        (hang(asked(0, 4, 4, False), asked(1, 4, 4, False)), "is in call 4", "network"),
-        (hang(asked(0, 4, 4, False), asked(1, 3, 5, True)), "did not answer", "left out a call or made one too many"),
-        (hang(asked(0, 4, 5, False), asked(1, 5, 4, False)), "is in call 5", "left out a call or made one too many"),
+        (hang(asked(0, 4, 4, False), asked(1, 4, 4, False)), "has been in call 4", "network"),
+        (hang(asked(0, 4, 4, False), asked(1, 3, 5, True)), "did not respond", "skipped a call or made an extra one"),
+        (
+            hang(asked(0, 4, 5, False), asked(1, 5, 4, False)),
+            "has been in call 5",
+            "skipped a call or made an extra one",
+        ),
         (
             hang(asked(0, 4, 4, False), asked(1, 3, 3, True, state="D")),
-            "waiting in the kernel, for a disk",
+            "blocked on a disk",
             "--deadline",
         ),
-        (hang(asked(0, 4, 4, False), asked(1, 3, 3, True, state="X")), "had ended", "did it have less to do"),
-        (hang(asked(0, 4, 4, False), asked(1, 4, 4, False), failed=(0, 1)), "said so first, in call 4", "network"),
-        (hang(asked(0, 4, 4, False)), "gave no answer: its host", "whether that host is up"),
+        (hang(asked(0, 4, 4, False), asked(1, 3, 3, True, state="X")), "had already exited", "less work to do"),
+        (
+            hang(asked(0, 4, 4, False), asked(1, 4, 4, False), failed=(0, 1)),
+            "reported the error first, in call 4",
+            "network",
+        ),
+        (hang(asked(0, 4, 4, False)), "did not respond, because its host", "that the host is up"),
         (
             hang(asked(0, 4, 4, False), asked(1, 4, 4, False), kind="Mismatch"),
-            "is in call 4",
+            "has been in call 4",
             "all ranks must make the same",
         ),
     ],

@@ -54,9 +54,7 @@ def assert_gone(processes: list[psutil.Process]) -> None:
 @pytest.mark.smoke
 def test_a_killed_worker_is_named_and_resume_is_bit_equal(tmp_path: Path, undisturbed: dict) -> None:
     run_dir = tmp_path / "run"
-    with pytest.raises(
-        MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"
-    ) as caught:
+    with pytest.raises(MemberFailed, match=r"Worker 1 failed after step \d+: killed by SIGKILL") as caught:
         weft.run(**JOB, run_dir=run_dir, faults=[kill(rank=1, step=31)])
     assert caught.value.member == 1
     assert f"weft resume {run_dir}" in str(caught.value)
@@ -90,7 +88,7 @@ def test_noise_of_every_generator_goes_on_where_it_was(tmp_path: Path) -> None:
 
 @pytest.mark.multiprocess
 def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match=r"worker 2 failed.*RuntimeError: raised as") as caught:
+    with pytest.raises(MemberFailed, match=r"Worker 2 failed.*RuntimeError: raised as") as caught:
         weft.run(**JOB, run_dir=tmp_path / "run", faults=[raise_error(rank=2, step=10)])
     assert "Traceback" in caught.value.traceback
     assert caught.value.member == 2
@@ -100,21 +98,21 @@ def test_an_error_of_the_task_leads_with_its_own_traceback(tmp_path: Path) -> No
 @pytest.mark.ci
 def test_a_frozen_worker_is_named_after_the_deadline(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
-    with pytest.raises(MemberFailed, match="worker 1 failed, last heard of after step 9: DeadlineExceeded") as caught:
+    with pytest.raises(MemberFailed, match="Worker 1 failed after step 9: DeadlineExceeded") as caught:
         weft.run(**JOB, run_dir=run_dir, deadline_s=3, faults=[freeze(rank=1, step=10)])
     assert caught.value.member == 1
     title, line, *_, advice = (run_dir / "hang.txt").read_text().split("\n\n")
-    assert title.startswith("worker 1 did not come to call ")
+    assert title.startswith("Worker 1 did not reach call ")
     assert title.endswith("(step 10), within 3 s")
     assert "is stopped; its last call was call " in line
     assert line.endswith("(step 9).")
-    assert "find out who stopped process" in advice
+    assert "find out what stopped process" in advice
     assert_gone(members(run_dir))
 
 
 @pytest.mark.multiprocess
 def test_a_killed_worker_is_named_over_gloo(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match=r"worker 1 failed, last heard of after step \d+: killed by SIGKILL"):
+    with pytest.raises(MemberFailed, match=r"Worker 1 failed after step \d+: killed by SIGKILL"):
         weft.run(**JOB, run_dir=tmp_path / "run", link="gloo", faults=[kill(rank=1, step=10)])
 
 
@@ -216,7 +214,7 @@ def test_ctrl_c_twice_stops_at_once(tmp_path: Path) -> None:
     launcher.send_signal(signal.SIGINT)
     _, error = launcher.communicate(timeout=GONE_S)
     assert launcher.returncode == 130
-    assert "stopped at once" in error
+    assert "Stopped immediately" in error
     assert_gone(everyone)
 
 

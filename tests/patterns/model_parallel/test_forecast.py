@@ -171,8 +171,8 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
     step = predicted(pattern, workers, facts)
     joined_s = pattern.workload.num_local_batches(workers) * 1.6 + 0.1  # one worker computes all shares
     advice = advised(pattern, workers, facts)
-    assert f"than {workers}: {joined_s:.3g} s a step instead of {step.whole_s:.3g} s" in advice
-    assert "For speed use --pattern allreduce --workers 1" in advice
+    assert f"than {workers}: {joined_s:.3g} s per step instead of {step.whole_s:.3g} s" in advice
+    assert "For a faster run, use --pattern allreduce --workers 1" in advice
     assert advised(pattern, workers, facts_of(**known)) == "", "the default link is fast"
 
     # A single worker needs 320 MB for parameters, gradients and optimizer state, however the batch is split.
@@ -182,7 +182,7 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
 
 
 def test_a_step_that_was_tried_counts_as_it_took() -> None:
-    assert "1.7 s a step instead of 3 s" in advised(Pipeline(), 2, facts_of(microbatches=8), tried_s=3.0)
+    assert "1.7 s per step instead of 3 s" in advised(Pipeline(), 2, facts_of(microbatches=8), tried_s=3.0)
 
 
 def test_one_worker_does_once_what_does_not_shrink_with_the_batch() -> None:
@@ -212,7 +212,7 @@ def test_half_of_them_may_be_enough() -> None:
     halves = 0.8 + 0.05 + takes_s(2 * NUM_BLOCKS, ring(8 * MB, 2)) + told_s(2)
     assert (step.alternatives[1].workers, step.alternatives[1].step_s) == (2, pytest.approx(halves))
     assert advised(Tensor(), 4, facts) == "", "it is close"
-    assert "For speed use --workers 2" in advised(Tensor(), 4, facts, tried_s=1.5)
+    assert "For a faster run, use --workers 2" in advised(Tensor(), 4, facts, tried_s=1.5)
 
 
 def test_a_half_of_a_pipeline_goes_by_the_slowest_link_where_its_own_was_not_measured() -> None:

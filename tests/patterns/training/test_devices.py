@@ -182,5 +182,5 @@ def test_processes_of_torchrun_compare_their_gpus_and_check_equivalence(tmp_path
     (tmp_path / "program.py").write_text(ONE_GPU)
     code, out, err = finished(torchrun("program.py", cwd=tmp_path))
     assert code == 0, err
-    assert out.count("steps 4: equal to one process within") == 2
+    assert out.count("steps 4: equal to a single process within") == 2
     assert "cpu (auto)" in (tmp_path / "run" / "plan.json").read_text()

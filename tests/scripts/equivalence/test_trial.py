@@ -42,11 +42,11 @@ PLAIN = "F.cross_entropy(model(x), y)"
 CASES = {
     "dropout and batchnorm": (
         {"before": "model.insert(1, nn.Dropout()); model.insert(1, nn.BatchNorm1d(8))"},
-        "^equal to one process within .* 3 step.* BatchNorm.* dropout",
+        "^equal to a single process within .* 3 step.* BatchNorm.* dropout",
     ),
     "penalty in a sum": (
         {"before": "reduction = 'sum'", "loss": "model(x).sum() + 9 * model[2].bias.square().sum()"},
-        "^not equal.* step 1 .* most in '2.bias'",
+        "^Not equal.* step 1 .* most in '2.bias'",
     ),
     "attention": (
         {
@@ -57,7 +57,7 @@ CASES = {
     "noise in the loop": ({"loss": "F.cross_entropy(model(x + torch.randn_like(x)), y) * np.random.rand()"}, "^equal"),
     "mask without weigh": (
         {"loss": "model(x)[torch.empty(len(x), 3).bernoulli_(0.5) > 0].square().mean()"},
-        "^not equal",
+        "^Not equal",
     ),
     "two views": ({"loss": "model((z := torch.cat([x, x])) + torch.randn_like(z)).square().mean()"}, "inconclusive"),
     "noise per example": (
@@ -66,17 +66,17 @@ CASES = {
     ),
     "global generator": (
         {"before": "rng = np.random.default_rng(0); np.random.rand = rng.random", "loss": "model(x).square().sum()"},
-        "^not equal",
+        "^Not equal",
     ),
     "loader processes": ({"before": "options['num_workers'] = 1"}, "^equal"),
     "declared sum": ({"before": "reduction = 'sum'", "loss": "model(x).square().sum()"}, "^equal"),
     "weighed tokens": ({"loss": "run.weigh((y > 0).sum()) or F.cross_entropy(model(x), y, ignore_index=0)"}, "^equal"),
-    "handwritten sum": ({"loss": "model(x).square().sum()"}, "^not equal.* step 1 "),
-    "labelled half": ({"loss": "model(x)[:2].square().mean()"}, "^not equal.* step 1 "),
-    "contrastive": ({"loss": "F.cross_entropy(model(x) @ model(x).T, torch.arange(len(x)))"}, "^not equal"),
+    "handwritten sum": ({"loss": "model(x).square().sum()"}, "^Not equal.* step 1 "),
+    "labelled half": ({"loss": "model(x)[:2].square().mean()"}, "^Not equal.* step 1 "),
+    "contrastive": ({"loss": "F.cross_entropy(model(x) @ model(x).T, torch.arange(len(x)))"}, "^Not equal"),
     "local state": (
         {"before": "bias = 0", "loss": "(model(x) - bias).square().mean()", "after": "bias = x.mean()"},
-        "^not equal.* step 2 ",
+        "^Not equal.* step 2 ",
     ),
     "outside parameter": (
         {
@@ -84,10 +84,10 @@ CASES = {
             "loss": f"scale * {PLAIN}",
             "after": "scale.data -= scale.grad",
         },
-        "^not equal.* step 2 the parameter scale differs",
+        "^Not equal.* step 2 the parameter scale differs",
     ),
-    "scaled rate": ({"after": "optimizer.param_groups[0]['lr'] *= run.workers"}, "^not equal.* step 2 .*lr is 0.002"),
-    "scaled batch": ({"before": "options['batch_size'] //= run.workers"}, "^not equal.* has 3 examples, but 7"),
+    "scaled rate": ({"after": "optimizer.param_groups[0]['lr'] *= run.workers"}, "^Not equal.* step 2 .*lr is 0.002"),
+    "scaled batch": ({"before": "options['batch_size'] //= run.workers"}, "^Not equal.* has 3 examples, but 7"),
     "numpy per example": (
         {"loss": "F.cross_entropy(model(x + torch.tensor(np.random.rand(len(x), 4))), y)"},
         "inconclusive",
@@ -133,7 +133,7 @@ def test_a_difference_exits_with_3_and_changes_no_file(tmp_path):
 def test_training_follows_a_passed_check_and_an_unchecked_launch_says_so(tmp_path):
     (tmp_path / "train.py").write_text(source(after=SAVES))
     checked = weft_command("launch", "-w", "2", "--check-equivalence=2", "-p", "localsgd", "train.py", cwd=tmp_path)
-    assert (checked.returncode, "equal to one process" in checked.stderr) == (0, True), checked.stderr
+    assert (checked.returncode, "equal to a single process" in checked.stderr) == (0, True), checked.stderr
     assert (tmp_path / "log.txt").read_text() == "step\n" * 3
     assert "not checked" not in checked.stderr
     assert "not checked" in weft_command("launch", "-w", "2", "train.py", cwd=tmp_path).stderr
@@ -141,7 +141,7 @@ def test_training_follows_a_passed_check_and_an_unchecked_launch_says_so(tmp_pat
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [("--check-equivalence", "Add --workers 2"), ("-w 2 --tolerance 0.1", "add --check-equivalence")],
+    [("--check-equivalence", "Add --workers 2"), ("-w 2 --tolerance 0.1", "Add --check-equivalence")],
 )
 def test_options_without_effect_are_rejected(tmp_path, options, message):
     (tmp_path / "train.py").touch()

@@ -43,8 +43,8 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
     who = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
     text = (
-        f"{who} predicted to be quicker than {config.workers}: {format_time(best.step_s)} a step instead of {format_time(step_s)}, "
-        f"because {cause(facts, config)}. For speed use {flags(best, pattern, config)}"
+        f"{who} predicted to be faster than {config.workers}: {format_time(best.step_s)} per step instead of "
+        f"{format_time(step_s)}, because {cause(facts, config)}. For a faster run, use {flags(best, pattern, config)}"
     )
     quickest = min(others, key=lambda other: other.step_s)
     if CLEARLY * quickest.step_s <= best.step_s:
@@ -66,8 +66,8 @@ def needs_its_workers(pattern: Pattern, config: Config) -> bool:
 def cause(facts: Facts, config: Config) -> str:
     here = facts.per_host or config.workers
     if here > facts.cores:
-        return f"{here} workers share a host that has cores for {facts.cores:.3g}"
-    return "what each worker repeats and exchanges takes more time than dividing the step saves"
+        return f"{here} workers share a host with only {facts.cores:.3g} core(s)"
+    return "per-worker overhead and communication cost more time than splitting the step saves"
 
 
 def flags(other: Alternative, pattern: Pattern, config: Config) -> str:

@@ -149,10 +149,10 @@ def resolve(
     predicts = pattern.capabilities.splits_model and facts.between_hosts
     speed_matters = between or predicts or (known is not None and known.bytes_per_s > 0)
     kept = known.compress if known is not None and known.compress != NONE else ""
-    why_kept = "chosen when the run began, and kept with what it holds back" if kept else ""
+    why_kept = "chosen when the run started, and kept together with its state" if kept else ""
     fresh = Measured(world=link.world, transport=link.transport)
     if not neighbours and (link.world == 1 or link.transport in SAME_MEMORY or not (asked or speed_matters)):
-        alone = "one worker has nobody to talk to" if link.world == 1 else "inside this host nothing pays"
+        alone = "a single worker does not communicate" if link.world == 1 else "compression does not help on one host"
         if asked:
             fresh = msgspec.structs.replace(fresh, compress=kept or NONE, why=why_kept or alone)
         return _settled(config, facts, link, fresh if asked else None)
@@ -186,7 +186,7 @@ def resolve(
         why="; ".join([choice.why, *left_out]),
         neighbours={name: found.among([stands_for[pair] for pair in pairs]) for name, pairs in neighbours.items()},
     )
-    anew = f"measured anew for {link.world} workers over {link.transport}" if known is not None else ""
+    anew = f"measured again for {link.world} workers over {link.transport}" if known is not None else ""
     resolved = _settled(config, facts, link, measured, anew)
     news = {**msgspec.to_builtins(resolved.config.measured), "ways": msgspec.to_builtins(found.ways)}
     return dataclasses.replace(resolved, news=news)
@@ -234,7 +234,8 @@ def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]
     """Return the codecs that "auto" may choose for this task, and a note on those that are excluded."""
     lost = [c for c in pattern.capabilities.auto_codecs if parse(c).takes_momentum and facts.optimizer.momentum is None]
     words = [
-        f"{', '.join(lost)} left out: {facts.optimizer.name} has no momentum to take before it ({facts.optimizer.why_no_momentum})"
+        f"{', '.join(lost)} excluded: {facts.optimizer.name} has no momentum that can be applied before compression "
+        f"({facts.optimizer.why_no_momentum})"
     ]
     return [c for c in pattern.capabilities.auto_codecs if c not in lost], words if lost else []
 
@@ -246,7 +247,7 @@ TABLE = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.01", "ran
 def survey(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
     """Measure the links and codecs on the task's gradients, or on 25 MB of matrices if there is no task."""
     if config.workers == 1:
-        raise ConfigError("one worker has no link to measure: give --workers 2 or more, or start more processes.")
+        raise ConfigError("A single worker has no link to measure. Use --workers 2 or more, or start more processes.")
     alone = not (config.task.target or config.task.pickled)
     say("the task" if not alone else "the device")
     entry = "weft.runtime.benchmark:look" if alone else "weft.runtime.main:learn_facts"
@@ -272,7 +273,7 @@ def survey(config: Config, session: Session, observer: Observer, say: Callable[[
     whole, *ways = found.ways
     allowed = [way for way in ways if way.compress in candidates]
     if transport in SAME_MEMORY:
-        choice = Choice(NONE, "inside this host nothing pays")
+        choice = Choice(NONE, "compression does not help on one host")
     else:
         choice = choose(whole, allowed, found.links[-1].speed, nbytes, facts.step_s)
     return Probe(

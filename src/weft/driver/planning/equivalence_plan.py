@@ -72,11 +72,13 @@ def announce(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -
         return {}
     if steps > total_steps:
         raise ConfigError(
-            f"check_equivalence={steps} is more than the {total_steps} steps of the run: give at most {total_steps}."
+            f"check_equivalence={steps} is more than the {total_steps} steps of the run. Use at most {total_steps}."
         )
     if why := pattern.why_not_equivalent(facts, steps):
-        raise Incompatible(f"check_equivalence={steps} is not possible: {why}.")
+        raise Incompatible(f"check_equivalence={steps} is not supported here: {why}.")
     tolerance = tolerance_of(config, loop_of(pattern, microbatches_of(facts)), facts)
     return {
-        "equivalence": f"first {steps} steps are compared with one process's, to {tolerance:.2g} of the gradient's norm"
+        "equivalence": (
+            f"the first {steps} steps are compared with a single process, within {tolerance:.2g} of the gradient norm"
+        )
     }

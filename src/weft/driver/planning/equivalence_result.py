@@ -53,8 +53,8 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def text(self) -> str:
         count = f"{len(self.steps)} step{'s' * (len(self.steps) > 1)}"
-        how = ", each worker's share with its own random numbers" if self.by_shares else ""
-        return f"equal to one process within {at_most(self.worst.difference)} over {count}{how}"
+        how = ", using each worker's random state for its local batch" if self.by_shares else ""
+        return f"equal to a single process within {at_most(self.worst.difference)} over {count}{how}"
 
     @property
     def values(self) -> dict[str, Any]:
@@ -74,17 +74,18 @@ def in_detail(found: Equivalence) -> str:
     """Describe the step with the largest difference."""
     step = found.worst
     shape = "x".join(map(str, step.shape)) or "scalar"
-    own = f"{at_most(step.own)} of its own" if math.isfinite(step.own) else "where one process has none"
+    own = f"{at_most(step.own)} of its own norm" if math.isfinite(step.own) else "no gradient in a single process"
     return (
-        f"step {step.step}: {at_most(step.difference)} of the gradient's norm; most in {step.name} ({shape}), {at_most(step.worst)} ({own}); "
-        f"loss {step.loss:.6g}, off by {at_most(step.loss_difference)}"
+        f"step {step.step}: {at_most(step.difference)} of the gradient norm; largest in {step.name} ({shape}), "
+        f"{at_most(step.worst)} ({own}); loss {step.loss:.6g}, off by {at_most(step.loss_difference)}"
     )
 
 
 def refusal(found: Equivalence, facts: Facts, loop: Loop) -> str:
     return (
-        f"not equal to one process: more than {found.tolerance:.2g} apart at {in_detail(found)}. {cause(found, facts, loop)} "
-        "Nothing was trained. To train all the same, leave --check-equivalence out; to allow more, give --tolerance."
+        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {in_detail(found)}. "
+        f"{cause(found, facts, loop)} Nothing was trained. To train anyway, remove --check-equivalence. To allow a "
+        "larger difference, set --tolerance."
     )
 
 
@@ -95,27 +96,32 @@ def cause(found: Equivalence, facts: Facts, loop: Loop) -> str:
     """
     worst = found.worst
     if not math.isfinite(worst.difference):
-        return "A gradient is no number: lower the learning rate, or look at the loss."
+        return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."
     running = [b.name for b in facts.running]
-    rounding = " Under autocast=bf16 rounding alone makes some thousandths." if loop.autocast else ""
+    rounding = " With autocast=bf16, rounding alone causes a difference of a few thousandths." if loop.autocast else ""
     if found.agrees_by_shares and running:
-        piece = "micro-batch" if facts.pipeline else "worker's share"
+        piece = "micro-batch" if facts.pipeline else "local batch"
         return (
-            f"One process that takes the batch share by share gets what the workers get, and the model has running buffers ({running[0]}): "
-            f"BatchNorm normalises each {piece} by itself. Use a norm of single examples (GroupNorm, LayerNorm)."
+            "A single process matches the workers if it computes the local batches one by one, and the model has "
+            f"running statistics ({running[0]}). BatchNorm normalizes each {piece} separately. Use a per-example norm "
+            "(GroupNorm, LayerNorm)."
         )
     if found.by_shares and facts.pipeline and facts.pipeline.chunks:
         return (
-            "The task draws random numbers (dropout), and each stage of a pipeline draws its own for each time chunk, which no single process can "
-            "take up: compare it without them, or with chunks=1."
+            "The task uses random numbers (dropout), and each pipeline stage draws its own for every time chunk, "
+            "which a single process cannot reproduce. Compare without randomness, or with chunks=1."
         )
     if found.agrees_by_shares:
         about_loss = facts.about_loss or (
-            "the loss of a batch is not the mean of its shares' losses, weighted as num_examples counts them. If it is a sum, return a mean. If it is a mean over something "
-            "else than examples (tokens that are not padding, targets by the weights of their classes), define num_examples(self, batch) to return over how many. If it "
-            "looks at the batch as a whole (a contrastive loss, a norm over the batch), it depends on the shares"
+            "The loss of a batch is not the mean of its local batches' losses, weighted by num_examples. If it is a "
+            "sum, return a mean. If it is a mean over something other than examples (unpadded tokens, or targets "
+            "with class weights), define num_examples(self, batch) to return that count. If it compares examples (a "
+            "contrastive loss, or a norm over the batch), it depends on how the batch is split"
         )
-        return f"One process that takes the batch share by share gets what the workers get: {about_loss}.{rounding}"
+        return (
+            "A single process matches the workers if it computes the local batches one by one. "
+            f"{about_loss.removesuffix('.')}.{rounding}"
+        )
     if (
         len(found.steps) > 1
         and not facts.optimizer.is_elementwise
@@ -123,11 +129,12 @@ def cause(found: Equivalence, facts: Facts, loop: Loop) -> str:
         and (facts.tensor or facts.sharding.block_bytes)
     ):
         return (
-            f"Step 1 was equal, so the gradients are: what differs is how {facts.optimizer.name} steps parts of parameters (it looks at each as a whole: a norm, a "
-            f"matrix in low precision). Use an optimizer that treats each number by itself, or --pattern allreduce.{rounding}"
+            "Step 1 was equal, so the gradients are correct. The difference comes from applying "
+            f"{facts.optimizer.name} to parameter shards, because it needs the full parameter (for a norm, or a "
+            f"low-precision matrix). Use an elementwise optimizer, or --pattern allreduce.{rounding}"
         )
-    shares = "also if one process takes each worker's share with that worker's random numbers"
+    shares = "even if a single process computes each local batch with that worker's random state"
     return (
-        f"So it is {shares}: the task may use random numbers or data that torch's, numpy's and Python's seeds do not govern; "
-        f"if not, the layout adds up something else, and that is a fault of Weft's: please report it.{rounding}"
+        f"The difference remains {shares}. The task may use random numbers or data that the seeds of torch, numpy and "
+        f"Python do not control. If it does not, this is a bug in Weft, so please report it.{rounding}"
     )

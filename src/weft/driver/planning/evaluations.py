@@ -23,18 +23,20 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
     if not (keep or stop or facts.schedule_metric):
         return config, []
     every = config.eval_every or eval_interval(config, facts, pattern, total)
-    how = "" if config.eval_every else ", chosen for this run's length; --eval-every sets another period"
+    how = "" if config.eval_every else ", chosen for this run's length; change it with --eval-every"
     said = {"evaluation": f"every {every} step{'s' * (every != 1)}{how}"}
     if keep:
         said["best"] = (
-            f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is kept, too"
+            f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is also kept"
         )
     if stop:
-        said["early end"] = about_stop(stop, (total - 1) // every)
+        said["early stopping"] = about_stop(stop, (total - 1) // every)
         if not keep:
-            said["early end"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
+            said["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
     if facts.schedule_metric:
-        said["learning rate"] = f"its schedule steps after each evaluation, by the held-out {facts.schedule_metric}"
+        said["learning rate"] = (
+            f"the scheduler steps after each evaluation, using the validation {facts.schedule_metric}"
+        )
     return msgspec.structs.replace(config, eval_every=every), [f"{what}: {text}" for what, text in said.items()]
 
 
@@ -58,7 +60,7 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
 def about_stop(stop: Criterion, evaluations: int) -> str:
     """Describe the early-stopping rule. ``evaluations`` is the number of evaluations before the last step."""
     by = f" by more than {stop.min_delta:g}" if stop.min_delta else ""
-    moved = "risen" if stop.direction == "max" else "fallen"
+    moved = "increased" if stop.direction == "max" else "decreased"
     text = f"when {stop.metric} has not {moved}{by} in {stop.patience} evaluation{'s' * (stop.patience != 1)}"
     if evaluations <= stop.patience:
         text += f", but the run has only {evaluations} before its last step: lower --eval-every, or train longer"
@@ -73,8 +75,13 @@ def about_changes(before: Config, now: Config, goals: Mapping[str, str]) -> list
         return (found.metric, found.direction or goals.get(found.metric, "")) if found else None
 
     changes = (
-        (KEEP_BEST, before.keep_best, now.keep_best, "the best checkpoint so far is no longer kept for good"),
-        (STOP_EARLY, before.stop_early, now.stop_early, "the evaluations so far no longer count"),
+        (
+            KEEP_BEST,
+            before.keep_best,
+            now.keep_best,
+            "the previous best checkpoint is no longer protected from deletion",
+        ),
+        (STOP_EARLY, before.stop_early, now.stop_early, "earlier evaluations no longer count"),
     )
     return [
         f"{flag} was {old}: {lost}"

@@ -46,6 +46,6 @@ def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: l
         {"config": msgspec.to_builtins(config), "hosts": hosts},
         [LinkSpec("gloo", config.workers, config.deadline_s)],
         lambda told: found.extend(told["gpus"]),
-        "while it looked for its GPU",
+        "while looking for its GPU",
     )
     return all(found) and len(set(found)) == config.workers

@@ -47,16 +47,16 @@ def memory_shortage(each: Mapping[str, int], workers: int, left: int, split: boo
     if not left or whole <= left:
         return None
     who = f"{workers} workers on this machine" if workers > 1 else "the worker"
-    has = f"{format_bytes(left)} of memory are left"
-    sharded = "" if split else "--pattern sharded (each worker holds a part), "
+    has = f"only {format_bytes(left)} of memory is free"
+    sharded = "" if split else "--pattern sharded (each worker holds one shard), "
     if state > left:
         return Shortage(
-            f"parameters, gradients and optimizer of {who} take {format_bytes(state)}, and {has}: use {sharded}more machines, or a "
-            "smaller model.",
+            f"The parameters, gradients and optimizer state of {who} take {format_bytes(state)}, but {has}. Use "
+            f"{sharded}more machines, or a smaller model.",
             True,
         )
     return Shortage(
-        f"memory is short: {who} may take {format_bytes(whole)} at the peak of a step, and {has}: use a smaller --batch, -o accumulate=, "
-        f"{sharded}or more machines",
+        f"Memory may run out: {who} may take {format_bytes(whole)} at the peak of a step, but {has}. Use a smaller "
+        f"--batch, -o accumulate=, {sharded}or more machines.",
         False,
     )

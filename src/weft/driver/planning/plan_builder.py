@@ -17,7 +17,9 @@ from weft.patterns.base import Pattern, numbered
 from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 
-BALANCE_AUTO = "equal shares at first, then by each worker's measured speed; who takes more examples needs more memory for activations"
+BALANCE_AUTO = (
+    "local batches start equal, then follow each worker's measured speed; a larger one needs more activation memory"
+)
 MIN_SAVE_EVERY = 25
 
 
@@ -127,8 +129,8 @@ def how_messages_travel(specs: Sequence[LinkSpec]) -> dict[str, str]:
 
 
 def room_in_words(config: Config) -> str:
-    waits = f"; with fewer than {config.min_workers} it waits" if config.min_workers > 1 else ""
-    return f"{config.workers} when it begins; others may join, up to {config.max_workers}{waits}"
+    waits = f"; training waits if there are fewer than {config.min_workers}" if config.min_workers > 1 else ""
+    return f"{config.workers} at the start; others may join, up to {config.max_workers}{waits}"
 
 
 def save_interval(config: Config, total_steps: int, period: int) -> int:

@@ -126,7 +126,12 @@ def choose(
     notes: list[str] = []
     if resolved.is_new and not short and pays(resolved, transport.links, total - done):
         if only_plan and resolved.pattern.placement.trial_mode != "always":
-            notes = ["before the run, steps of what may be quickest are tried: to try them here, too, -o trial=always"]
+            notes = [
+                (
+                    "The run will time the most promising schedules before training. To time them now, add -o "
+                    "trial=always."
+                )
+            ]
         else:
             resolved = decide(resolved, transport.links, total, total - done, session, observer)
             short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
@@ -145,7 +150,8 @@ def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     total = pattern.workload.total_updates(facts, config)
     if done > total:
         raise ConfigError(
-            f"the run has made {done:,} steps, and would have ended after {total:,}: ask for as many at least."
+            f"The run has already completed {done:,} steps, but these settings end it after {total:,}. Request at "
+            "least as many steps as it has completed."
         )
     if config.check_equivalence == CHECKED_STEPS > total:  # shorten the default check to the length of the run
         config = msgspec.structs.replace(config, check_equivalence=total)
@@ -163,6 +169,9 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
         plan.notes.insert(0, choices.short.text)
     plan.choices.update({**choices.in_words, **shown})
     if config.attackers and (borne := pattern.recovery.byzantine_tolerance(config)) and config.attackers > borne:
-        too_many = f"attackers={config.attackers} are more than the {borne} that -o combine= bears here, so training may fail: raise combine.f, or give each more honest neighbours"
+        too_many = (
+            f"attackers={config.attackers} is more than the {borne} that -o combine= tolerates here, so training may "
+            "fail. Raise combine.f, or give each worker more honest neighbors."
+        )
         warnings = [*warnings, too_many]
     return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])

@@ -113,14 +113,15 @@ def decide(
             found = try_out(resolved, order, links_of, session, observer)
         except (MemberFailed, DeadlineExceeded) as error:
             if len(among) > 1:  # separate trials show which candidate fails
-                say("trying", f"trying each by itself, for side by side they failed: {error}")
+                say("trying", f"trying each candidate separately, because they failed together: {error}")
                 alone = True
                 continue
             if among == [0]:
                 raise
             say(
                 "warning",
-                f"{resolved.pattern.placement.describe(contenders[among[0]])} is left out, since its trial failed: {error}",
+                f"{resolved.pattern.placement.describe(contenders[among[0]])} is skipped, because its trial failed: "
+                f"{error}",
             )
             found = []
         took |= zip(among, found, strict=False)
@@ -143,11 +144,11 @@ def try_out(
     def hear(said: dict[str, Any]) -> None:
         nonlocal told
         if "first" in said:
-            say([said["first"]], "its first step")
+            say([said["first"]], "first step")
         elif "going" in said:
             if said["going"] != told[0] or time.monotonic() > told[1] + TELL_S:
                 told = said["going"], time.monotonic()
-                say(said["going"], f"turn {said['turn']} of {order.turns} at most")
+                say(said["going"], f"turn {said['turn']} of at most {order.turns}")
         else:
             took.extend(said["seconds"])
 
@@ -158,7 +159,10 @@ def try_out(
         msgspec.to_builtins(order),
         links_beside(resolved, order, links_of),
         hear,
-        doing=f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never leaves trials out)",
+        doing=(
+            f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never "
+            "disables trials)"
+        ),
         silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
     )
     return took
@@ -230,7 +234,7 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
         *(f"{resolved.pattern.placement.describe(contenders[k])} {format_time(seconds[k])}" for k in order[1:]),
     ]
     first = contenders[order[0]]
-    settled = msgspec.structs.replace(first, why=f"tried before the run, a step took {'; '.join(said)}; {first.why}")
+    settled = msgspec.structs.replace(first, why=f"step time in a trial before the run: {'; '.join(said)}; {first.why}")
     measured = resolved.config.measured
     assert measured is not None  # a chosen pipeline is always recorded
     measured = msgspec.structs.replace(measured, pipeline=settled)

@@ -61,6 +61,6 @@ def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Se
         transport = cost.transport_of_frames(transport)
         why = "workers may leave during the run"
         if transport == "shm":
-            why += "; all on one host: large payloads are read where they lie"
+            why += "; all are on one host, so large payloads are read in place"
     validation.check_collective(config.collective, transport)
     return TransportChoice(transport, why, config, session.hosts)

@@ -143,7 +143,10 @@ class Attempt:
             return
         log.tell("left", member=member, role=failure.role, cause=failure.cause)
         if not self.restarts.expect(failure, log.totals.step):
-            text = f"{failure.role} {member} {RestartBudget.TOO_OFTEN}: it is not started again, the others go on without it"
+            text = (
+                f"{failure.role.capitalize()} {member} {RestartBudget.TOO_OFTEN}. It is not restarted, and training "
+                "continues without it."
+            )
             log.tell("warning", text=text)
 
     def can_do_without(self, role: str) -> bool:
@@ -202,7 +205,8 @@ class Attempt:
         record, log = self.failures.record, self.run.log
         if self.run.interrupts.count > 1 or (self.stopped_at_once and not record.failures):
             raise Interrupted(
-                f"stopped at once; what came after the newest checkpoint is lost. Go on with: {self.run.resume_command}"
+                "Stopped immediately. Progress since the latest checkpoint is lost. Resume with: "
+                f"{self.run.resume_command}"
             )
         failures = record.failures
         if not (failures or self.run.interrupts.count or log.totals.ended_early) and log.totals.step < (

@@ -82,11 +82,11 @@ def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
     The bottleneck is the largest overhead if it is significant, and otherwise compute if that dominates.
     """
     if not workers or any(w.steps == 0 for w in workers):
-        return Diagnosis("nothing", "nothing to say: too few steps were measured")
+        return Diagnosis("nothing", "nothing to report: too few steps were measured.")
     split = _split(workers, setting)
     whole = sum(map(sum, split))
     if whole <= 0:
-        return Diagnosis("nothing", "nothing to say: no time was measured")
+        return Diagnosis("nothing", "nothing to report: no time was measured.")
     shares = {name: sum(getattr(w, name) for w in split) / whole for name in _Worker._fields}
     lost = max((name for name in shares if name != "compute"), key=lambda name: shares[name])
     if shares[lost] >= LOSS:
@@ -97,7 +97,7 @@ def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
         return _compute(len(workers), setting, shares["compute"])
     parts = sorted(shares.items(), key=lambda item: -item[1])
     named = ", ".join(f"{name} {_percent(share)}" for name, share in parts if share >= 0.05)
-    return Diagnosis("nothing", f"nothing dominates: {named} of the time; no single change would help much")
+    return Diagnosis("nothing", f"nothing dominates: {named} of the time. No single change would help much.")
 
 
 def _split(workers: Sequence[Spent], setting: Setting) -> list[_Worker]:
@@ -134,16 +134,16 @@ def _waiting(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
     if slow.own < APART * usual:
         return Diagnosis(
             "waiting",
-            f"waiting: workers wait {_percent(share)} of the time for whoever is slowest, now this one, now that; "
-            + (_fewer_exchanges(setting) or "give each worker a core of its own"),
+            f"waiting: workers spend {_percent(share)} of the time waiting for the slowest one, which varies by step. "
+            f"Use {_fewer_exchanges(setting) or 'a dedicated core for each worker'}.",
         )
     if slow.loading - statistics.median(w.loading for w in others) > 0.5 * (slow.own - usual):
         return _slow_loader(split, who, setting)
-    cure = _smaller_share(setting, who, "") or f"free worker {who}'s machine of other work, or leave it out"
+    cure = _smaller_share(setting, who) or f" Stop other work on worker {who}'s machine, or remove that worker."
     return Diagnosis(
         "waiting",
-        f"waiting for worker {who}: it computes {_ms(slow.own)} a step, the others {_ms(usual)} and wait for it, "
-        f"{_percent(share)} of all time; {cure}",
+        f"waiting for worker {who}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
+        f"{_percent(share)} of the time is spent waiting.{cure}",
     )
 
 
@@ -151,8 +151,8 @@ def _slow_loader(split: Sequence[_Worker], who: int, setting: Setting) -> Diagno
     usual = statistics.median(w.loading for r, w in enumerate(split) if r != who)
     return Diagnosis(
         "loading",
-        f"loading: worker {who} takes {_ms(split[who].loading)} a step to load its examples, the others {_ms(usual)} and wait for "
-        f"it; look at where it reads from{_smaller_share(setting, who, ', or ')}",
+        f"loading: worker {who} takes {_ms(split[who].loading)} per step to load its examples, and the others take "
+        f"{_ms(usual)}. Check the storage that it reads from.{_smaller_share(setting, who)}",
     )
 
 
@@ -164,8 +164,8 @@ def _loading(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
     each = statistics.mean(w.loading for w in split)
     return Diagnosis(
         "loading",
-        f"loading: fetching examples takes {_percent(share)} of the time, {_ms(each)} a step; make them cheaper to fetch: "
-        "decode once in data() and keep tensors (a TensorDataset is quickest)",
+        f"loading: fetching examples takes {_percent(share)} of the time, {_ms(each)} per step. Decode them once in "
+        "data() and keep tensors (a TensorDataset is fastest).",
     )
 
 
@@ -177,26 +177,27 @@ def _latency(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
     each = statistics.mean(w.latency for w in split)
     return Diagnosis(
         "latency",
-        f"latency: messages are on their way {_percent(share)} of the time, {_ms(each)} a step over {setting.transport} whatever "
-        f"their size; make fewer exchanges: a larger --batch{_or(_fewer_exchanges(setting))}",
+        f"latency: message latency takes {_percent(share)} of the time, {_ms(each)} per step over "
+        f"{setting.transport}. To exchange less often, use a larger --batch{_or(_fewer_exchanges(setting))}.",
     )
 
 
 def _cores(num_workers: int, setting: Setting, share: float) -> Diagnosis:
     """Diagnose CPU contention. Shared memory has about 1 us of latency, so a longer wait means a descheduled worker."""
-    waited = f"in exchanges workers wait {_percent(share)} of the time for a worker that has no core"
+    waited = f"workers spend {_percent(share)} of the time waiting for one that is not scheduled"
     if setting.is_crowded(num_workers):
-        threads = f"{setting.threads} thread{'s' * (setting.threads > 1)}"
+        threads = f"{setting.threads} thread{'s' * (setting.threads > 1)} each"
         if setting.servers:
             threads += f" and {setting.servers} server{'s' * (setting.servers > 1)}"
         return Diagnosis(
             "waiting",
-            f"waiting for a core: {num_workers} workers of {threads} share {setting.cores} cores, and {waited}; at most --workers "
-            f"{max(1, (setting.cores - setting.servers) // setting.threads)} here",
+            f"waiting for a core: {num_workers} workers with {threads} share {setting.cores} cores, and {waited}. Use "
+            f"at most --workers {max(1, (setting.cores - setting.servers) // setting.threads)} on this machine.",
         )
     return Diagnosis(
         "waiting",
-        f"waiting for a core: other programs use the {setting.cores} cores, too, and {waited}; stop those, or use fewer --workers",
+        f"waiting for a core: other programs also use the {setting.cores} cores, and {waited}. Stop those programs, "
+        "or use fewer --workers.",
     )
 
 
@@ -207,11 +208,12 @@ def _bandwidth(split: Sequence[_Worker], workers: Sequence[Spent], setting: Sett
         return _exchanges(workers, setting, share)
     seconds = sum(w.bandwidth for w in split)
     num_bytes = sum(w.bytes_sent / w.steps for w in workers)
+    accumulate = " (and -o accumulate=2 if memory is short)" if setting.pattern == "allreduce" else ""
     return Diagnosis(
         "bandwidth",
-        f"bandwidth: moving {_megabytes(num_bytes / len(workers))} a step takes {_percent(share)} of the time, at "
-        f"{_megabytes(num_bytes / seconds)}/s over {setting.transport}; move less for each example: a larger --batch"
-        f"{' (and -o accumulate=2 if memory is short)' if setting.pattern == 'allreduce' else ''}{_or(_fewer_exchanges(setting))}",
+        f"bandwidth: sending {_megabytes(num_bytes / len(workers))} per step takes {_percent(share)} of the time, at "
+        f"{_megabytes(num_bytes / seconds)}/s over {setting.transport}. To send less per example, use a larger --batch"
+        f"{accumulate}{_or(_fewer_exchanges(setting))}.",
     )
 
 
@@ -221,15 +223,17 @@ def _exchanges(workers: Sequence[Spent], setting: Setting, share: float) -> Diag
     whom = "the servers" if setting.servers else "each other"
     return Diagnosis(
         "exchanges",
-        f"exchanges: workers spend {_percent(share)} of the time handing {whom} {_megabytes(each)} a step through shared memory, and no link is "
-        f"quicker; exchange less often: a larger --batch{_or(_fewer_exchanges(setting))}",
+        f"exchanges: workers spend {_percent(share)} of the time sending {whom} {_megabytes(each)} per step through "
+        "shared memory, which is the fastest transport. To exchange less often, use a larger "
+        f"--batch{_or(_fewer_exchanges(setting))}.",
     )
 
 
 def _saving(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
     return Diagnosis(
         "saving",
-        f"saving: all wait {_percent(share)} of the time while worker 0 writes checkpoints; a larger --save-every",
+        f"saving: workers wait {_percent(share)} of the time while worker 0 writes checkpoints. Use a larger "
+        "--save-every.",
     )
 
 
@@ -239,29 +243,27 @@ _SAY = {"waiting": _waiting, "loading": _loading, "latency": _latency, "bandwidt
 def _threads(shares: dict[str, float]) -> Diagnosis:
     return Diagnosis(
         "waiting",
-        f"waiting: threads of one process compute one at a time, {_percent(1 - shares['compute'])} of their time is spent "
-        "beside computing; --cluster local lets workers compute side by side",
+        f"waiting: threads in one process compute one at a time, so {_percent(1 - shares['compute'])} of their time "
+        "is not spent computing. Use --cluster local to run workers in parallel.",
     )
 
 
 def _compute(num_workers: int, setting: Setting, share: float) -> Diagnosis:
     idle = setting.cores - num_workers * setting.threads
     if idle >= setting.threads:
-        cure = f"{idle} of {setting.cores} cores are idle: more --workers, or more --threads for each"
+        cure = f"{idle} of {setting.cores} cores are idle, so use more --workers or more --threads."
     else:
         cure = (
-            f"more workers won't help here: all {setting.cores} cores are taken by {num_workers} worker"
-            f"{'s' if num_workers > 1 else ''}; a quicker machine would, or a GPU"
+            f"More workers will not help, because all {setting.cores} cores are used by {num_workers} "
+            f"worker{'s' if num_workers > 1 else ''}. Use a faster machine or a GPU."
         )
-    return Diagnosis("compute", f"compute: {_percent(share)} of the time is the task's own work; {cure}")
+    return Diagnosis("compute", f"compute: the task's own computation takes {_percent(share)} of the time. {cure}")
 
 
-def _smaller_share(setting: Setting, who: int, before: str) -> str:
+def _smaller_share(setting: Setting, who: int) -> str:
     if setting.balance == "auto":
-        return (
-            f"{before}--balance auto has already done what it can: worker {who} may be too slow to be worth waiting for"
-        )
-    return f"{before}--balance auto gives it a smaller share of each batch" if setting.can_balance else ""
+        return f" --balance auto is already on, so worker {who} may be too slow to be useful."
+    return " Use --balance auto to give it a smaller local batch." if setting.can_balance else ""
 
 
 def _fewer_exchanges(setting: Setting) -> str:
@@ -275,7 +277,7 @@ def _or(cure: str) -> str:
 
 
 def _percent(share: float) -> str:
-    return f"{100 * share:.0f} %"
+    return f"{100 * share:.0f}%"
 
 
 def _ms(seconds: float) -> str:

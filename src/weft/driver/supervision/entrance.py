@@ -68,7 +68,9 @@ class Entrance:
                 if hello.version == __version__:
                     come.append((pipe, hello))
                 else:
-                    why = f"the run is of Weft {__version__}, and who asks of {hello.version}: use the same version."
+                    why = (
+                        f"the run uses Weft {__version__}, but this client uses {hello.version}. Use the same version."
+                    )
                     send_away(pipe, Refusal(why))
             except (Closed, msgspec.ValidationError):
                 pipe.close()
@@ -98,7 +100,7 @@ def read_hello(pipe: Pipe, until: float) -> Hello | None:
     if pipe.ready(0) and (messages := pipe.read()):
         return msgspec.convert(messages[0], Hello)
     if time.monotonic() > until:
-        raise Closed("it does not say who it is")
+        raise Closed("the client did not identify itself in time")
     return None
 
 

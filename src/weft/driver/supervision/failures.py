@@ -125,14 +125,14 @@ def tell_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
     try:
         (folder.path / HANG).write_text(failed.hang.page())
     except OSError as error:
-        log.tell("warning", text=f"cannot write {HANG} in {str(folder.path)!r}: {error.strerror}")
-    log.tell("warning", text=f"{failed.hang.line()}; what all did last: {folder.path / HANG}")
+        log.tell("warning", text=f"Cannot write {HANG} in {str(folder.path)!r}: {error.strerror}.")
+    log.tell("warning", text=f"{failed.hang.line()}. For details, see {folder.path / HANG}")
 
 
 def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -> MemberFailed:
     """Return the error that ends the run. ``reason`` explains why it is not restarted, and may be empty."""
     first, hang = failed.culprit, failed.hang
-    lines = [f"{first.role} {first.member} failed, last heard of after step {step}: {first.cause}"]
+    lines = [f"{first.role.capitalize()} {first.member} failed after step {step}: {first.cause}"]
     if hang is not None:
         lines.append(f"{hang.line()}.")
     if echoes := fold([f for f in failed.all if f.member != first.member]):
@@ -140,9 +140,9 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
     if reason:
         lines.append(f"Not restarted: {reason}.")
     if any(folder.checkpoints.glob("step-*")):
-        lines.append(f"Go on from the newest checkpoint with: {weft_command('resume', folder.path)}")
+        lines.append(f"Resume from the latest checkpoint with: {weft_command('resume', folder.path)}")
     if hang is not None:
-        lines.append(f"What each rank did last: {folder.path / HANG}")
+        lines.append(f"The last activity of each rank is in {folder.path / HANG}")
     return MemberFailed(
         "\n".join(lines),
         member=first.member,

@@ -20,13 +20,13 @@ from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
 STATES = {
-    "R": "at work on a core",
-    "S": "asleep or waiting",
-    "D": "waiting in the kernel, for a disk or a network file system",
+    "R": "running",
+    "S": "sleeping or waiting",
+    "D": "blocked on a disk or a network file system",
     "T": "stopped",
     "t": "stopped by a debugger",
-    "X": "ended",
-    "Z": "ended",
+    "X": "terminated",
+    "Z": "terminated",
 }
 _FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+),? in (?P<name>.+)$')
 _OWN = str(PACKAGE / "runtime" / "main.py")  # the entry point of every process
@@ -113,22 +113,22 @@ class Hang:
     def line(self) -> str:
         """Return a one-line summary of where the missing process is."""
         m, answer = self.missing.member, self.answers.get(self.missing.member)
-        who = self._name(m)
+        who = self._name(m).capitalize()
         if self._failed(m) is not None:
-            return f"{who} said so first, in {_call(answer)}"
+            return f"{who} reported the error first, in {_call(answer)}"
         if answer is None:
-            return f"{who} gave no answer: its host, or the process that watches over it, cannot be reached"
+            return f"{who} did not respond, because its host or its supervising process cannot be reached"
         if answer.is_stopped:
             return f"{who} (process {answer.pid}) is {STATES[answer.state]}{_last(answer)}"
         if answer.state in ("X", "Z"):
-            return f"{who} had ended{_last(answer)}"
+            return f"{who} had already exited{_last(answer)}"
         frames = self._frames(m)
         users = next((f for f in frames if f.is_users), None)
         if answer.ended_s is None and answer.call is not None and users is None:
-            return f"{who} is in {_call(answer)}, and has been for {answer.began_s:.1f} s"
+            return f"{who} has been in {_call(answer)} for {answer.began_s:.1f} s"
         if (at := users or next(iter(frames), None)) is None:
-            doing = STATES.get(answer.state, "there")
-            return f"{who} (process {answer.pid}) did not answer; it is {doing}{_last(answer)}"
+            doing = STATES.get(answer.state, "alive")
+            return f"{who} (process {answer.pid}) did not respond; it is {doing}{_last(answer)}"
         source = f": {at.source}" if at.source else ""
         return f"{who} is at {at}{source}"
 
@@ -137,8 +137,8 @@ class Hang:
         title = f"{self.missing.role} {m}: {self.missing.cause}" if self.missing.cause else ""
         if self.missing.kind == "DeadlineExceeded" and call is not None and self._failed(m) is None:
             title = (
-                f"{self.missing.role} {m} did not come to call {call.number} of group {call.group!r}, {call.what} "
-                f"(step {call.step}), within {self.deadline_s:g} s"
+                f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
+                f"{call.what} (step {call.step}), within {self.deadline_s:g} s"
             )
         order = [m, *(k for k in sorted({*self.answers, *self.steps}) if k != m)]
         parts = [title, self.line() + ".", *(self._member(k) for k in order), "What to do: " + self.advice()]
@@ -146,14 +146,14 @@ class Hang:
 
     def _member(self, member: int) -> str:
         answer, failure = self.answers.get(member), self._failed(member)
-        heard = f"last heard of {self.heard_s[member]:.1f} s ago" if member in self.heard_s else "never heard of"
+        heard = f"last seen {self.heard_s[member]:.1f} s ago" if member in self.heard_s else "never seen"
         if answer is None or answer.call is None:
             heard += f", after step {self.steps.get(member, 0)}"
-        state = "did not answer"
+        state = "did not respond"
         if failure is not None:
-            state = f"gave up: {failure.kind}" if failure.kind else failure.cause
+            state = f"failed with {failure.kind}" if failure.kind else failure.cause
         elif answer is not None:
-            state = STATES.get(answer.state, "there")
+            state = STATES.get(answer.state, "alive")
         pid = f" (process {answer.pid})" if answer is not None else ""
         lines = [f"{self._name(member)}{pid}: {state}; {heard}"]
         if answer is not None and answer.call is not None:
@@ -162,11 +162,11 @@ class Hang:
         if failure is not None and failure.blames:  # the process was only waiting, so hide the link's internals
             frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
         if users := _users(frames):
-            lines.append("  lines of the task, innermost first:")
+            lines.append("  task frames, innermost first:")
             for frame in users[:MAX_FRAMES]:
                 lines += [f"    {frame}", *([f"        {frame.source}"] if frame.source else [])]
         if rest := [f for f in frames if f not in users]:
-            lines.append("  the whole stack, innermost first:" if users else "  at, innermost first:")
+            lines.append("  full stack, innermost first:" if users else "  stack, innermost first:")
             shown = frames if users else rest
             lines += [f"    {f}" for f in shown[:MAX_FRAMES]]
             if len(shown) > MAX_FRAMES:
@@ -190,30 +190,35 @@ class Hang:
         m, answer, call = self.missing.member, self.answers.get(self.missing.member), self.call
         if pair := self._out_of_step():
             one, other = (f"{self._name(k)} made its call {c.number} in step {c.step}" for k, c in pair)
-            return f"{one}, {other}: some rank left out a call or made one too many. Look for code that only some ranks run."
+            return (
+                f"{one}, but {other}. A rank skipped a call or made an extra one. Look for code that only some ranks "
+                "run."
+            )
         if self.missing.kind == "Mismatch":
             return (
-                "all ranks must make the same calls, in the same order, with the same shapes and dtypes. Look for what depends "
-                "on the rank: a model or batch of another shape, code that only some ranks run."
+                "all ranks must make the same calls, in the same order, with the same shapes and dtypes. Look for "
+                "anything that depends on the rank, such as a model or batch of a different shape, or code that only "
+                "some ranks run."
             )
         if answer is None:
-            return "see whether that host is up and reachable, and what its own log says."
+            return "check that the host is up and reachable, and read its log."
         if answer.is_stopped:
             return (
-                f"find out who stopped process {answer.pid}: Ctrl-Z, a debugger, a paused container, a suspended machine. "
-                "If such pauses are to be survived, allow a longer --deadline."
+                f"find out what stopped process {answer.pid}, such as Ctrl-Z, a debugger, a paused container or a "
+                "suspended machine. To tolerate such pauses, use a longer --deadline."
             )
         if answer.state in ("X", "Z"):
-            return f"see why {self.missing.role} {m} ended before the others: did it have less to do?"
+            return f"find out why {self.missing.role} {m} exited before the others. It may have had less work to do."
         if answer.call is not None and answer.ended_s is None and call is not None:
             if not _users(self._frames(m)) and _same(answer.call, call):
                 return (
-                    "all ranks are in the same call, so it is the way between them that is slow or cut: see the network, or "
-                    "allow a longer --deadline."
+                    "all ranks are in the same call, so the connection between them is slow or broken. Check the "
+                    "network, or use a longer --deadline."
                 )
         return (
-            "see what that line waits for: a lock, a file, a queue, another process, or a collective of its own that other "
-            "ranks do not call. If it is at work and merely slow (a large evaluation, a download), allow a longer --deadline."
+            "check what that line is waiting for, such as a lock, a file, a queue, another process, or a collective "
+            "that the other ranks do not call. If it is only slow (a large evaluation or a download), use a longer "
+            "--deadline."
         )
 
 
@@ -236,8 +241,8 @@ def _since(answer: Asked) -> str:
     if answer.call is None:
         return ""
     if answer.ended_s is None:
-        return f", begun {answer.began_s:.1f} s ago and not ended"
-    return f", ended {answer.ended_s:.1f} s ago"
+        return f", started {answer.began_s:.1f} s ago and not finished"
+    return f", finished {answer.ended_s:.1f} s ago"
 
 
 def _same(one: LastCall, other: LastCall) -> bool:

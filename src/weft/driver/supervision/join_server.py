@@ -1,6 +1,6 @@
 """The launcher's server for workers that join a run in progress.
 
-``entrance`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
+``Entrance`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
 to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as lost when
 the connection closes.
 """
@@ -158,17 +158,17 @@ class JoinServer:
         ``change`` is the net number of workers that have joined and that the attempt has not counted yet.
         """
         if self.offer is None:
-            return Refusal("the run is between two attempts, or about to end.", waits=True)
+            return Refusal("the run is restarting or about to end.", waits=True)
         if self.offer.present() + change >= self.most:
-            return Refusal(f"the run has {self.most} workers, as many as it takes (--max-workers {self.most}).")
+            return Refusal(f"the run already has the maximum of {self.most} workers (--max-workers {self.most}).")
         config = self.offer.job.config
         if not (config.task.target or hello.task):
             return Refusal(
-                f"the task of the run ({config.task.name}) was given as an object, and such do not travel: "
-                "use weft.join(address, task=...) in Python."
+                f"the run's task ({config.task.name}) was passed as an instance, which is not sent over the network. "
+                "Use weft.join(address, task=...) in Python."
             )
         if hello.task and hello.task != config.task.name:
-            return Refusal(f"the run trains {config.task.name}, and who asks brings {hello.task}.")
+            return Refusal(f"the run trains {config.task.name}, but this client passed {hello.task}.")
         return None
 
     def _hear(self, joined: Joined) -> list[SessionEvent]:
@@ -199,7 +199,7 @@ class JoinServer:
         if joined.ended:
             return []
         joined.ended = True
-        gone = {"kind": "PeerLost", "message": "its connection with the run ended", "traceback": "", "ranks": []}
+        gone = {"kind": "PeerLost", "message": "its connection to the run was closed", "traceback": "", "ranks": []}
         return [Exited(joined.member, 1, error=gone)]
 
 

@@ -45,7 +45,7 @@ class RunResult:
         world: The number of workers.
         run_dir: The run folder.
         bottleneck: What limited the throughput, and how to improve it.
-        notes: Reference values provided by the task.
+        notes: Statistics from ``Task.notes`` that help to interpret the result.
         equivalence: The result of the equivalence check, or "" if there was none.
         resumed_at: The step that the run resumed from, or 0.
         whole_seconds: ``seconds`` plus the time spent before any resume.

@@ -80,8 +80,10 @@ class RunLog:
         except OSError as error:
             if not self._disk_refused:
                 self._disk_refused = True  # set first, because the warning is written to the log too
-                what = f"cannot write in {str(self.folder.path)!r}: {error.strerror}"
+                what = f"Cannot write to {str(self.folder.path)!r}: {error.strerror}"
                 self.tell(
                     "warning",
-                    text=f"{what}. The run goes on, and parts of its history will be missing. {cure_of(error)}",
+                    text=(
+                        f"{what}. Training continues, but parts of the run's history will be missing. {cure_of(error)}"
+                    ),
                 )

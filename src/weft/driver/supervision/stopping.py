@@ -60,7 +60,7 @@ class Interrupts:
         self._signaled = True
         self.count = 1 if self.once else self.count + 1
         if not self.training and not self.over:
-            raise Interrupted("stopped before training began: nothing was lost.")
+            raise Interrupted("Stopped before training started. Nothing was lost.")
 
 
 def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
@@ -88,8 +88,8 @@ class StopRequest:
         if not self.interrupts.count or self._sent_s < math.inf:
             return
         self._sent_s = time.monotonic()
-        again = "" if self.interrupts.once else "; Ctrl-C again stops at once"
-        self.log.tell("warning", text=f"stopping at the next step where all can, and saving{again}")
+        again = "" if self.interrupts.once else " Press Ctrl-C again to stop immediately."
+        self.log.tell("warning", text=f"Stopping at the next safe step and saving a checkpoint.{again}")
         self.session.request_stop()
 
     def is_over(self, heard_s: float) -> bool:

@@ -89,7 +89,7 @@ def begin_again(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoin
     found = find_checkpoint(run.session, run.folder, log)
     step = found.step if found else 0
     if run.join_server is not None:
-        run.join_server.withdraw(Over(f"the run begins anew from step {step}", again=True))
+        run.join_server.withdraw(Over(f"the run is restarting from step {step}", again=True))
     lost = max(0, totals.step - step)
     totals.go_back(step)
     log.tell("restarted", attempt=number + 1, from_step=step, lost_steps=lost, reason=decision.reason)
@@ -102,12 +102,12 @@ def check_finished(run: Run) -> None:
     if step >= total or run.log.totals.ended_early:
         return
     if 0 < run.pause_at <= step:
-        raise Paused(f"paused at step {step} of {total}, and saved. Go on with: {run.resume_command}")
+        raise Paused(f"Paused at step {step} of {total} and saved a checkpoint. Resume with: {run.resume_command}")
     if not run.interrupts.count:
         raise MemberFailed(
-            f"all members ended at step {step} of {total}, and nobody had asked them to. "
-            f"Go on from the newest checkpoint with: {run.resume_command}",
+            f"All processes exited unexpectedly at step {step} of {total}. Resume from the latest checkpoint with: "
+            f"{run.resume_command}",
             member=run.log.totals.lead,
-            cause="it ended before its time",
+            cause="it exited before the last step",
         )
-    raise Interrupted(f"stopped at step {step} of {total}, and saved. Go on with: {run.resume_command}")
+    raise Interrupted(f"Stopped at step {step} of {total} and saved a checkpoint. Resume with: {run.resume_command}")

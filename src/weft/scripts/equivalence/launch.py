@@ -37,8 +37,9 @@ def check_equivalence(
         NotEquivalent: If they differ.
     """
     say(
-        f"checking equivalence: the script runs twice for {steps} step(s), in one process and on {workers} workers. "
-        "Its changes to files through Python or torch.save() are undone. Other side effects happen each time."
+        f"Checking equivalence: the script runs twice for {steps} step(s), in a single process and on {workers} "
+        "workers. Its changes to files through Python or torch.save() are undone. Other side effects happen each "
+        "time."
     )
     with tempfile.TemporaryDirectory(prefix="weft-check-") as scratch:
         settings = TrialSettings(tape=scratch, steps=steps, tolerance=tolerance)

@@ -172,7 +172,7 @@ class Trial:
             )
         ignored = " and ".join(sorted(self.replay.switched_off))
         self.end(
-            f"equal to one process within {self._largest:.1g} over {max(1, self._steps)} step(s)"
+            f"equal to a single process within {self._largest:.1g} over {max(1, self._steps)} step(s)"
             + f", with {ignored} switched off for the check" * bool(ignored)
         )
 
@@ -215,9 +215,9 @@ class Trial:
             return
         if unreplayed := sorted({source for each in sources for source in each}):
             self.end(
-                f"warning: the equivalence check is inconclusive. At step {self._step} {found} That may be harmless, because "
-                f"the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To check the "
-                "rest of the script, switch that randomness off or move it into the dataset."
+                f"warning: The equivalence check is inconclusive. At step {self._step} {found} That may be harmless, "
+                f"because the loop draws random numbers that Weft cannot replay (from {', '.join(unreplayed)}). To "
+                "check the rest of the script, switch that randomness off or move it into the dataset."
             )
         self._fail(f"{found}\n{CAUSES}")
 
@@ -260,7 +260,7 @@ class Trial:
         return self._steps + 1
 
     def _fail(self, text: str) -> NoReturn:
-        self.end(NotEquivalent(f"not equal to one process: at step {self._step} {text}"))
+        self.end(NotEquivalent(f"Not equal to a single process: at step {self._step} {text}"))
 
 
 def host_generators() -> list[Any]:
