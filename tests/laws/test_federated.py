@@ -635,7 +635,7 @@ def test_a_run_does_not_end_before_where_it_is(tmp_path: Path) -> None:
     faults = [raise_error(0, step=5)]
     with pytest.raises(MemberFailed, match="Raised by the injected"):
         federated(tmp_path, Federated(clients=CLIENTS, rounds=ROUNDS), save_every=3, faults=faults)
-    with pytest.raises(ConfigError, match="has made 3 steps, and would have ended after 2"):
+    with pytest.raises(ConfigError, match="completed 3 steps, but these settings end it after 2"):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 2})
     weft.resume(tmp_path / "run", task=Regression("plain"), pattern_options={"rounds": 4, "sample": 2})
 
@@ -665,14 +665,16 @@ def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
-    with pytest.raises(Incompatible, match="model: personal=head keeps some layers on each client"):
+    with pytest.raises(Incompatible, match="does not produce a complete model: personal=head keeps some layers on each client"):
         weft.export(tmp_path / "run")
 
 
 def test_rounds_are_no_steps(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=2), save_every=1)
     (tmp_path / "run" / "result.json").unlink()
-    with pytest.raises(Incompatible, match="counts rounds of pattern 'federated', and 'allreduce' cannot go on"):
+    with pytest.raises(
+        Incompatible, match="counts rounds of pattern 'federated', so it cannot be resumed with 'allreduce'"
+    ):
         weft.resume(tmp_path / "run", task=Regression("plain"), pattern="allreduce")
 
 
@@ -734,8 +736,8 @@ def test_without_a_word_there_are_some_clients(
     ("options", "settings", "error", "says"),
     [
         ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500 clients: give -o"),
-        ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both say how long"),
-        ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both say how long"),
+        ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both set the training length"),
+        ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both set the training length"),
         ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "requires SGD"),
         (
             {"clients": 5, "rounds": 2, "normalise": True},

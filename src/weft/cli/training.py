@@ -1,4 +1,4 @@
-"""Commands that train a task, or prepare for that: run, explain, resume, join, key, probe."""
+"""The commands that train a task or prepare for training: run, explain, resume, join, key and probe."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class TrainingCommand(TyperCommand):
-    """Typer has no options whose value may be left out."""
+    """A command that lets ``--check-equivalence`` omit its value, which Typer does not support."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         for here, arg in enumerate(args):
@@ -44,7 +44,7 @@ class TrainingCommand(TyperCommand):
 
 
 def _training_command(act: Callable[[Config, Session, Terminal, Path | None], None]) -> Callable[..., None]:
-    """A command that takes everything that describes a run."""
+    """Wrap ``act`` in a command that accepts all run settings."""
 
     @takes_settings()
     def command(
@@ -75,18 +75,23 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
 
 
 def _run(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
-    """Train a task, and print what came out."""
+    """Train a task and print the result."""
     from weft import driver
 
     terminal.close_with(driver.start(config, session, terminal, run_dir, driver.Interrupts(lasting=True)))
 
 
 def _explain(config: Config, session: Session, terminal: Terminal, run_dir: Path | None) -> None:
-    """Print the plan of a run, and stop. It tells who does what, bytes per step and link, memory per worker."""
+    """Print the plan of a run without training.
+
+    The plan shows the role of each process, the bytes sent per step and link, and the memory per worker.
+    """
     from weft import driver
 
     if run_dir is not None:
-        raise ConfigError(f"run_dir={str(run_dir)!r}: explain writes nothing, leave --run-dir out.")
+        raise ConfigError(
+            f"run_dir={str(run_dir)!r} is not supported, because explain writes no files. Remove --run-dir."
+        )
     terminal.brief = False
     plan = driver.explain(config, session, terminal)
     if terminal.as_json:
@@ -103,15 +108,18 @@ def resume(
     run_dir: RunArgument,
     o: PatternSettings,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", "-p", help="another pattern (see `weft patterns`)")
+        str | None, typer.Option("--pattern", "-p", help="Switch to this pattern (see `weft patterns`).")
     ] = None,
     compress: Compress = None,
-    cluster: Annotated[str | None, typer.Option(help="another place: local, inprocess, torchrun")] = None,
+    cluster: Annotated[str | None, typer.Option(help="Switch to this cluster: local, inprocess or torchrun.")] = None,
     *,
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Go on with a run from its newest good checkpoint. Also under another pattern, or with other settings; what is not given stays as it was."""
+    """Resume a run from its latest intact checkpoint.
+
+    The pattern and many settings can be changed. Settings that are not given keep their values.
+    """
     from weft import driver
     from weft.clusters import follows
     from weft.settings.options import parse_assignments
@@ -126,7 +134,7 @@ def resume(
             pattern_options=options,
             cluster=cluster,
             observer=terminal,
-            quiet=True,  # the terminal shows it already
+            quiet=True,  # the terminal already shows the progress
             interrupts=driver.Interrupts(lasting=True),
             **settings,
         )
@@ -137,21 +145,30 @@ def join(
     address: Annotated[
         str,
         typer.Argument(
-            help="HOST:PORT, as the run prints it (`weft run ... --max-workers N`), or under gossip any `weft join`"
+            help=(
+                "The HOST:PORT printed by `weft run ... --max-workers N`. With gossip, the address printed by any "
+                "`weft join` also works."
+            )
         ),
     ],
-    threads: Annotated[int | None, typer.Option(help="compute threads [default: as the run's own]")] = None,
-    key: Annotated[str, typer.Option(metavar="FILE", help="the run's key file, if it has one")] = "",
+    threads: Annotated[int | None, typer.Option(help="Compute threads. [default: the run's setting]")] = None,
+    key: Annotated[str, typer.Option(metavar="FILE", help="The run's key file, if it has one.")] = "",
     join_at: Annotated[
         str,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="under gossip: where others may join through this machine [default: the address by which it reaches the run, any free port]",
+            help=(
+                "With gossip, the address at which others can join through this machine. [default: a free port on "
+                "the interface that reaches the run]"
+            ),
         ),
     ] = "",
     json_: Json = False,
 ) -> None:
-    """Work for a run that others began. Until it ends, or Ctrl-C: then the worker leaves after the share under way."""
+    """Join a running job as a worker.
+
+    The worker stays until the run ends. After Ctrl-C, it finishes its current local batch and leaves.
+    """
     import dataclasses
 
     from weft.driver import Interrupts
@@ -163,18 +180,21 @@ def join(
         console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     stay = join(address, threads=threads, key=key, join_at=join_at, say=say, interrupts=Interrupts(lasting=True))
-    say(f"{stay.run}: {'the run has ended' if stay.ended else 'left; the others go on'}")
+    say(f"{stay.run}: {'the run has ended.' if stay.ended else 'this worker has left, and the others continue.'}")
     if json_:
         print_json(dataclasses.asdict(stay))
 
 
-def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="FILE")]) -> None:
-    """Make a key file, for runs that workers on other hosts join. Copy it to them: with --key only who holds it gets in, and all that travels is encrypted."""
+def key(file: Annotated[Path, typer.Argument(help="The key file to create.", metavar="FILE")]) -> None:
+    """Create a key file for runs that other hosts join.
+
+    Copy the file to each host. With --key, only workers that have the file can join, and all traffic is encrypted.
+    """
     from weft.comm.tls import make_key
 
     make_key(file)
     PipedConsole(stderr=True).print(
-        f"{file} is written. Copy it to each host, and give --key {file} to `weft run` and `weft join`.",
+        f"Wrote {file}. Copy it to each host, and pass --key {file} to `weft run` and `weft join`.",
         markup=False,
         soft_wrap=True,
     )
@@ -184,18 +204,21 @@ def key(file: Annotated[Path, typer.Argument(help="where to write it", metavar="
 def probe(
     t: TaskSettings,
     task: Annotated[
-        str | None, typer.Argument(help="whose gradients are to be exchanged [default: 25 MB of matrices]")
+        str | None, typer.Argument(help="The task whose gradients are exchanged. [default: 25 MB of matrices]")
     ] = None,
     workers: Annotated[
         int | None,
-        typer.Option("--workers", "-w", help="how many workers [default: 2, or as many as torchrun started]"),
+        typer.Option("--workers", "-w", help="Number of workers. [default: 2, or as many as torchrun started]"),
     ] = None,
     *,
     cluster: Cluster = "auto",
     json_: Json = False,
     **settings: Any,
 ) -> None:
-    """Measure links and codecs. It tells what an exchange takes, and which --compress pays here."""
+    """Benchmark the links and compression codecs.
+
+    Reports how long an exchange takes, and which --compress codec is worthwhile on this setup.
+    """
     from weft.clusters import PRELOAD, follows, pick_cluster
 
     place = pick_cluster(cluster)
@@ -211,7 +234,7 @@ def probe(
 def _open(
     task: str, t: list[str], pattern: str, o: list[str], cluster: str, settings: dict[str, Any]
 ) -> tuple[Any, Any]:
-    """Start the cluster first: it imports torch while we import what we need and read the rest of the request."""
+    """Open the cluster and build the config. The cluster starts first, so that it imports torch in the meantime."""
     from weft.clusters import PRELOAD, pick_cluster
     from weft.settings.options import parse_assignments
     from weft.tasks import check_file

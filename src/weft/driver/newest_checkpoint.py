@@ -1,4 +1,4 @@
-"""The checkpoint that a run goes on from, and what of it cannot be taken along."""
+"""Lookup of the checkpoint to resume from, and notes on the state that cannot be carried over."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from weft.utils.run_origin import HASH_SEED, Sample, differing
 
 
 class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``world``, ``pattern``, ``pattern_options``: of the run that saved it; ``model``: shapes by name; ``sampler``: the data's cursor."""
+    """A summary of the checkpoint to resume from.
+
+    ``world``, ``pattern`` and ``pattern_options`` describe the run that saved it. ``model`` maps tensor names to
+    shapes, and ``sampler`` holds the position in the data.
+    """
 
     path: str
     step: int
@@ -31,17 +35,17 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> NewestCheckpoint | None:
-    """The newest good one; None if none was ever saved. Damaged ones are told and skipped."""
+    """Return the latest intact checkpoint, or None if none was saved. Damaged ones are skipped with a warning."""
     reply = call(session, observer, "weft.runtime.main:find_checkpoint", {"run_dir": str(folder.path)})
     skipped = reply.pop("skipped")
     for reason in skipped:
         observer.on_event(
-            Event(kind="warning", role="driver", values={"text": f"skipped a damaged checkpoint: {reason}"})
+            Event(kind="warning", role="driver", values={"text": f"Skipped a damaged checkpoint: {reason}"})
         )
     if "path" in reply:
         return msgspec.convert(reply, NewestCheckpoint, strict=False)
     if skipped:
-        raise CheckpointError(f"no checkpoint of {str(folder.path)!r} is good: {'; '.join(skipped)}")
+        raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return None
 
 
@@ -49,28 +53,35 @@ def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
     saved = registry.build(found.pattern, found.pattern_options)
     if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
         raise Incompatible(
-            f"the run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, and {now.name!r} cannot go on from there: resume it under "
-            f"{saved.name!r}, or take its model from there (weft export)."
+            f"The run counts {'steps' if saved.workload.num_clients is None else 'rounds'} of pattern {saved.name!r}, "
+            f"so it cannot be resumed with {now.name!r}. Resume it with {saved.name!r}, or export its model (weft "
+            "export)."
         )
 
 
 def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
-    """What a run of another pattern or another number of workers goes on with, and what not, for the plan."""
+    """Return a plan note on a change of pattern or worker count, including any state that is dropped."""
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
     lost = [kept.otherwise for kept in dropped_state(saved, found.world, now, config.workers) if kept.otherwise]
     if not lost and (saved.name, found.world) == (now.name, config.workers):
         return []
     of = f"step {found.step} of {saved.name} with {found.world} worker{'s' * (found.world != 1)}"
-    return ["; ".join([f"goes on from {of}", *lost])]
+    return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 
 def about_samples(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -> str:
-    """Whether the task gives other data than when the run began, in words; empty if not."""
+    """Return a warning if the task's data has changed since the run started, or "" otherwise."""
     others, compared = differing(then, now)
     if not others:
         return ""
-    why = "was its code, a file or an option changed, or does something in it follow the order of a folder?"
+    why = (
+        "Check whether its code, a file or an option changed, or whether it depends on the order of a directory "
+        "listing."
+    )
     if cluster == "inprocess":
-        why = f"words or labels numbered by the order of a set are others in each Python process, unless it is started with {HASH_SEED}=0"
-    return f"data() gives other examples than when the run began ({others} of {compared} that were compared): {why}"
+        why = (
+            "If words or labels are numbered in the order of a set, they differ in each Python process unless it is "
+            f"started with {HASH_SEED}=0."
+        )
+    return f"data() returns different examples than when the run started ({others} of {compared} compared). {why}"

@@ -1,4 +1,4 @@
-"""From what a user asks for to a complete, checked Config; the task itself is not touched yet."""
+"""Construction of a validated ``Config`` from the user's arguments, without importing the task."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def make_config(
     workers: int | None,
     **settings: Any,
 ) -> Config:
-    """Everything a run needs, checked as far as the task need not be touched. ``settings``: fields of Config."""
+    """Build a config and validate what can be checked without loading the task. ``settings`` are its fields."""
     from weft.task_loading import check_not_imported
 
     check_not_imported()
     name, options = name_pattern(pattern, pattern_options)
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
-        raise ConfigError(f"batch={batch} is not possible: give a whole number of 1 or more.")
+        raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster)
     config = Config(
@@ -62,7 +62,11 @@ def make_config(
 
 
 def with_room(config: Config) -> Config:
-    """A batch is cut into as many shares as workers there may be, if nobody says into how many: so that its numbers do not depend on who comes."""
+    """Fill in the pattern's default options for an elastic run.
+
+    By default, a batch is split into ``max_workers`` local batches, so that results do not depend on which workers
+    join.
+    """
     pattern = registry.build(config.pattern, {})
     room = pattern.recovery.elastic_options(max(config.workers, config.max_workers)) if config.max_workers else {}
     chosen = {name: value for name, value in config.pattern_options.items() if value}
@@ -70,21 +74,23 @@ def with_room(config: Config) -> Config:
 
 
 def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Name and options, checked."""
+    """Validate a pattern, given by name or as an instance, and return its name and options."""
     if isinstance(pattern, str):
         registry.build(pattern, options)
         return pattern, dict(options)
     if isinstance(pattern, type):
-        raise ConfigError(f"the pattern is the class {pattern.__name__}: give an instance, weft.{pattern.__name__}().")
+        raise ConfigError(f"The pattern is the class {pattern.__name__}. Pass an instance, weft.{pattern.__name__}().")
     if options:
-        raise ConfigError("pattern_options are for a pattern given by name: set them on the pattern itself.")
+        raise ConfigError(
+            "pattern_options require a pattern that is given by name. Set the options on the pattern instance instead."
+        )
     return pattern.name, registry.options_of(pattern)
 
 
 def make_probe_config(
     task: str | None, cluster: Cluster, task_options: Mapping[str, Any], workers: int | None, **settings: Any
 ) -> Config:
-    """The config for `weft probe`: an allreduce of the task's gradients or, without a task, of 25 MB.
+    """Build the config for `weft probe`, which all-reduces the task's gradients, or 25 MB if there is no task.
 
     The default is two workers, except under torchrun.
     """
@@ -92,7 +98,7 @@ def make_probe_config(
         workers = 2
     if task is None and task_options:
         raise ConfigError(
-            f"task options {sorted(task_options)} are given, and no task: write weft probe TASK -t key=value."
+            f"Task options {sorted(task_options)} were given without a task. Write weft probe TASK -t key=value."
         )
     config = Config(
         task=refer(task, task_options) if task else TaskRef(name="25 MB"),
@@ -107,10 +113,15 @@ def make_probe_config(
 
 
 def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
-    """Where members find the task. Its class is not imported here: it may import torch, or raise."""
+    """Return a reference from which workers can load the task.
+
+    The task is not imported here, because that might import torch or raise an error.
+    """
     if not isinstance(task, str):
         if options:
-            raise ConfigError("task_options are for a task given by name: set them on the task itself.")
+            raise ConfigError(
+                "task_options require a task that is given by name. Set the options on the task instance instead."
+            )
         from weft.task_loading import check_task
 
         check_task(task)
@@ -125,19 +136,20 @@ def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         task = find_class(task) or unknown_task(task)
     place, _, name = task.rpartition(":")
     if not place:
-        raise TaskError(f"task {task!r} names no file: write path/to/file.py:{name} or package.module:{name}.")
+        raise TaskError(f"Task {task!r} has no file or module. Write path/to/file.py:{name} or package.module:{name}.")
     if place == "__main__":
         raise TaskError(
-            f"task {task!r} cannot be found by the workers, which do not run this program: give an instance, {name}()."
+            f"Workers cannot import the task {task!r}, because they do not run this program. Pass an instance, "
+            f"{name}()."
         )
     if place.endswith(".py"):
-        place = str(check_file(place).resolve())  # a resume may start elsewhere
+        place = str(check_file(place).resolve())  # the run may be resumed from another directory
     return TaskRef(name=name, target=f"{place}:{name}", options=dict(options), from_text=from_text)
 
 
 def unknown_task(name: str) -> NoReturn:
     file = Path(f"{name}.py")
-    own = f"Your own: {file if file.is_file() else 'path/to/file.py'}, or path/to/file.py:MyTask."
+    own = f"For your own task, pass {file if file.is_file() else 'path/to/file.py'} or path/to/file.py:MyTask."
     raise UnknownName.of("task", name, tasks.TASKS, own)
 
 

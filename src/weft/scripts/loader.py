@@ -25,7 +25,7 @@ from weft.scripts.sampling import Progress
 from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, script_generators, search
 from weft.scripts.training import Training
 
-SAMPLES = 8  # examples that workers compare
+SAMPLES = 8  # the number of examples that workers compare
 KEPT = "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
 DRAW_ALIKE = (
     "Call weft.attach() before the script draws or splits anything, and seed the script's own generators. If each "
@@ -39,11 +39,11 @@ COUNTS_FROM_ZERO = (
     "enumerate(loader, loader.resumed_at), or save at the end of an epoch."
 )
 
-Part = tuple[Any, Share, float]  # a local batch, its share, and the checksum of its global batch
+Part = tuple[Any, Share, float]  # a local batch, its position in the global batch, and the checksum of the global batch
 
 
 class PreparedLoader:
-    """A stand-in for ``loader``: its length and attributes are read from the original, and written to it."""
+    """A proxy for a DataLoader that yields local batches. Its length and attributes are those of the original."""
 
     __slots__ = (
         "__weakref__",
@@ -70,7 +70,7 @@ class PreparedLoader:
         self._open: list[Progress] = []  # a script may evaluate on its training loader in the middle of an epoch
         self._resumed: Progress | None = None
         self._is_offset_known = False  # the script has read resumed_at
-        self._lasting: DataLoader[Any] | None = None  # with persistent workers
+        self._lasting: DataLoader[Any] | None = None  # reused across passes if it has persistent workers
         if link.world > 1 and not isinstance(loader.dataset, IterableDataset) and isinstance(loader.dataset, Sized):
             check_same_data(loader.dataset, link, reads=not loader.num_workers)
 
@@ -101,7 +101,7 @@ class PreparedLoader:
         has_offset = is_resumed and not self._is_offset_known
         if has_offset and sampling.is_enumerated():
             training.recorder.warn(COUNTS_FROM_ZERO)
-        steps = training.begin_pass() - is_resumed  # a resumed pass has made steps
+        steps = training.begin_pass() - is_resumed  # a resumed pass counts as having taken steps
         progress = self._resumed or Progress(state_of_first(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)
@@ -117,7 +117,7 @@ class PreparedLoader:
                 ):
                     remedy = SAME_FEEDBACK if is_custom and number > 1 else DRAW_ALIKE
                     raise DataError(
-                        f"batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
+                        f"Batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
                 if training.trial is not None:
                     batch = training.trial.collate(batch, share, self.original.collate_fn)
@@ -153,7 +153,7 @@ class PreparedLoader:
         return itertools.islice(parts, done - skipped, None)
 
     def _of_stream(self, common: CommonNumbers, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
-        """Each worker reads the whole stream."""
+        """Yield the local batches of an ``IterableDataset``. Each worker reads the whole stream."""
         own = self.original
         loader = self._like_original(
             batch_size=own.batch_size, drop_last=own.drop_last, collate_fn=collate, generator=own.generator
@@ -281,7 +281,7 @@ def uncollated(examples: Any) -> Any:
 
 
 def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], Share], examples: list[Any]) -> Part:
-    """What ``collate`` draws for a worker's own examples must not move the numbers by which all read the stream."""
+    """Collate this worker's examples without advancing the shared random state that the stream is read with."""
     share, digest = share_of(len(examples)), checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest
@@ -290,46 +290,49 @@ def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], 
 
 
 def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
-    """A split that each worker has drawn for itself would put held-out examples into training.
+    """Raise DataError if the workers' datasets differ, since different splits leak validation data into training.
 
-    ``reads``: this process may. A file that a dataset opens at its first example would be shared by the loader's processes.
+    ``reads`` is False if this process must not read examples. A dataset may open a file on first access, and the
+    loader's processes would then share its handle.
     """
     looked_at = dataset if reads or type(dataset) is TensorDataset else getattr(dataset, "indices", ())
     sizes, first, second = zip(
         *all_gather_object(link, [len(dataset), sampled(looked_at), sampled(looked_at)]), strict=True
     )
     if len({*sizes}) > 1:
-        raise DataError(f"the workers' datasets have {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}")
+        raise DataError(
+            f"The workers' datasets have different sizes: {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}"
+        )
     if first == second and not are_alike(first):
-        raise DataError(f"the workers' datasets of {sizes[0]} examples are not the same. {DRAW_ALIKE}")
+        raise DataError(f"The workers' datasets of {sizes[0]} examples are not the same. {DRAW_ALIKE}")
 
 
 def sampled(dataset: Any) -> float:
-    """The checksum of some examples, augmented alike on all workers."""
+    """Return a checksum of a few examples, using the same augmentation seed on all workers."""
     try:
         with numbers_aside(lambda: 0, generators_in([dataset])):
             return checksum([dataset[k] for k in range(0, len(dataset), len(dataset) // SAMPLES + 1)])
-    except Exception:  # it takes other indices
+    except Exception:  # the dataset may not support integer indices
         return 0.0
 
 
 def check_loader(loader: DataLoader[Any], world: int) -> None:
-    cure = "leave it out of run.prepare, and cut each of its batches by run.split(batch)"
+    cure = "Leave it out of run.prepare, and split each of its batches with run.split(batch)"
     if type(loader).__iter__ is not DataLoader.__iter__:
-        raise Incompatible(f"{type(loader).__name__} has a way of its own to make batches: {cure}.")
+        raise Incompatible(f"{type(loader).__name__} overrides __iter__, so Weft cannot split its batches. {cure}.")
     if loader.batch_sampler is None:
-        raise Incompatible(f"a DataLoader with batch_size=None does not say what its examples are: {cure}.")
+        raise Incompatible(f"A DataLoader with batch_size=None has no individual examples for Weft to split. {cure}.")
     if not loader.in_order:
         raise Incompatible(
-            "a DataLoader with in_order=False would give workers parts of different batches: leave it out."
+            "A DataLoader with in_order=False would give workers parts of different batches. Remove that argument."
         )
     if isinstance(getattr(loader.batch_sampler, "sampler", None), DistributedSampler):
         raise Incompatible(
-            "run.prepare gives each worker its part of each batch, and a DistributedSampler would do so again: write shuffle=True in its place, with the "
-            "batch_size of all workers together."
+            "run.prepare already splits each batch across the workers, and a DistributedSampler would split it "
+            "again. Use shuffle=True instead, and set batch_size to the global batch size."
         )
     if loader.batch_size is not None and loader.batch_size < world:
         raise Incompatible(
-            f"batch_size={loader.batch_size} is the global batch, which {world} workers share: give {world} or more. A loader for evaluation may also be left out "
-            "of run.prepare."
+            f"batch_size={loader.batch_size} is the global batch size, which is too small for {world} workers. Use "
+            f"{world} or more. An evaluation loader can also be left out of run.prepare."
         )

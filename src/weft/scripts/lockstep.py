@@ -1,8 +1,8 @@
-"""Keeps the workers of a script at the same place in it.
+"""Detection of workers that take different paths through a script.
 
-A script may take another branch on one worker. So before workers exchange anything they tell each other, in a few bytes, what they are about to do. Where that differs,
-they catch up with each other if the pattern has a way to; else all raise an error that names each one's line. Nobody waits for a deadline, or adds up what does not
-belong together.
+Before each exchange, the workers share a few bytes that identify the call they are about to make. If the calls differ,
+the pattern reconciles them where it can. Otherwise, all workers raise an error that names each one's source line,
+instead of timing out or reducing unrelated tensors.
 """
 
 from __future__ import annotations
@@ -23,23 +23,24 @@ from weft.utils.tracebacks import PACKAGE
 
 LIBRARIES = (str(PACKAGE), str(Path(torch.__file__).parent), str(Path(contextlib.__file__).parent) + "/", "<frozen ")
 DECIDE_TOGETHER = (
-    "All workers must take the same way through a script, but for printing and writing files: call run.mean, run.save and prepared loaders outside of "
-    "`if run.is_main:`, and decide together where a loss or a clock decides (`if run.any(condition): break`)."
+    "All workers must take the same path through a script, except for printing and writing files. Use run.mean, "
+    "run.save and prepared loaders outside `if run.is_main:`. If a branch depends on a loss or a clock, decide it "
+    "together with `if run.any(condition): break`."
 )
 
 
 class Call(Enum):
     PREPARE = "calls run.prepare"
-    EPOCH = "begins a loader"
+    EPOCH = "starts iterating a loader"
     BATCH = "asks for the next batch"
     SPLIT = "calls run.split"
     FORWARD = "calls the model"
     BACKWARD = "calls backward"
-    PARTS = "exchanges parts of the model, or of its gradients"
+    PARTS = "exchanges shards of the model or its gradients"
     STEP = "steps the optimizer"
     AVERAGE = "averages the models"
-    SYNC = "calls run.sync, or has come to the end of a loader"
-    WHOLE = "asks for the model of all workers"
+    SYNC = "calls run.sync, or has reached the end of a loader"
+    WHOLE = "asks for the full model"
     WEIGH = "calls run.weigh"
     MEAN = "calls run.mean"
     SUM = "calls run.sum"
@@ -48,7 +49,7 @@ class Call(Enum):
     BARRIER = "waits for the others"
     SAVE = "calls run.save"
     LOAD = "calls run.load"
-    EXIT = "has come to the end of the script"
+    EXIT = "has reached the end of the script"
 
 
 CALLS = list(Call)
@@ -70,13 +71,14 @@ class Lockstep:
     def __init__(self, link: Link) -> None:
         self.link = link
         self.steps = self.batches = 0
-        #: This worker is in a batch that another has skipped: until the next one it exchanges nothing.
+        #: True while this worker is in a batch that another has skipped. It exchanges nothing until the next batch.
         self.skipping = False
-        #: Given all positions, does what others wait for. Returns whether this worker's own call may go ahead; else it is told again.
+        #: Takes all positions and performs any operation that other workers are waiting for. Returns True if this
+        #: worker's call may proceed, and False to exchange positions again.
         self.reconcile: Callable[[Sequence[Position]], bool] = self.insist
 
     def agree(self, call: Call, detail: float = 0.0) -> list[float]:
-        """Returns each worker's ``detail`` when ``call`` may go ahead. Raises Mismatch."""
+        """Wait until ``call`` may proceed, and return each worker's ``detail``. Raises Mismatch if workers diverge."""
         if self.link.world == 1 or self.skipping:
             return [detail]
         while True:
@@ -88,7 +90,7 @@ class Lockstep:
                 return [each.detail for each in positions]
 
     def insist(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
-        """That all are about to do the same."""
+        """Return True if all workers are about to make the same call, and raise Mismatch otherwise."""
         if len({each.call for each in positions}) == 1:
             return True
         lines = all_gather_object(self.link, line_of_script(traceback.extract_stack(sys._getframe())))
@@ -96,7 +98,7 @@ class Lockstep:
         for rank, (each, line) in enumerate(zip(positions, lines, strict=True)):
             doing.setdefault(each.call.value + f" ({line})" * bool(line), []).append(rank)
         said = "; ".join(f"{name_ranks(ranks)} {what}" for what, ranks in doing.items())
-        raise Mismatch(f"after {positions[0].steps} steps the workers have parted: {said}. {cure}")
+        raise Mismatch(f"The workers diverged after {positions[0].steps} steps: {said}. {cure}")
 
 
 def is_script_file(filename: str) -> bool:
@@ -104,6 +106,6 @@ def is_script_file(filename: str) -> bool:
 
 
 def line_of_script(stack: Iterable[traceback.FrameSummary]) -> str:
-    """ "train.py:12": the innermost that is neither torch's nor Weft's; empty if there is none."""
+    """Return the innermost script frame as "train.py:12", or "" if the stack has only library frames."""
     own = [frame for frame in stack if is_script_file(frame.filename)]
     return f"{Path(own[-1].filename).name}:{own[-1].lineno}" if own else ""

@@ -1,4 +1,4 @@
-"""From a script's models to their training under a pattern: all workers get the same parameters, and a link that suits them."""
+"""Setup of a script's training: broadcast the initial parameters and open a suitable link."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from weft.scripts.rendezvous import Rendezvous
 from weft.scripts.script_model import facts_of
 from weft.scripts.training import Training
 
-#: Imported when they are needed: torch's FSDP takes a second.
+#: Imported lazily, because importing torch's FSDP takes a second.
 TRAININGS = {
     "allreduce": "weft.scripts.allreduce:AllReduceTraining",
     "localsgd": "weft.scripts.local_steps:LocalTraining",
     "gossip": "weft.scripts.local_steps:LocalTraining",
     "sharded": "weft.scripts.sharded:ShardedTraining",
 }
-BESIDE_BYTES = 1 << 20  # of what travels beside gradients
+BESIDE_BYTES = 1 << 20  # link capacity for data other than gradients
 
 
 def start_training(
@@ -40,7 +40,8 @@ def start_training(
     model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
     if not any(p.requires_grad for p in model.parameters()):
         raise Incompatible(
-            f"{type(modules[0]).__name__} has no parameter to train: give run.prepare the model that has, or leave this one out."
+            f"{type(modules[0]).__name__} has no trainable parameters. Pass the model that is trained to run.prepare, "
+            "or leave this one out."
         )
     facts = facts_of(model, config, rendezvous.hosts)
     is_verified = rendezvous.launched is not None and rendezvous.launched.is_verified
@@ -69,7 +70,7 @@ def start_training(
 
 
 def check_alike(model: nn.Module, link: Link) -> None:
-    """The same model on all workers, and no GPU for two."""
+    """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
     own = {
         name: f"{tuple(each.shape)} {each.dtype} on {each.device.type}{', trained' * each.requires_grad}"
         for name, each in (*model.named_parameters(), *model.named_buffers())
@@ -80,9 +81,11 @@ def check_alike(model: nn.Module, link: Link) -> None:
     for rank, theirs in enumerate(models):
         if name := next((name for name in (*models[0], *theirs) if models[0].get(name) != theirs.get(name)), ""):
             raise Incompatible(
-                f"the workers have made different models: {name} is {models[0].get(name, 'absent')} on rank 0, and {theirs.get(name, 'absent')} on rank {rank}."
+                f"The workers built different models: {name} is {models[0].get(name, 'absent')} on rank 0, but "
+                f"{theirs.get(name, 'absent')} on rank {rank}."
             )
     if len({*gpus}) < link.world:
         raise Incompatible(
-            "several workers have their model on the same GPU: write model.to(run.device), and start one worker for each GPU."
+            "Several workers have their model on the same GPU. Write model.to(run.device), and start one worker per "
+            "GPU."
         )

@@ -1,7 +1,7 @@
-"""Workers of a script that all make the same steps: what `allreduce` and `sharded` have in common.
+"""The logic shared by `allreduce` and `sharded` scripts, in which all workers take the same steps.
 
-A worker that goes on to the next batch without a step (`if not loss.isfinite(): continue`) has done what one process would do. So the others make no step either, and
-take over from it what they have changed meanwhile.
+If one worker skips a step (`if not loss.isfinite(): continue`), a single process would have skipped it too. The other
+workers therefore skip it as well, and copy that worker's scheduler, scaler and gradient state.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ class Synchronous(Training):
         skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
         self._skipper = skippers[0]
         self.recorder.warn(
-            f"{name_ranks(skippers)} skipped step {self.lockstep.steps + 1}, so all workers do. Counters of the script's own have gone on with the others; "
-            "`if run.any(condition): continue` keeps them equal too.",
+            f"Step {self.lockstep.steps + 1} was skipped by {name_ranks(skippers)}, so all workers skip it. The "
+            "script's own counters may now differ between workers. To keep them equal, write `if run.any(condition): "
+            "continue`.",
             about="skipping",
         )
         self.lockstep.skipping = self.link.rank not in skippers
@@ -64,24 +65,26 @@ class Synchronous(Training):
         self.take_gradients_of(skipper)
 
     def take_gradients_of(self, skipper: int) -> None:
-        """It may have kept them, or cleared them."""
+        """Match the gradients of the worker that skipped the step, which may have kept or cleared them."""
         raise NotImplementedError
 
     def before_step(self, optimizer: Optimizer) -> None:
         steps = self.lockstep.steps
         options = [x for each in options_of(optimizer) for x in numbers_in(each)]
-        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))  # so that small ones count too
+        # the fourth root keeps small values significant
+        rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))
         if self.lockstep.skipping:
             for p in parameters_of(optimizer):
                 p.grad = None
         elif not are_alike(rates):
             raise Mismatch(
-                f"at step {steps + 1} the workers' learning rates, or other options of their optimizers, differ. Let them go by what all have alike: "
-                "scheduler.step(run.mean(loss)), not a worker's own loss; a total over a prepared loader needs run.sum."
+                f"At step {steps + 1}, the workers' learning rates or other optimizer options differ. Derive them "
+                "from values that are equal on all workers, as in scheduler.step(run.mean(loss)), and not from a "
+                "worker's local loss. For a total over a prepared loader, use run.sum."
             )
 
     def loss_of_closure(self, loss: Any) -> Any:
-        """L-BFGS decides by it how often it calls."""
+        """Return the loss of the global batch, so that L-BFGS calls the closure equally often on all workers."""
         if loss is None:
             return None
         loss = torch.as_tensor(loss).detach()

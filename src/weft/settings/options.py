@@ -1,6 +1,6 @@
-"""Options of a task or pattern: the arguments of its class, checked against the annotations (pydantic at the edge).
+"""Task and pattern options, which are constructor arguments that pydantic validates against their annotations.
 
-One mechanism for the command line ("4", "none", "combine.f=2"), TOML and Python.
+The same code handles values from the command line ("4", "none", "combine.f=2"), TOML and Python.
 """
 
 from __future__ import annotations
@@ -32,14 +32,17 @@ class CommandLineOptions(dict[str, Any]):
 
 
 def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
-    """["every=20", "combine.f=2"] -> {"every": "20", "combine": {"f": "2"}}. Values stay text; ``construct`` types them."""
+    """Parse ``["every=20", "combine.f=2"]`` into ``{"every": "20", "combine": {"f": "2"}}``.
+
+    Values remain strings until ``construct`` converts them.
+    """
     result: dict[str, Any] = {}
     for text in texts:
         key, eq, value = text.partition("=")
         if not eq or not key.strip():
             flag = "-t" if what == "task" else "-o"
             raise ConfigError(
-                f"{what} option {text!r} is not of the form key=value: write {flag} {key.strip() or 'key'}=VALUE."
+                f"The {what} option {text!r} is not of the form key=value. Write {flag} {key.strip() or 'key'}=VALUE."
             )
         *path, last = key.strip().split(".")
         place = result
@@ -52,13 +55,18 @@ def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
             place, last = place[last], "kind"
         if last in place:
             first, second = hide_option(key, str(place[last])), hide_option(key, value)
-            raise ConfigError(f"{what} option {key!r} is given twice, {first!r} and {second!r}: leave one out.")
+            raise ConfigError(
+                f"The {what} option {key!r} is given twice, as {first!r} and {second!r}. Remove one of them."
+            )
         place[last] = value
     return CommandLineOptions(result) if what == "task" else result
 
 
 def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
-    """``cls(**raw)`` with every value checked and converted, or a ConfigError that names value, choices and cure."""
+    """Validate and convert the options in ``raw``, and call ``cls`` with them.
+
+    Raises ConfigError for an unknown or invalid option. ``what`` names the task or pattern in the message.
+    """
     import pydantic
 
     fields = _fields(cls)
@@ -81,9 +89,9 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
         model = pydantic.create_model(cls.__name__, __config__=config, **definitions)
         checked = model.model_validate({k: _from_text(v, fields[k][0]) for k, v in raw.items()})
     except pydantic.ValidationError as error:
-        by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # of a union there is one for each member
+        by_option = {str(e["loc"][0]): e for e in reversed(error.errors())}  # a union reports one error per alternative
         raise ConfigError(
-            "; ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
+            " ".join(_explain(e, what, name, fields[name][0]) for name, e in reversed(by_option.items()))
         ) from None
     values = {name: getattr(checked, name) for name in fields if name in raw}
     try:
@@ -95,14 +103,14 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
 
 
 def load_validator() -> None:
-    """Do now what pydantic does at its first use: import most of itself, and search every installed package for plugins."""
+    """Trigger pydantic's slow first use, which imports most of it and scans all installed packages for plugins."""
     import pydantic
 
     pydantic.create_model("Empty")
 
 
 def _nested(annotation: Any, value: Any, what: str) -> Any:
-    """An option that is a dataclass: the name of one of its presets, or {"kind": name, what differs}."""
+    """Build a dataclass option from the name of a preset, or from ``{"kind": preset, **overrides}``."""
     if not (dataclasses.is_dataclass(annotation) and isinstance(annotation, type)):
         return value
     if not isinstance(value, str | Mapping):
@@ -120,17 +128,20 @@ def _nested(annotation: Any, value: Any, what: str) -> Any:
 
 def check_positive(name: str, value: float) -> None:
     if not value > 0:
-        raise ConfigError(f"{name}={value} is not possible: give a positive number.")
+        raise ConfigError(f"{name}={value} is invalid. Use a positive number.")
 
 
 def check_not_negative(name: str, value: float) -> None:
     if not value >= 0:
-        raise ConfigError(f"{name}={value} is not possible: give a number of 0 or more.")
+        raise ConfigError(f"{name}={value} is invalid. Use a number of 0 or more.")
 
 
 def describe(cls: type) -> list[Option]:
-    """The options of a class, with defaults. Docs come from a dataclass's ``field(metadata={"doc": ...})``, or, where
-    ``__init__`` is written out, from ``Annotated[int, "..."]``."""
+    """Return the options of a class with their types, defaults and descriptions.
+
+    Descriptions come from ``field(metadata={"doc": ...})`` in a dataclass, or from ``Annotated[int, "..."]`` in an
+    explicit ``__init__``.
+    """
     docs = _docs(cls)
     return [
         Option(
@@ -160,7 +171,7 @@ def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
     result: dict[str, tuple[Any, Any]] = {}
     for name, parameter in inspect.signature(cls).parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            continue  # what cannot be named cannot be set
+            continue  # *args and **kwargs cannot be set as options
         default = parameter.default
         if default is not inspect.Parameter.empty and dataclasses.is_dataclass(cls):
             default = _dataclass_default(cls, name, default)
@@ -170,7 +181,7 @@ def _fields(cls: type) -> dict[str, tuple[Any, Any]]:
 
 
 def _generated(cls: type) -> bool:
-    """Its ``__init__`` is that of a dataclass: its own, or the nearest base's."""
+    """Return True if the ``__init__`` of ``cls``, which may be inherited, is defined by a dataclass."""
     home = next(base for base in cls.__mro__ if "__init__" in vars(base))
     return "__dataclass_fields__" in vars(home)
 
@@ -225,7 +236,7 @@ def _infer_type(value: Any, annotation: Any) -> Any:
 
 
 def _from_text(value: Any, annotation: Any) -> Any:
-    """On the command line None is written "none", and a list "64,32" or "[64, 32]"."""
+    """Convert the command-line spellings of None ("none") and of lists ("64,32" or "[64, 32]")."""
     if not isinstance(value, str):
         return value
     kinds = typing.get_args(annotation) if _is_union(annotation) else (annotation,)
@@ -257,13 +268,13 @@ def _type_name(annotation: Any) -> str:
 def _explain(error: Any, what: str, name: str, annotation: Any) -> str:
     if error["type"] == "missing":
         flag = {"task": "-t ", "pattern": "-o "}.get(what.partition(" ")[0], "")
-        return f"{what} needs the option {name!r}: give {flag}{name}=..."
-    if len(error["loc"]) > 1:  # a union: what one member of it has to say would mislead
-        return f"option {name}={error['input']!r} of {what} is not possible: give {_type_name(annotation)}"
-    return f"option {name}={error['input']!r} of {what} is not possible: {wanted(error['msg'])}"
+        return f"Option {name!r} of {what} is required. Pass {flag}{name}=..."
+    if len(error["loc"]) > 1:  # for a union, the error of a single alternative would be misleading
+        return f"Option {name}={error['input']!r} of {what} is invalid. Use {_type_name(annotation)}."
+    return f"Option {name}={error['input']!r} of {what} is invalid. {wanted(error['msg'])}."
 
 
 def wanted(message: str) -> str:
-    """("Input should be a valid integer, unable to parse ...") -> "give a valid integer": what pydantic says, as what to do."""
-    text = re.sub(r"^Input should be (?=an? |')", "give ", message.partition(", unable to")[0])
-    return text[:1].lower() + text[1:]
+    """Rephrase a validation error as a remedy: "Input should be a valid integer" becomes "Use a valid integer"."""
+    text = re.sub(r"^Input should be (?=an? |')", "Use ", message.partition(", unable to")[0])
+    return text[:1].upper() + text[1:].removesuffix(".")

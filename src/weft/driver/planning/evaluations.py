@@ -1,4 +1,4 @@
-"""For a run that watches a held-out metric: how often it evaluates, and what its plan says of that."""
+"""The validation interval and plan notes for a run that monitors a validation metric."""
 
 from __future__ import annotations
 
@@ -11,32 +11,40 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
 
-EVALUATIONS = 20  # of a run that has fewer epochs
+EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
 
 
 def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int) -> tuple[Config, list[str]]:
-    """``config`` with a period of evaluations where it needs one, and lines for the plan. Raises ConfigError for a metric that cannot be watched."""
+    """Return ``config`` with a validation interval if it needs one, and notes for the plan.
+
+    Raises ConfigError if a metric cannot be monitored.
+    """
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
     if not (keep or stop or facts.schedule_metric):
         return config, []
     every = config.eval_every or eval_interval(config, facts, pattern, total)
-    how = "" if config.eval_every else ", chosen for this run's length; --eval-every sets another period"
+    how = "" if config.eval_every else ", chosen for this run's length; change it with --eval-every"
     said = {"evaluation": f"every {every} step{'s' * (every != 1)}{how}"}
     if keep:
         said["best"] = (
-            f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is kept, too"
+            f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is also kept"
         )
     if stop:
-        said["early end"] = about_stop(stop, (total - 1) // every)
+        said["early stopping"] = about_stop(stop, (total - 1) // every)
         if not keep:
-            said["early end"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
+            said["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
     if facts.schedule_metric:
-        said["learning rate"] = f"its schedule steps after each evaluation, by the held-out {facts.schedule_metric}"
+        said["learning rate"] = (
+            f"the scheduler steps after each evaluation, using the validation {facts.schedule_metric}"
+        )
     return msgspec.structs.replace(config, eval_every=every), [f"{what}: {text}" for what, text in said.items()]
 
 
 def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) -> int:
-    """Each epoch, or more often in a run of few; in whole periods of the pattern, where an evaluation changes nothing of the training."""
+    """Return the steps between evaluations: one epoch, or less in a run with few epochs.
+
+    The result is a multiple of the pattern's synchronization period, so that evaluating does not affect training.
+    """
     every = total / EVALUATIONS
     if facts.train_examples:
         epoch = (
@@ -50,9 +58,9 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
 
 
 def about_stop(stop: Criterion, evaluations: int) -> str:
-    """``evaluations``: before the last step."""
+    """Describe the early-stopping rule. ``evaluations`` is the number of evaluations before the last step."""
     by = f" by more than {stop.min_delta:g}" if stop.min_delta else ""
-    moved = "risen" if stop.direction == "max" else "fallen"
+    moved = "increased" if stop.direction == "max" else "decreased"
     text = f"when {stop.metric} has not {moved}{by} in {stop.patience} evaluation{'s' * (stop.patience != 1)}"
     if evaluations <= stop.patience:
         text += f", but the run has only {evaluations} before its last step: lower --eval-every, or train longer"
@@ -60,15 +68,20 @@ def about_stop(stop: Criterion, evaluations: int) -> str:
 
 
 def about_changes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
-    """What a resumed run does not go on with, because it watches something else."""
+    """Return notes on the progress that a resumed run discards because it monitors a different metric."""
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:
         found = parse_criterion(flag, text)
         return (found.metric, found.direction or goals.get(found.metric, "")) if found else None
 
     changes = (
-        (KEEP_BEST, before.keep_best, now.keep_best, "the best checkpoint so far is no longer kept for good"),
-        (STOP_EARLY, before.stop_early, now.stop_early, "the evaluations so far no longer count"),
+        (
+            KEEP_BEST,
+            before.keep_best,
+            now.keep_best,
+            "the previous best checkpoint is no longer protected from deletion",
+        ),
+        (STOP_EARLY, before.stop_early, now.stop_early, "earlier evaluations no longer count"),
     )
     return [
         f"{flag} was {old}: {lost}"

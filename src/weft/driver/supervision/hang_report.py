@@ -1,6 +1,6 @@
-"""One page about a run that hangs: who is missing from which call, at which line it stands, what all others did last.
+"""The report on a hung run: which rank missed which collective, where it is stuck, and what the others did last.
 
-Pure: what members answered and raised in, text out.
+The report is built from the stack traces and errors of the processes.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from weft.utils.tracebacks import PACKAGE
 
 MAX_FRAMES = 12
 STATES = {
-    "R": "at work on a core",
-    "S": "asleep or waiting",
-    "D": "waiting in the kernel, for a disk or a network file system",
+    "R": "running",
+    "S": "sleeping or waiting",
+    "D": "blocked on a disk or a network file system",
     "T": "stopped",
     "t": "stopped by a debugger",
-    "X": "ended",
-    "Z": "ended",
+    "X": "terminated",
+    "Z": "terminated",
 }
 _FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+),? in (?P<name>.+)$')
-_OWN = str(PACKAGE / "runtime" / "main.py")  # calls a process's work
+_OWN = str(PACKAGE / "runtime" / "main.py")  # the entry point of every process
 _LIBRARIES = ("<frozen", "site-packages/", "dist-packages/", sysconfig.get_path("stdlib") + "/")
 
 
@@ -41,14 +41,14 @@ class Frame:
 
     @property
     def is_users(self) -> bool:
-        """Neither Python's, nor a library's, nor ours; the tasks that we ship stand for a user's."""
+        """True for a frame outside Python, libraries and Weft. Built-in tasks count as user code."""
         if Path(self.file).is_relative_to(PACKAGE):
             return Path(self.file).is_relative_to(PACKAGE / "tasks")
         return not any(part in self.file for part in _LIBRARIES)
 
     @property
     def source(self) -> str:
-        """The line's text, where this machine has the file."""
+        """The source line, or "" if the file is not on this machine."""
         return linecache.getline(self.file, self.line).strip()
 
     def __str__(self) -> str:
@@ -56,7 +56,7 @@ class Frame:
 
 
 def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
-    """The stack frames of the thread that does a process's work, innermost first.
+    """Return the stack frames of a process's training thread, innermost first.
 
     ``text`` is the output of faulthandler or traceback.
     """
@@ -69,14 +69,20 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
     frames = next((t for t in threads if any(f.file == _OWN for f in t)), threads[-1])
     if not innermost_first:
         frames = frames[::-1]
-    ends = [k for k, f in enumerate(frames) if f.file == _OWN]  # what called the member's work tells nothing
+    ends = [k for k, f in enumerate(frames) if f.file == _OWN]  # frames outside the entry point are not informative
     return frames[: ends[-1] + 1] if ends else frames
 
 
 @dataclass(frozen=True)
 class Hang:
-    """``missing``: whom the others blame. ``steps``, ``heard_s``: by member, its last step told and how long ago it spoke. ``roles``: by member, where
-    not all have the same."""
+    """The state of all processes of a hung run.
+
+    Attributes:
+        missing: The process that the others blame.
+        steps: The last step that each process reported.
+        heard_s: The seconds since each process's last event.
+        roles: The role of each process, if the roles differ.
+    """
 
     missing: Failure
     failures: Sequence[Failure]
@@ -91,7 +97,7 @@ class Hang:
 
     @property
     def call(self) -> LastCall | None:
-        """The call that others were in when they gave up."""
+        """The collective call that the other processes were in when they failed."""
         waiting = [a.call for m, a in sorted(self.answers.items()) if a.call and not a.call.ended and self._failed(m)]
         return next((call for call in waiting if call is not None), None)
 
@@ -105,24 +111,24 @@ class Hang:
         return frames_in(answer.stack) if answer is not None else []
 
     def line(self) -> str:
-        """The one line to read first: where the missing member stands."""
+        """Return a one-line summary of where the missing process is."""
         m, answer = self.missing.member, self.answers.get(self.missing.member)
-        who = self._name(m)
+        who = self._name(m).capitalize()
         if self._failed(m) is not None:
-            return f"{who} said so first, in {_call(answer)}"
+            return f"{who} reported the error first, in {_call(answer)}"
         if answer is None:
-            return f"{who} gave no answer: its host, or the process that watches over it, cannot be reached"
+            return f"{who} did not respond, because its host or its supervising process cannot be reached"
         if answer.is_stopped:
             return f"{who} (process {answer.pid}) is {STATES[answer.state]}{_last(answer)}"
         if answer.state in ("X", "Z"):
-            return f"{who} had ended{_last(answer)}"
+            return f"{who} had already exited{_last(answer)}"
         frames = self._frames(m)
         users = next((f for f in frames if f.is_users), None)
         if answer.ended_s is None and answer.call is not None and users is None:
-            return f"{who} is in {_call(answer)}, and has been for {answer.began_s:.1f} s"
+            return f"{who} has been in {_call(answer)} for {answer.began_s:.1f} s"
         if (at := users or next(iter(frames), None)) is None:
-            doing = STATES.get(answer.state, "there")
-            return f"{who} (process {answer.pid}) did not answer; it is {doing}{_last(answer)}"
+            doing = STATES.get(answer.state, "alive")
+            return f"{who} (process {answer.pid}) did not respond; it is {doing}{_last(answer)}"
         source = f": {at.source}" if at.source else ""
         return f"{who} is at {at}{source}"
 
@@ -131,8 +137,8 @@ class Hang:
         title = f"{self.missing.role} {m}: {self.missing.cause}" if self.missing.cause else ""
         if self.missing.kind == "DeadlineExceeded" and call is not None and self._failed(m) is None:
             title = (
-                f"{self.missing.role} {m} did not come to call {call.number} of group {call.group!r}, {call.what} "
-                f"(step {call.step}), within {self.deadline_s:g} s"
+                f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
+                f"{call.what} (step {call.step}), within {self.deadline_s:g} s"
             )
         order = [m, *(k for k in sorted({*self.answers, *self.steps}) if k != m)]
         parts = [title, self.line() + ".", *(self._member(k) for k in order), "What to do: " + self.advice()]
@@ -140,27 +146,27 @@ class Hang:
 
     def _member(self, member: int) -> str:
         answer, failure = self.answers.get(member), self._failed(member)
-        heard = f"last heard of {self.heard_s[member]:.1f} s ago" if member in self.heard_s else "never heard of"
+        heard = f"last seen {self.heard_s[member]:.1f} s ago" if member in self.heard_s else "never seen"
         if answer is None or answer.call is None:
             heard += f", after step {self.steps.get(member, 0)}"
-        state = "did not answer"
+        state = "did not respond"
         if failure is not None:
-            state = f"gave up: {failure.kind}" if failure.kind else failure.cause
+            state = f"failed with {failure.kind}" if failure.kind else failure.cause
         elif answer is not None:
-            state = STATES.get(answer.state, "there")
+            state = STATES.get(answer.state, "alive")
         pid = f" (process {answer.pid})" if answer is not None else ""
         lines = [f"{self._name(member)}{pid}: {state}; {heard}"]
         if answer is not None and answer.call is not None:
             lines.append(f"  last call: {_call(answer)}{_since(answer)}")
         frames = self._frames(member)
-        if failure is not None and failure.blames:  # it waited: how, is the link's affair
+        if failure is not None and failure.blames:  # the process was only waiting, so hide the link's internals
             frames = [f for f in frames if not Path(f.file).is_relative_to(PACKAGE / "comm")]
         if users := _users(frames):
-            lines.append("  lines of the task, innermost first:")
+            lines.append("  task frames, innermost first:")
             for frame in users[:MAX_FRAMES]:
                 lines += [f"    {frame}", *([f"        {frame.source}"] if frame.source else [])]
         if rest := [f for f in frames if f not in users]:
-            lines.append("  the whole stack, innermost first:" if users else "  at, innermost first:")
+            lines.append("  full stack, innermost first:" if users else "  stack, innermost first:")
             shown = frames if users else rest
             lines += [f"    {f}" for f in shown[:MAX_FRAMES]]
             if len(shown) > MAX_FRAMES:
@@ -168,8 +174,11 @@ class Hang:
         return "\n".join(lines)
 
     def _out_of_step(self) -> tuple[tuple[int, LastCall], tuple[int, LastCall]] | None:
-        """Two that are not at the same call in the same step: in a run, all ranks make their k-th call of a group at work on
-        the same step, and later calls in no earlier one."""
+        """Return two ranks whose call counts are inconsistent with their steps, or None.
+
+        In a correct run, all ranks make the k-th call of a group in the same step, and never make a later call in an
+        earlier step.
+        """
         newest = [(k, a.call) for k, a in sorted(self.answers.items()) if a.call is not None]
         for (k, one), (other_k, other) in itertools.combinations(newest, 2):
             calls, steps = one.number - other.number, one.step - other.step
@@ -181,30 +190,35 @@ class Hang:
         m, answer, call = self.missing.member, self.answers.get(self.missing.member), self.call
         if pair := self._out_of_step():
             one, other = (f"{self._name(k)} made its call {c.number} in step {c.step}" for k, c in pair)
-            return f"{one}, {other}: some rank left out a call or made one too many. Look for code that only some ranks run."
+            return (
+                f"{one}, but {other}. A rank skipped a call or made an extra one. Look for code that only some ranks "
+                "run."
+            )
         if self.missing.kind == "Mismatch":
             return (
-                "all ranks must make the same calls, in the same order, with the same shapes and dtypes. Look for what depends "
-                "on the rank: a model or batch of another shape, code that only some ranks run."
+                "all ranks must make the same calls, in the same order, with the same shapes and dtypes. Look for "
+                "anything that depends on the rank, such as a model or batch of a different shape, or code that only "
+                "some ranks run."
             )
         if answer is None:
-            return "see whether that host is up and reachable, and what its own log says."
+            return "check that the host is up and reachable, and read its log."
         if answer.is_stopped:
             return (
-                f"find out who stopped process {answer.pid}: Ctrl-Z, a debugger, a paused container, a suspended machine. "
-                "If such pauses are to be survived, allow a longer --deadline."
+                f"find out what stopped process {answer.pid}, such as Ctrl-Z, a debugger, a paused container or a "
+                "suspended machine. To tolerate such pauses, use a longer --deadline."
             )
         if answer.state in ("X", "Z"):
-            return f"see why {self.missing.role} {m} ended before the others: did it have less to do?"
+            return f"find out why {self.missing.role} {m} exited before the others. It may have had less work to do."
         if answer.call is not None and answer.ended_s is None and call is not None:
             if not _users(self._frames(m)) and _same(answer.call, call):
                 return (
-                    "all ranks are in the same call, so it is the way between them that is slow or cut: see the network, or "
-                    "allow a longer --deadline."
+                    "all ranks are in the same call, so the connection between them is slow or broken. Check the "
+                    "network, or use a longer --deadline."
                 )
         return (
-            "see what that line waits for: a lock, a file, a queue, another process, or a collective of its own that other "
-            "ranks do not call. If it is at work and merely slow (a large evaluation, a download), allow a longer --deadline."
+            "check what that line is waiting for, such as a lock, a file, a queue, another process, or a collective "
+            "that the other ranks do not call. If it is only slow (a large evaluation or a download), use a longer "
+            "--deadline."
         )
 
 
@@ -227,8 +241,8 @@ def _since(answer: Asked) -> str:
     if answer.call is None:
         return ""
     if answer.ended_s is None:
-        return f", begun {answer.began_s:.1f} s ago and not ended"
-    return f", ended {answer.ended_s:.1f} s ago"
+        return f", started {answer.began_s:.1f} s ago and not finished"
+    return f", finished {answer.ended_s:.1f} s ago"
 
 
 def _same(one: LastCall, other: LastCall) -> bool:
