@@ -665,7 +665,9 @@ def test_no_client_normalises_one_example_by_itself(tmp_path: Path) -> None:
 @pytest.mark.full
 def test_a_model_whose_head_stays_with_clients_is_not_given_away(tmp_path: Path) -> None:
     federated(tmp_path, Federated(clients=CLIENTS, rounds=1, personal=Personal("head")))
-    with pytest.raises(Incompatible, match="does not produce a complete model: personal=head keeps some layers on each client"):
+    with pytest.raises(
+        Incompatible, match="does not produce a complete model: personal=head keeps some layers on each client"
+    ):
         weft.export(tmp_path / "run")
 
 

@@ -115,6 +115,7 @@ def test_files_that_are_no_graph(tmp_path: Path, text: str | None, cause: str) -
         ({"graph": "circle"}, "graph='circle' is unknown. Use one of base:K, ring"),
         ({"graph": "regular"}, "needs a number for K. Use regular:K"),
         ({"graph": "base:0"}, "K=0 is invalid"),
+        ({"graph": "base:inf"}, "K=inf is invalid"),
         ({"graph": "base:1:2"}, "too many arguments .* Use base:K"),
         ({"graph": "smallworld:4:2"}, "P=2 is invalid"),
         ({"every": 0}, "every=0 is invalid"),

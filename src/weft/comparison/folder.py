@@ -47,9 +47,9 @@ def open_folder(
         "task": before.task,
         "task options": before.task_options,
         "workers": before.workers,
-        "network": before.network,
+        "network": before.network.partition(" (")[0],  # the remark in parentheses is only for display
     }
-    now = {"task": task, "task options": dict(options), "workers": workers, "network": network}
+    now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
     was, now = was | before.settings, now | dict(settings)
     if before.code != code:
         raise RunFolderError(

@@ -48,7 +48,7 @@ SETTINGS: dict[str, Setting] = {
         "Local batch sizes: none keeps them equal, and auto adapts them to each worker's measured speed. The update "
         "is the same."
     ),
-    "link": Setting("Transport between workers: auto, shm, tcp, gloo or nccl."),
+    "link": Setting("Transport between workers: auto, shm, tcp, gloo, nccl or hierarchical."),
     "port": Setting("With --link tcp, worker r listens on this port + r of the loopback address. 0 picks free ports."),
     "collective": Setting(
         "All-reduce algorithm for --link tcp: direct, tree, ring, halving, or auto to choose by message size, worker "

@@ -91,7 +91,7 @@ def parse(text: str) -> Spec:
             number = None
         if number is None:
             raise ConfigError(f"graph={text!r} needs a number for {name}. Use {usage} ({KINDS[kind].words}).")
-        if name == "K" and (number < 1 or number != int(number)):
+        if name == "K" and (number < 1 or not float(number).is_integer()):
             raise ConfigError(f"graph={text!r}: K={word} is invalid. Use an integer of 1 or more.")
         if name == "P" and not 0 <= number <= 1:
             raise ConfigError(f"graph={text!r}: P={word} is invalid. Use a fraction from 0 to 1.")

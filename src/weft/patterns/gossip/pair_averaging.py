@@ -72,7 +72,7 @@ class PairAveraging(Mixing):
             if self.replica.ctx.stop_requested() or any(told.kind == "stop" for told in self.at_barrier.values()):
                 self._barrier("stop")
             elif self.open_offer is not None:
-                self._check_deadline([self.open_offer[0]], self.open_offer[1], "answer an offer")
+                self._check_deadline([self.open_offer[0]], self.open_offer[1], "its answer to an offer")
             elif step % self.every == 0 and self.partners and not self.at_barrier:
                 self._offer()
         self.stop = step == self.stop_at

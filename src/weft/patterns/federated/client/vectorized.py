@@ -120,7 +120,7 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
                 if float((gradient - alone).abs().max()) > TOLERANCE.get(alone.dtype, 1e-2) * float(alone.abs().max()):
                     return "the task's loss is not the mean of per-example losses"
     except Exception as error:  # the task's code can raise anything under vmap
-        cause = f"{type(error).__name__}: {str(error).splitlines()[0][:200]}"
+        cause = f"{type(error).__name__}: {''.join(str(error).splitlines()[:1])[:200]}"
         return f"the task's loss cannot be computed per example ({cause})"
     return ""
 

@@ -263,4 +263,4 @@ class Pass:
             return half()
         except RuntimeError as error:
             name = self.staged.names[k] if k < len(self.staged.names) else REST
-            raise Unsplit(f"in {name}: {str(error).strip().splitlines()[0]}") from error
+            raise Unsplit(f"in {name}: {''.join(str(error).strip().splitlines()[:1])}") from error
