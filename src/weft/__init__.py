@@ -1,4 +1,4 @@
-"""Weft: write what to train once; choose how it is distributed with one flag; see which pattern wins."""
+"""Define a PyTorch training task once, choose how to distribute it with one flag, and compare the results."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from weft.tuning.api import tune as tune
 
 
-# Imported when first asked for: `weft --help` and `import weft` stay quick, and torch is left to those who train.
+# Public names are imported lazily, so that `import weft` and `weft --help` are fast and do not import torch.
 _HOMES = {
     "AllReduce": "weft.patterns.allreduce.pattern",
     "Combine": "weft.aggregate.combine",
@@ -101,7 +101,7 @@ def _require_linux() -> None:
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'weft' has no attribute {name!r}")
-    if _HOMES[name] not in ("weft.errors", "weft.task"):  # a task can be defined, and an error caught, anywhere
+    if _HOMES[name] not in ("weft.errors", "weft.task"):  # tasks and errors are usable on any platform
         _require_linux()
     value = getattr(importlib.import_module(_HOMES[name]), name)
     globals()[name] = value

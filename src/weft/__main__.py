@@ -1,4 +1,4 @@
-"""The command ``weft``, also as ``python -m weft``; so torchrun can start it: ``torchrun ... -m weft run digits``."""
+"""The ``weft`` command. ``python -m weft`` lets torchrun start it: ``torchrun ... -m weft run digits``."""
 
 import sys
 
@@ -12,7 +12,7 @@ def main() -> None:
     except ConfigError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(error.code)
-    except KeyboardInterrupt:  # nothing has begun yet
+    except KeyboardInterrupt:  # interrupted during imports, so there is nothing to clean up
         sys.exit(130)
     cli.main()
 

@@ -1,4 +1,4 @@
-"""The complete description of a run: what, how, where, how long. Written to config.json; a resume starts from it."""
+"""The settings of a run, which are stored in config.json, and the run folder that holds its files."""
 
 from __future__ import annotations
 
@@ -21,10 +21,13 @@ from weft.utils.shell_commands import weft_command
 
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a task's class is found. ``target`` is "package.module:Class" or "path/to/file.py:Class"; a task given as a
-    live object travels pickled to our own child processes (never over a network) and cannot be resumed by name.
+    """A reference from which a process can load the task.
 
-    ``from_text``: the options were written as on the command line (see ``options.CommandLineOptions``).
+    Attributes:
+        target: "package.module:Class" or "path/to/file.py:Class".
+        pickled: The task, if it was passed as an instance. The pickle goes only to child processes, never over a
+            network, and such a task cannot be resumed by name.
+        from_text: Whether ``options`` are in command-line syntax (see ``options.CommandLineOptions``).
     """
 
     name: str
@@ -35,84 +38,81 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settled(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The pipeline that a run began with: kept, since schedule and cuts decide the order of sums."""
+    """A choice of pipeline schedule and stage boundaries. It is stored, because it determines the summation order."""
 
-    of: str  # what it was chosen for: in another layout, or with other options, it is chosen anew
+    of: str  # the layout and options it was chosen for; if they change, it is chosen again
     schedule: str
     stages_per_worker: int
-    items: list[int]  # in each stage
+    items: list[int]  # the number of model parts in each stage
     why: str
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"transport": "carrier"}):
-    """What a run measured of its link before it began, and what followed: kept, so that a resume does not measure again.
-
-    ``compress``: what `--compress auto` became; "": it was not asked for.
-    """
+    """Link measurements from before a run and the choices based on them. A resumed run reuses both."""
 
     world: int
     transport: str
     latency_s: float = 0.0
-    bytes_per_s: float = 0.0  # 0: nothing had to be measured
+    bytes_per_s: float = 0.0  # 0 if no measurement was needed
     compress: str = ""
     why: str = ""
-    neighbours: dict[str, LinkSpeed] = {}  # of a pipeline, by the name of their channel
+    neighbours: dict[str, LinkSpeed] = {}  # between pipeline stages, by channel name
     pipeline: Settled | None = None
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The complete settings of a run."""
+
     task: TaskRef
     pattern: str
     pattern_options: dict[str, Any] = {}
     workers: int = 1
-    min_workers: int = 1  # with fewer the run waits for others to join
-    max_workers: int = 0  # at most so many at once; 0: nobody joins
-    join_at: str = ""  # HOST, or HOST:PORT, where others ask to
+    min_workers: int = 1  # with fewer workers, the run waits for others to join
+    max_workers: int = 0  # the limit on concurrent workers; 0 disables joining
+    join_at: str = ""  # the HOST or HOST:PORT that listens for joining workers
     steps: int | None = None
     epochs: float | None = None
-    batch: int = 0  # joined; 0: as the task likes it
+    batch: int = 0  # the global batch size; 0 uses the task's default
     seed: int = 0
-    dtype: str = "auto"  # as the task makes its numbers, as far as they go together (patterns/preflight/dtypes)
+    dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see patterns/preflight/dtypes.py)
     device: str = "auto"
     partition: str = "shuffle"
     balance: str = "none"
     link: str = "auto"
     port: int = 0
-    collective: str = "auto"  # how messages all-reduce
+    collective: str = "auto"  # the all-reduce algorithm of message transports
     threads: int = 1
     deadline_s: float = 60.0
-    save_every: int | None = None  # None: a tenth of the run, 25 at least; 0: only at the end
+    save_every: int | None = None  # None: a tenth of the run, but at least 25 steps; 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
-    keep_best: str = ""  # a held-out metric
-    stop_early: str = ""  # the same, with options: "accuracy:patience=5"
-    restarts: int | None = (
-        None  # None: as often as a member is killed whose role returns (resilience/failure_policy.RestartBudget)
-    )
-    attack: str = "none"  # what those who lie send, to try a robust rule
-    attackers: int = 0  # how many lie: the last ones
-    trace: bool = False  # record spans; trace.json at the end
+    keep_best: str = ""  # a validation metric
+    stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
+    restarts: int | None = None
+    attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
+    attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
+    trace: bool = False  # record spans and write trace.json at the end
     tensorboard: bool = False
-    track: str = ""  # experiment trackers, with commas between them
-    metrics_port: int = -1  # serve Prometheus metrics on it; 0: any free port, -1: no
+    track: str = ""  # comma-separated experiment trackers
+    metrics_port: int = -1  # the port for Prometheus metrics; 0 picks a free port, and -1 disables them
     insecure: bool = False
-    key: str = ""  # the file that all members hold, by which they encrypt
-    check_equivalence: int = 0  # steps that are compared with one process's before the run; 0: none
-    tolerance: float | None = None  # of that comparison; None: by dtype
+    key: str = ""  # the path of the shared encryption key
+    check_equivalence: int = 0  # the number of steps to compare with a single process before the run
+    tolerance: float | None = None  # for that comparison; None chooses it by dtype
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
-    measured: Measured | None = None  # not asked for: found
+    measured: Measured | None = None  # filled in by Weft, not by the user
 
     def without_pickle(self) -> Config:
         """Drop the pickled task. Unpickling runs code, so a pickle never goes to or comes from a file or a network."""
         return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, pickled=b""))
 
     def steps_per_epoch(self, num_examples: int) -> int:
-        """Global batches in a pass over the training set; the last may be smaller."""
+        """Return the number of global batches in an epoch, including a short last batch."""
         return -(-num_examples // self.batch)
 
     def total_steps(self, num_examples: int | None) -> int:
-        """``num_examples``: None if a stream does not tell; the preflight then asks for steps."""
+        """Return the length of the run in steps. ``num_examples`` may be None only if ``steps`` is set."""
         if self.steps is not None:
             return self.steps
         assert num_examples is not None
@@ -133,8 +133,8 @@ CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", 
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
 TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
 ORIGIN = "origin.json"
-CHECKED_STEPS = 3  # of --check-equivalence without a number
-EQUIVALENCE = ".equivalence"  # gradients to be compared, before the run
+CHECKED_STEPS = 3  # the default for a bare --check-equivalence
+EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 LOCK = ".lock"
 PARTS = (
     LOCK,
@@ -156,17 +156,17 @@ PARTS = (
 
 
 def part_of(rank: int) -> str:
-    """The name of what a worker writes to a checkpoint."""
+    """Return the name of the checkpoint part that ``rank`` writes."""
     return f"worker-{rank}"
 
 
 def partial_of(path: Path) -> Path:
-    """Where a file is written, until it is whole."""
+    """Return the temporary path at which ``path`` is written before it is renamed."""
     return path.with_name(f".{path.name}.part")
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Nobody sees a part of it. OSError where it cannot be written: what stood there stays."""
+    """Write a file atomically. If an OSError is raised, the previous content is intact."""
     partial = partial_of(path)
     try:
         partial.write_bytes(data)
@@ -175,11 +175,11 @@ def write_whole(path: Path, data: bytes) -> None:
         partial.unlink(missing_ok=True)
 
 
-FIRST_PART = part_of(0)  # what all workers hold alike
+FIRST_PART = part_of(0)  # holds the state that is identical on all workers
 
 
 def _runs_near(path: Path) -> Path | None:
-    """The run that is probably meant: the one around ``path``, the newest in it, or the one beside it with almost its name."""
+    """Guess which run ``path`` means: an enclosing run, the newest run inside it, or a sibling with a similar name."""
     for above in path.parents:
         if (above / CONFIG).is_file():
             return above
@@ -190,15 +190,20 @@ def _runs_near(path: Path) -> Path | None:
 
 
 class RunFolder:
-    """The folder of one run: config.json, plan.json, data.json (of shards: what was counted), origin.json (who began it, and where), events.jsonl, checkpoints/, logs/, result.json; hang.txt if ranks waited for each other in vain."""
+    """The folder of one run.
+
+    It contains config.json, plan.json, events.jsonl, result.json, checkpoints/ and logs/. origin.json records who
+    started the run and where. A run on shards also has data.json with the shard indexes, and a run that hung has
+    hang.txt.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.checkpoints = path / CHECKPOINTS
         self.events = path / EVENTS
         self.logs = path / LOGS
-        self.stood: frozenset[str] = frozenset()  # what was in it before it was made a run's
-        self.began = False  # a member of the run has been heard
+        self.stood: frozenset[str] = frozenset()  # entries that existed before the run
+        self.began = False  # True once any process of the run has reported
 
     @classmethod
     def open(cls, path: str | Path) -> RunFolder:
@@ -224,7 +229,7 @@ class RunFolder:
 
     @classmethod
     def create(cls, path: Path) -> RunFolder:
-        """Make the folder (its parents too); refused if a run stands there already or the disk cannot be written."""
+        """Create the folder and its parents. Raise RunFolderError if it already contains a run or is not writable."""
         folder = cls(path)
         if (path / CONFIG).exists():
             raise cls.taken(path)
@@ -241,7 +246,7 @@ class RunFolder:
         return folder
 
     def remove_if_unused(self) -> None:
-        """A run that never began leaves nothing behind, and what is not its own stays. For who holds the lock."""
+        """Remove the files of a run that never started, and keep all others. The caller must hold the lock."""
         if self.began:
             return
         for name in set(PARTS) - self.stood:
@@ -274,7 +279,7 @@ class RunFolder:
             ) from error
 
     def origin(self) -> Origin:
-        """The run's recorded origin; an empty one if the run began before origins were recorded."""
+        """Return the run's recorded origin, or an empty one if the folder has no origin.json."""
         try:
             return decode_json((self.path / ORIGIN).read_bytes(), Origin)
         except FileNotFoundError:
@@ -294,20 +299,20 @@ class RunFolder:
             raise RunFolderError(f"{str(path)!r} is damaged: {error}. Remove it to resume the run.") from error
 
     def writer(self) -> int | None:
-        """The process that runs or resumes here now, if one does."""
+        """Return the ID of the process that is running in this folder, or None if there is none."""
         try:
             with (self.path / LOCK).open() as file:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return int(file.read().strip() or 0)
-        except OSError:  # none was ever made, or it is not ours to read
+        except OSError:  # the lock file is missing or unreadable
             pass
         return None
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """One run at a time writes here; the lock goes with the process. Raises RunFolderError."""
+        """Lock the folder until the context or the process exits. Raise RunFolderError if that is not possible."""
         try:
             file = (self.path / LOCK).open("a+")
         except OSError as error:

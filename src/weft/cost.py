@@ -1,5 +1,7 @@
-"""Bytes and seconds by formula, and the choice that follows. Pure numbers in, numbers out; links count the bytes, and a law
-says that both agree."""
+"""Formulas for the traffic and duration of collectives, and the choices based on them.
+
+All functions are pure. Tests check the byte formulas against the counts that links report.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +10,20 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-SLOT_BYTES = 4096  # torch.distributed: every call begins with a gather of slots that hold signature and small data
+SLOT_BYTES = 4096  # on torch.distributed, each call first gathers a slot with its signature and any small data
 SLOT_HEAD_BYTES = 24
-LATENCY_SHARE = 0.05  # of a bucket's time
+LATENCY_SHARE = 0.05  # the target ratio of a bucket's latency to its transfer time
 MIN_BUCKET_BYTES = 1 << 20
 
 AUTO = "auto"
-#: How message transports all-reduce; of equals the first is chosen.
+#: The all-reduce algorithms of message transports. Ties go to the first one.
 COLLECTIVES = ("direct", "tree", "ring", "halving")
-MESSAGE_TRANSPORTS = ("tcp", "inproc")  # those that send messages, and so can do it in several ways
-SAME_MEMORY = ("shm", "inproc")  # those that send nothing
-HIERARCHICAL = "hierarchical"  # shared memory in each host, tcp between them
-MESSAGE_S = 50e-6  # of one rank's time for each message beyond the first that leave at once (LogP's overhead; Culler et al. 1993)
+MESSAGE_TRANSPORTS = ("tcp", "inproc")  # these send messages, so they can use any of the algorithms
+SAME_MEMORY = ("shm", "inproc")  # these do not use a network
+HIERARCHICAL = "hierarchical"  # shared memory within each host, and TCP between hosts
+MESSAGE_S = 50e-6  # A rank's overhead for each additional concurrent message (LogP's o; Culler et al. 1993).
 ADD_BYTES_PER_S = 8e9
-MAX_COPIED_BYTES = (
-    4 << 20
-)  # direct and tree keep what comes until they add it: not for more than this, unless asked for
+MAX_COPIED_BYTES = 4 << 20
 
 
 class LinkSpeed(NamedTuple):
@@ -36,16 +36,16 @@ class LinkSpeed(NamedTuple):
     bytes_per_s: float
 
 
-#: What is assumed where nobody has measured: two busy cores that talk over loopback, or hand over in one process.
+#: The assumed speed of an unmeasured link: two busy cores that communicate over loopback or within one process.
 UNMEASURED = LinkSpeed(latency_s=100e-6, bytes_per_s=2e9)
-GIGABIT = LinkSpeed(latency_s=200e-6, bytes_per_s=125e6)  # the same between hosts
+GIGABIT = LinkSpeed(latency_s=200e-6, bytes_per_s=125e6)  # the assumed speed between hosts
 
 
 class StepCost(NamedTuple):
-    """The seconds of a training step in one process."""
+    """The duration of a training step in a single process, in seconds."""
 
     fixed_s: float  # the part of forward and backward that does not shrink with the batch
-    example_s: float  # what each example adds, from loading it to its gradient
+    example_s: float  # the cost of each example, from loading to backward
     optimizer_s: float
 
 
@@ -54,16 +54,19 @@ class Choice(NamedTuple):
     reason: str
 
 
-# Which algorithm
+# Choice of algorithm
 
 
 def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed) -> float:
-    """Predicted, if every rank sends and receives at full speed at once. See comm/all_reduce_algorithms.py for the algorithms."""
+    """Predict the duration of an all-reduce, assuming that all ranks send and receive at full speed at once.
+
+    The algorithms are in comm/all_reduce_algorithms.py.
+    """
     if world == 1:
         return 0.0
     alpha, beta, gamma = speed.latency_s, nbytes / speed.bytes_per_s, nbytes / ADD_BYTES_PER_S
     doublings = world.bit_length() - 1
-    size = 1 << doublings  # the ranks that do not stand aside
+    size = 1 << doublings  # the largest power of two; extra ranks are folded into partners
     fold = 2 * (alpha + beta) + gamma if world > size else 0.0
     match algorithm:
         case "direct":
@@ -79,8 +82,10 @@ def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed
 
 @lru_cache(maxsize=4096)
 def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Choice:
-    """The quickest way to all-reduce by messages. It depends on its arguments only, so that all ranks choose alike, and a
-    resumed run as it did before."""
+    """Return the all-reduce algorithm with the shortest predicted time on a message transport.
+
+    The result depends only on the arguments, so all ranks agree and a resumed run makes the same choice.
+    """
     of = UNMEASURED if speed is None else speed
     able = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
     seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in able}
@@ -89,14 +94,14 @@ def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Choice:
 
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:
-    """``direct``: the root sends to each. ``tree``: who has it passes it on, which costs steps and spares the root."""
+    """Return the faster broadcast: "direct" (the root sends to every rank) or "tree" (receivers forward the data)."""
     alpha, beta = (speed or UNMEASURED).latency_s, nbytes / (speed or UNMEASURED).bytes_per_s
     direct = alpha + (world - 2) * MESSAGE_S + (world - 1) * beta
     return "tree" if (world - 1).bit_length() * (alpha + beta) < direct else "direct"
 
 
 def picks(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
-    """What ``choose`` picks, by size: (the first number of bytes, algorithm)."""
+    """Return the choices of ``choose`` over all message sizes, as (smallest size in bytes, algorithm) pairs."""
     result = [(0, choose(0, world, speed).algorithm)]
     below = 0
     for nbytes in (1 << k for k in range(1, 41)):
@@ -108,7 +113,7 @@ def picks(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
 
 
 def picks_in_words(world: int, collective: str = AUTO, speed: LinkSpeed | None = None) -> str:
-    """For the plan: "auto: direct, from 24,577 bytes ring (100 us, 2,000 MB/s, assumed)"."""
+    """Describe the choices for the plan, as in "auto: direct, ring from 24,577 bytes (100 us, 2,000 MB/s, measured)"."""
     if collective != AUTO:
         return f"{collective} (asked for)"
     (_, smallest), *larger = picks(world, speed)
@@ -119,7 +124,10 @@ def picks_in_words(world: int, collective: str = AUTO, speed: LinkSpeed | None =
 
 
 def _first(holds: Callable[[int], bool], below: int, above: int) -> int:
-    """Where it begins to hold, between a number for which it does not and one for which it does."""
+    """Bisect for the smallest integer at which ``holds`` is true.
+
+    It must be false at ``below`` and true at ``above``.
+    """
     while above - below > 1:
         middle = (below + above) // 2
         below, above = (below, middle) if holds(middle) else (middle, above)
@@ -134,23 +142,26 @@ def _ms(seconds: float) -> str:
 
 
 def ring_all_reduce_bytes(nbytes: int, world: int) -> int:
-    """What one of ``world`` members sends to all-reduce ``nbytes``, on average over members (Patarasuk & Yuan 2009)."""
+    """Return the mean bytes that a rank sends in a ring all-reduce of ``nbytes`` (Patarasuk & Yuan 2009)."""
     return round(2 * (world - 1) / world * nbytes)
 
 
 def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
-    """The same by messages, on average over members: those who stand aside in a fold send less, their partners more."""
+    """Return the mean bytes that a rank sends to all-reduce ``nbytes`` with ``algorithm``.
+
+    If ``world`` is not a power of two, folded ranks send less than the mean and their partners send more.
+    """
     if algorithm == "direct":
         return (world - 1) * nbytes
     if algorithm == "tree":
         doublings = world.bit_length() - 1
         size = 1 << doublings
         return round((size * doublings + 2 * (world - size)) / world * nbytes)
-    return ring_all_reduce_bytes(nbytes, world)  # folded or not, halving sends as much
+    return ring_all_reduce_bytes(nbytes, world)  # halving sends as much as a ring, with or without folding
 
 
 def transport_aside(transport: str, asked: str) -> str:
-    """The transport for messages that arrive while their receiver computes.
+    """Return the transport for messages that arrive while their receiver computes.
 
     Unless the user chose a transport, TCP replaces shared memory and Gloo. Waiting on shared memory polls, which takes
     the core and the GIL from the computation, whereas on a socket the kernel waits. Gloo has no one-way,
@@ -160,12 +171,12 @@ def transport_aside(transport: str, asked: str) -> str:
 
 
 def transport_of_frames(transport: str) -> str:
-    """The default transport for processes that may leave while others stay: one that has an Endpoint."""
+    """Return the default transport for processes that may leave during the run. It must provide an Endpoint."""
     return transport if transport in ("shm", *MESSAGE_TRANSPORTS) else "tcp"
 
 
 def all_gather_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[int] = ()) -> int:
-    """What one of ``world`` members sends so that all get its ``nbytes``, if all have as many."""
+    """Return the bytes that a rank sends in an all-gather where every rank contributes ``nbytes``."""
     if transport == HIERARCHICAL and hosts:
         return _hierarchical_gather_bytes(nbytes, world, hosts)
     nbytes_sent = (world - 1) * nbytes
@@ -173,15 +184,17 @@ def all_gather_bytes(transport: str, nbytes: int, world: int, hosts: Sequence[in
 
 
 def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: Callable[[int, int], int]) -> int:
-    """What one of ``world`` members sends so that each gets its part of the sum of ``nbytes``; transports that have no way of their own
-    ``all_reduce`` (bytes, world) it."""
+    """Return the bytes that a rank sends in a reduce-scatter of ``nbytes``.
+
+    Transports without a native reduce-scatter use an all-reduce, whose cost is ``all_reduce(nbytes, world)``.
+    """
     if transport == "shm" or transport in MESSAGE_TRANSPORTS:
         return round((world - 1) / world * nbytes)
     return all_reduce(nbytes, world)
 
 
 def _after_slots(nbytes: int, then: int, world: int) -> int:
-    """What torch.distributed sends: slots, and ``then`` so many bytes if ``nbytes`` do not fit into a slot."""
+    """Return the bytes sent on torch.distributed: the slots, plus ``then`` if ``nbytes`` does not fit in a slot."""
     return (world - 1) * SLOT_BYTES + (0 if nbytes <= SLOT_BYTES - SLOT_HEAD_BYTES else then)
 
 
@@ -193,7 +206,7 @@ def all_reduce_bytes(
     speed: LinkSpeed | None = None,
     hosts: Sequence[int] = (),
 ) -> int:
-    """The same on a transport of ours, on average over members. ``hosts``: how many of them each host has."""
+    """Return the mean bytes that a rank sends to all-reduce ``nbytes``. ``hosts`` is the number of ranks per host."""
     if world == 1:
         return 0
     if transport in ("gloo", "nccl"):
@@ -202,12 +215,12 @@ def all_reduce_bytes(
         algorithm = choose(nbytes, world, speed).algorithm if collective == AUTO else collective
         return message_all_reduce_bytes(algorithm, nbytes, world)
     if transport == HIERARCHICAL and len(hosts) > 1:
-        inside = sum(3 * (local - 1) * nbytes for local in hosts)  # reduced, and the result broadcast
+        inside = sum(3 * (local - 1) * nbytes for local in hosts)  # a reduce and a broadcast within each host
         return round((inside + len(hosts) * all_reduce_bytes("tcp", nbytes, len(hosts), collective, speed)) / world)
     return ring_all_reduce_bytes(nbytes, world)
 
 
-NUMBER_BYTES = 8  # of the length of a member's part in a ragged gather
+NUMBER_BYTES = 8  # the length prefix of each rank's part in a ragged gather
 
 
 def _hierarchical_gather_bytes(nbytes: int, world: int, hosts: Sequence[int]) -> int:
@@ -222,17 +235,24 @@ def _hierarchical_gather_bytes(nbytes: int, world: int, hosts: Sequence[int]) ->
 
 
 def bucket_bytes(world: int, speed: LinkSpeed) -> int:
-    """The size n of a bucket of gradients that are sent together during backward.
+    """Return the size in bytes of a bucket of gradients that are sent together during backward.
 
-    It is the smallest for which a ring's latency, 2(p-1)a, is at most a twentieth of its transfer time, 2(p-1)/p n b.
-    Smaller buckets are sent earlier and leave less for after backward, but below a MiB the overhead of the calls
+    It is the smallest n for which a ring's latency, 2(p-1)a, is at most a twentieth of its transfer time, 2(p-1)/p n b.
+    Smaller buckets are sent earlier and leave less to send after backward, but below 1 MiB the per-call overhead
     outweighs that.
+
+    Args:
+        world: The number of ranks, p.
+        speed: The link's latency, a, and bandwidth, 1/b.
+
+    Returns:
+        The bucket size, which is at least 1 MiB.
     """
     return max(MIN_BUCKET_BYTES, math.ceil(world * speed.latency_s * speed.bytes_per_s / LATENCY_SHARE))
 
 
 def cut_buckets(sizes: Sequence[int], least: int) -> list[range]:
-    """Neighbours in ``sizes``, from the last to the first, in parts of at least ``least`` together; the last part may be smaller."""
+    """Group adjacent ``sizes``, last to first, into buckets of at least ``least``. The final bucket may be smaller."""
     parts: list[range] = []
     end, held = len(sizes), 0
     for k in reversed(range(len(sizes))):

@@ -1,25 +1,25 @@
-"""Every error that Weft raises on purpose.
+"""Weft's exceptions.
 
-WeftError                     .code = exit status of the command line
-├── ConfigError               the request is impossible; found before any worker starts (also a ValueError)
-│   ├── UnknownName           a task, pattern, option or value that does not exist; names the nearest that does
-│   ├── UnknownArgument       a keyword that the function does not have; says where it belongs (also a TypeError)
-│   └── Incompatible          two settings that must not go together
-├── TaskError                 the user's task returned or did the wrong thing
-├── DataError                 the data cannot be cut or read as asked
-├── RunFolderError            a folder that is not a run, or a run that cannot be used so
+WeftError                     the base class; ``code`` is the exit status of the command line
+├── ConfigError               invalid settings, found before any worker starts (also a ValueError)
+│   ├── UnknownName           an unknown task, pattern, option or value; suggests the closest match
+│   ├── UnknownArgument       an unexpected keyword argument (also a TypeError)
+│   └── Incompatible          settings that cannot be combined
+├── TaskError                 the user's task misbehaved or returned an invalid value
+├── DataError                 the data cannot be read or split as requested
+├── RunFolderError            a folder is not a run, or the run cannot be used as requested
 ├── CheckpointError           a checkpoint cannot be written or found
-│   └── DamagedCheckpoint     its bytes are not those that were saved (names the file and the tensor)
-├── NotEquivalent             the layout's gradients are not those of one process (`--check-equivalence`)
-├── CommError                 between members
-│   ├── PeerLost              the other side is gone
-│   ├── PeerFailed            the other side has ended by a mistake of its own, which ends the run
-│   ├── DeadlineExceeded      the other side did not come in time
+│   └── DamagedCheckpoint     a checkpoint failed verification; names the file and the tensor
+├── NotEquivalent             the gradients differ from those of a single process (``--check-equivalence``)
+├── CommError                 communication between processes failed
+│   ├── PeerLost              the peer disconnected
+│   ├── PeerFailed            the peer exited with an error of its own, which ends the run
+│   ├── DeadlineExceeded      the peer did not respond before the timeout
 │   ├── Mismatch              ranks called with different operations, shapes or dtypes
-│   └── AddressInUse          the port is taken
-├── MemberFailed              a member of the run raised or died; leads with the culprit
-└── Interrupted               the user stopped the run; says how to resume
-    └── Paused                the run has come to where it was to pause, and is evaluated and saved there
+│   └── AddressInUse          the port is in use
+├── MemberFailed              a process of the run raised an error or died; names the root cause first
+└── Interrupted               the user stopped the run; explains how to resume
+    └── Paused                the run reached its pause step, where it was evaluated and saved
 """
 
 from __future__ import annotations
@@ -34,10 +34,21 @@ from weft.utils.safe_text import sanitize
 
 
 class WeftError(Exception):
-    """The base class. Messages often quote user input, so passwords are hidden and control characters escaped."""
+    """The base class of Weft's exceptions.
+
+    Attributes:
+        message: The error text. It often quotes user input, so passwords are hidden and control characters escaped.
+        code: The exit status of the command line.
+
+    Example:
+        try:
+            weft.run("digits", workers=2)
+        except weft.WeftError as error:
+            print(error.message)
+    """
 
     code = 1
-    told = False  # another process of the run has told the user
+    told = False  # True if another process of the run has already shown this error
 
     def __init__(self, message: str) -> None:
         self.message = sanitize(message)
@@ -45,17 +56,22 @@ class WeftError(Exception):
 
 
 class ConfigError(WeftError, ValueError):
+    """Raised for invalid or incompatible settings."""
+
     code = 2
 
 
 class UnknownName(ConfigError):
-    """``UnknownName("pattern", "alreduce", ["allreduce"])``: value, what was possible, what to do."""
+    """Raised for an unknown task, pattern, option or value."""
 
     @classmethod
     def of(
         cls, what: str, value: str, choices: Iterable[str], hint: str = "", shown: Iterable[str] = ()
     ) -> UnknownName:
-        """``shown``: the choices as they are written, where that takes more than the name."""
+        """Create an error that suggests the closest choice.
+
+        If ``shown`` is given, it is listed instead of ``choices``.
+        """
         names = sorted(choices)
         near = difflib.get_close_matches(value, names, n=1) or difflib.get_close_matches(value.lower(), names, n=1)
         ask = f" Did you mean {near[0]!r}?" if near else ""
@@ -72,6 +88,8 @@ class Incompatible(ConfigError):
 
 
 class TaskError(WeftError):
+    """Raised when a task's method misbehaves or returns an invalid value."""
+
     code = 2
 
 
@@ -92,7 +110,7 @@ class DamagedCheckpoint(CheckpointError):
 
 
 class NotEquivalent(WeftError):
-    """``parameter``: the one whose gradient differs most."""
+    """Raised when the equivalence check fails. ``parameter`` names the parameter whose gradient differs most."""
 
     code = 3
 
@@ -102,7 +120,7 @@ class NotEquivalent(WeftError):
 
 
 class CommError(WeftError):
-    """``ranks`` are the members to blame, where they are known."""
+    """Raised when communication fails. ``ranks`` are the processes responsible, if they are known."""
 
     def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
         super().__init__(message)
@@ -130,8 +148,14 @@ class AddressInUse(CommError, ConfigError):
 
 
 class MemberFailed(WeftError):
-    """``member`` is the first that failed; ``cause`` one line; ``traceback`` its own, if it could still speak; ``page``: of a
-    hang, where each rank stood and what it did last."""
+    """Raised when a process of the run raises an error or dies.
+
+    Attributes:
+        member: The number of the process that caused the failure, or -1 if it is unknown.
+        cause: A one-line description of the failure.
+        traceback: The traceback of that process, if it could report one.
+        page: After a hang, a report of where each rank was waiting and what it did last.
+    """
 
     def __init__(self, message: str, *, member: int = -1, cause: str = "", traceback: str = "", page: str = "") -> None:
         super().__init__(message)
@@ -140,6 +164,8 @@ class MemberFailed(WeftError):
 
 
 class Interrupted(WeftError):
+    """Raised when the user stops a run. The message explains how to resume it."""
+
     code = 130
 
 
@@ -160,29 +186,29 @@ _CURES = {
 
 
 def cause_of(error: WeftError) -> str:
-    """Without who met it, and what became of the run."""
+    """Return the underlying cause of ``error``, without the failing process or the outcome of the run."""
     return getattr(error, "cause", "") or error.message
 
 
 def kind_of(cause: str) -> str:
-    """The same for failures of several runs that have one cause, whichever worker met it at whichever step."""
+    """Replace the numbers in ``cause``, so that one failure compares equal across workers and steps."""
     return re.sub(r"\d+", "N", cause.strip())
 
 
 def cure_of(error: OSError) -> str:
-    """What to do when a disk refuses; empty for errors that are not of files."""
+    """Return advice for a file system error, without a final period. Return "" for other errors."""
     return _CURES.get(error.errno or 0, "")
 
 
 def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:
-    """An error as plain data, so that another process can raise it again."""
+    """Convert an error to plain data, so that another process can raise it again."""
     kind = type(error).__name__
     ranks = list(getattr(error, "ranks", ()))
     return {"kind": kind, "message": sanitize(str(error)), "traceback": sanitize(traceback), "ranks": ranks}
 
 
 def from_wire(data: dict[str, Any]) -> WeftError:
-    """The same error, if it is one of ours; else a WeftError that carries the foreign traceback."""
+    """Rebuild an error from ``to_wire``. A type that is not Weft's becomes a WeftError that names the type."""
     kind = globals().get(data["kind"])
     if isinstance(kind, type) and issubclass(kind, WeftError):
         if issubclass(kind, CommError):

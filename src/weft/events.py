@@ -1,48 +1,55 @@
-"""What happened, when, to whom: one versioned struct for all roles, one JSON line each in events.jsonl.
+"""The event log: one versioned struct for all roles, stored as one JSON line per event in events.jsonl.
 
-Kinds and their ``values``:
-  plan      text; the whole plan is in plan.json
-  collective by group ("collective", "collective of island"): how messages all-reduce, by size, and why
-  started   pid
-  ticks     steps that ended since the last tick: first, last, loss (list: mean over the global batch, one entry a
-            step), examples (joined), compute_s, exchange_s, wait_s, skew_s (of wait_s: for slower members' compute), hidden_s
-            (of exchanges beside these two, while backward went on), data_s (this member's seconds), bytes_sent, bytes_between (of these, for evaluations and saves), messages; sent (bytes by group) where it stands in several.
-            Where the member knows its own share only: own_loss and own_weight (lists) in place of loss; neither where another
-            member tells the loss. staleness: by updates since it was read, how many shares were joined
-  loss      first, last, loss (list): the joined mean, put together by the driver from all members' own
-  balance   shares (examples of a global batch by rank, from the next step on), reason
-  usage     of this member's process, about once a second: pid, cpu_percent (since the one before; 100 is one core),
-            rss_bytes, peak_rss_bytes; with a GPU gpu_bytes, peak_gpu_bytes and, where it can be told, gpu_percent
-  memory    of this member after the first steps, beyond what its process had before the model: peak_bytes (the most in a step),
-            held_bytes (between steps)
-  measured  before the run: world, carrier (the transport), latency_s, bytes_per_s (of each worker's link, while all use theirs); where
-            `compress=auto`: compress, why, ways (what each candidate would send and compute in an exchange)
-  trying    before the run, to who looks: text
-  equivalence before the run: text, detail; tolerance, steps (each: difference, loss, loss_difference, name, shape, worst, own), by_shares
-  eval      metrics on held-out data by name (loss among them)
-  best      with --keep-best, once a better checkpoint is saved, and at the end: metric, direction, step, metrics
-  ended_early reason: --stop-early ends the run at this step
-  clients   at an evaluation: clients (numbers), metrics and personal (of each, by name): with the server's model, and with what they have for themselves
-  rounds    at an evaluation, of all so far: rounds, reported (how often clients did), dropped (how often, by why), received, sent (bytes, by all
-            clients), staleness (of what they sent, in steps of the server), hours (by the virtual clock), times, examples (how often clients took
-            part, and how many they have, over the mean: 101 quantiles)
-  mixed     of each peer, when all take the mean of their models: at (the step), digest (of that mean), taken (since the last time, for each
-            contributor: its number, exchanges, sum of its weights)
-  agreed    the same moment, once: at, peers, digest, distance (of the peers from the mean, as a part of its norm)
-  log       what a script gave to run.log, by name
-  tracker   text; shown, not kept
-  saved     path, seconds, bytes
-  resumed   path, step; pattern, world: what saved it
-  open      address, most, key: others may join there, with that key file if any, until there are so many workers
-  joined    member, host: a worker that came later
-  quorum    present, needed: the number of workers, and --min-workers; training waits while present < needed
-  left      member, role, cause: the others go on without it
-  back      of a server that was started anew in the place of one that was killed: it is there, and is to be given copies
-  failed    cause, traceback
-  restarted attempt, from_step
-  warning   text
-  stopped   reason
-  finished  metrics, seconds
+Event kinds and their ``values``:
+
+plan         text. The full plan is in plan.json.
+collective   The all-reduce algorithm by message size, for each group ("collective", "collective of island").
+started      pid.
+ticks        The steps since the previous tick: first, last, loss (the global batch's mean, one entry per step),
+             examples (of all ranks), and this process's compute_s, exchange_s, wait_s, data_s, bytes_sent, messages.
+             skew_s is the part of wait_s spent waiting for slower ranks to compute.
+             hidden_s is additional exchange time that overlapped with backward.
+             bytes_between is the part of bytes_sent used by evaluations and checkpoints.
+             sent gives the bytes by group, for a process in several groups.
+             staleness counts the aggregated gradients by their age in updates.
+             A process that knows only its local loss sends the lists own_loss and own_weight instead of loss.
+             It sends neither if another process reports the loss.
+loss         first, last, loss (a list). The driver computes it from the local losses of all ranks.
+balance      shares (the local batch sizes from the next step on, by rank), reason.
+usage        Sent about once a second: pid, cpu_percent (100 is one core), rss_bytes, peak_rss_bytes.
+             With a GPU also gpu_bytes, peak_gpu_bytes and, if available, gpu_percent.
+memory       peak_bytes (in a step) and held_bytes (between steps) of the first steps, relative to the process's
+             memory before it built the model.
+measured     Before the run: world, carrier (the transport), latency_s, bytes_per_s (per worker, with all links busy).
+             With ``compress=auto`` also compress, why, ways (each candidate's traffic and compute per exchange).
+trying       text, a progress message before the run.
+equivalence  Before the run: text, detail, tolerance, by_shares, steps. Each step has difference, loss,
+             loss_difference, name, shape, worst, own.
+eval         The validation metrics by name, including loss.
+best         With --keep-best, after a better checkpoint is saved and at the end: metric, direction, step, metrics.
+ended_early  reason. --stop-early ends the run at this step.
+clients      At an evaluation: clients (their numbers), metrics (per client, with the server's model), personal (per
+             client, with its personalized model).
+rounds       At an evaluation, totals so far: rounds, reported (client updates), dropped (by reason), received and
+             sent (bytes of all clients), staleness (in server steps), hours (of the virtual clock). times and examples
+             are 101 quantiles of the clients' participation counts and dataset sizes, relative to the mean.
+mixed        From each peer, when all peers average their models: at (the step), digest (of the average), taken (each
+             contributor's number, exchanges and total weight since the previous average).
+agreed       Once per such average: at, peers, digest, distance (of the peers from the average, relative to its norm).
+log          The values that a script passed to run.log, by name.
+tracker      text. It is displayed but not stored.
+saved        path, seconds, bytes.
+resumed      path, step, and the pattern and world that saved the checkpoint.
+open         address, most, key. Up to ``most`` workers may join at the address, using the key file if there is one.
+joined       member, host. A worker joined the running job.
+quorum       present, needed (--min-workers). Training waits while present < needed.
+left         member, role, cause. Training continues without this process.
+back         A replacement for a killed server is up and needs copies of the state.
+failed       cause, traceback.
+restarted    attempt, from_step.
+warning      text.
+stopped      reason.
+finished     metrics, seconds.
 """
 
 from __future__ import annotations
@@ -64,7 +71,13 @@ VERSION = 1
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``time``: seconds since the epoch; ``step``: updates applied so far; ``member``: -1 is the driver."""
+    """One entry of the event log.
+
+    Attributes:
+        time: Seconds since the Unix epoch.
+        member: The process that sent the event. The driver is -1.
+        step: The number of updates applied so far.
+    """
 
     kind: str
     time: float = msgspec.field(default_factory=time.time)
@@ -79,14 +92,14 @@ _encoder = msgspec.json.Encoder()
 
 
 class EventLog:
-    """Append events to a file, a line each, flushed at once: after a crash all but the last line can be read."""
+    """An unbuffered, append-only event file. A crash can damage only its last line."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a+b", buffering=0)
         cut_torn_line(self._file)
 
     def write(self, event: Event) -> None:
-        """OSError where there is no room; the lines before stay whole."""
+        """Append ``event``. If the disk is full, remove the partial line and raise OSError."""
         line = _encoder.encode(event) + b"\n"
         written = self._file.write(line) or 0
         if written < len(line):
@@ -117,31 +130,31 @@ def cut_torn_line(file: FileIO) -> None:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Events in the order written; a torn last line (the writer was killed, or is still at it) is left out."""
+    """Yield the events in order. Skip an incomplete last line, whose writer was killed or is still writing."""
     return read_json_lines(path, Event)
 
 
 def losses_of(event: Event) -> Iterator[tuple[int, float]]:
-    """(step, loss of the global batch) of every step that this event tells; a step may be told by several members."""
+    """Yield (step, global batch loss) for each step in ``event``. Several processes may report the same step."""
     if event.kind in ("ticks", "loss"):
         for step, loss in enumerate(event.values.get("loss", ()), event.values["first"]):
             yield step, math.nan if loss is None else loss  # JSON has no NaN
 
 
 class LossJoiner:
-    """From what members tell of their own shares to the loss of each global batch, once all have told it."""
+    """Combiner of the local losses that ranks report into the loss of each global batch."""
 
     def __init__(self, members: int) -> None:
         self.members = members
-        self._open: dict[int, list[float]] = {}  # by step: sum, weight, how many members
+        self._open: dict[int, list[float]] = {}  # by step: weighted sum, total weight, number of ranks
 
     def go_on_with(self, members: int) -> None:
-        """So many from now on."""
+        """Expect ``members`` ranks from now on, and discard incomplete steps."""
         self.members = members
         self._open.clear()
 
     def add(self, tick: Event) -> Event | None:
-        """The "loss" event of the steps that this tick completes. All members go through the same steps in order."""
+        """Return a "loss" event for the steps that ``tick`` completes, if any. All ranks report steps in order."""
         values = tick.values
         done: list[float | None] = []
         last = 0
@@ -155,7 +168,7 @@ class LossJoiner:
             if entry[2] >= self.members:
                 del self._open[step]
                 mean = entry[0] / entry[1] if entry[1] else math.nan
-                if step > last + 1:  # of those between somebody who was lost has not told
+                if step > last + 1:  # a lost rank never reported the steps in between
                     done = []
                 done.append(mean if math.isfinite(mean) else None)
                 last = step

@@ -1,4 +1,4 @@
-"""A task says what to train, in plain PyTorch, and knows nothing of how it is distributed."""
+"""The ``Task`` class, which defines what to train in plain PyTorch, independently of how it is distributed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Defaults:
-    """How long and how wide to train when the user does not say. ``batch`` is the global batch of all workers."""
+    """The batch size and training length that a task uses unless the user sets them.
+
+    Args:
+        batch: The global batch size, summed over all workers.
+        epochs: The number of passes over the training set.
+        steps: The number of updates. If set, it takes precedence over ``epochs``.
+
+    Example:
+        class Mine(weft.Task):
+            defaults = weft.Defaults(batch=256, epochs=10)
+    """
 
     batch: int = 64
     epochs: float | None = 1
@@ -28,154 +38,284 @@ class Defaults:
 
 
 class Parameters(list["torch.nn.Parameter"]):
-    """A list of the parameters to train, in the model's order, that also knows their names."""
+    """A list of the trainable parameters, in model order, that also provides their names."""
 
     def __init__(self, named: Mapping[str, torch.nn.Parameter]) -> None:
         super().__init__(named.values())
         self._named = dict(named)
 
     def named_parameters(self) -> Iterator[tuple[str, torch.nn.Parameter]]:
-        """(name, parameter), as the model's own method gives them."""
+        """Return an iterator over (name, parameter) pairs, like ``nn.Module.named_parameters``."""
         return iter(self._named.items())
 
 
 class Task(ABC):
-    """What to train. Four methods are required, the rest have defaults.
+    """The base class for a training task.
 
-    Options (``-t key=value``) are the arguments of ``__init__``, checked against its annotations; make the class a
-    dataclass and its fields are the options.
+    A subclass must implement ``model``, ``data``, ``loss`` and ``optimizer``. The other methods have defaults.
 
-        class Mine(weft.Task):
-            def model(self): return torch.nn.Linear(4, 1)
-            def data(self): return train, test
-            def loss(self, model, batch): x, y = batch; return F.mse_loss(model(x), y)
-            def optimizer(self, params): return torch.optim.SGD(params, lr=0.1)
+    The arguments of ``__init__`` are the task's options (``-t key=value``), and are validated against their type
+    annotations. In a dataclass, the fields are the options.
+
+    Example:
+        class Regression(weft.Task):
+            def model(self):
+                return torch.nn.Linear(4, 1)
+
+            def data(self):
+                x = torch.randn(1000, 4)
+                examples = list(zip(x, x.sum(1, keepdim=True)))
+                return examples[:800], examples[800:]
+
+            def loss(self, model, batch):
+                x, y = batch
+                return F.mse_loss(model(x), y)
+
+            def optimizer(self, params):
+                return torch.optim.SGD(params, lr=0.1)
     """
 
     defaults: ClassVar[Defaults] = Defaults()
-    #: Which way its metrics get better, the one that matters most first: {"auc": "max"}. Of "loss" (min) and "accuracy" (max) it is known.
-    #: `weft compare`, --keep-best and --stop-early go by it.
+    #: The direction in which each metric improves, most important metric first, as in {"auc": "max"}. "loss" (min) and
+    #: "accuracy" (max) are predefined. `weft compare`, --keep-best and --stop-early use it.
     metric_goals: ClassVar[Mapping[str, Literal["min", "max"]]] = {}
-    #: The held-out metric that a ReduceLROnPlateau from ``schedule`` watches. Default: "loss"; with mode="max" the first of which more is better.
+    #: The validation metric that a ReduceLROnPlateau from ``schedule`` monitors. The default is "loss", or, with
+    #: mode="max", the first metric whose goal is "max".
     schedule_metric: str = ""
 
     @abstractmethod
     def model(self) -> torch.nn.Module:
-        """A new model. Called once on every worker, with the same random state on each.
+        """Create the model.
 
-        Its parameters and buffers, and the tensors of batches, keep the types that you gave them, as in plain PyTorch: times in float64
-        stay exact, a model in bfloat16 stays that. Only where the task cannot compute with them so (a table that numpy made in
-        float64, and a model in float32), they are cast to the type of most of the model's parameters. ``--dtype`` casts all of
-        them. The layers must know their shapes: run a batch through lazy ones here.
+        Every worker calls this method once, with the same random state. Lazy layers must be initialized here, by
+        running a batch through them.
+
+        Parameters, buffers and batches keep their dtypes, as in plain PyTorch, so float64 timestamps stay exact and a
+        bfloat16 model stays in bfloat16. If the task fails on a mix of dtypes, such as float64 NumPy data and a float32
+        model, the offending tensors are cast to the dtype of most parameters. ``--dtype`` casts all floating-point
+        tensors.
+
+        Returns:
+            A new module.
+
+        Example:
+            def model(self):
+                return nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
         """
 
     @abstractmethod
     def data(self) -> tuple[Dataset[Any] | Shards, Dataset[Any] | Shards]:
-        """(train, held-out): map-style (they have a length and answer ``dataset[i]``) or ``weft.data.Shards``; train may
-        also be a torch IterableDataset (docs/data.md says what it must keep to). Of a pandas table give the rows:
-        ``table.to_dict("records")``. Open files and databases here, so that each worker has its own."""
+        """Load the training and validation sets.
+
+        Open files and database connections here, so that each worker has its own. For a pandas DataFrame, return its
+        rows: ``table.to_dict("records")``.
+
+        Returns:
+            A (training, validation) pair. Each is a map-style dataset, which supports ``len`` and ``dataset[i]``, or a
+            ``weft.data.Shards``. The training set may also be an ``IterableDataset`` (see docs/data.md for its
+            requirements).
+
+        Example:
+            def data(self):
+                return TensorDataset(x[:800], y[:800]), TensorDataset(x[800:], y[800:])
+        """
 
     @abstractmethod
     def loss(self, model: torch.nn.Module, batch: Any) -> torch.Tensor:
-        """The *mean* over the batch's examples, a scalar that depends on the model's parameters.
+        """Compute the mean loss of a batch.
 
-        What is trained, or remembered from step to step, belongs to ``model``: parameters of the loss itself, and buffers such as a running mean
-        (written in place or assigned anew, always of one shape). Workers join these, and checkpoints hold them.
+        Keep everything that is trained, or carried from step to step, in ``model``. This includes parameters of the
+        loss itself and buffers such as a running mean. Weft synchronizes them across workers and saves them in
+        checkpoints. A buffer may be updated in place or reassigned, but must keep its shape.
+
+        Args:
+            model: This worker's model.
+            batch: A collated batch, already on the worker's device.
+
+        Returns:
+            A scalar tensor that depends on the model's parameters. It must be the mean over the batch, not the sum.
+
+        Example:
+            def loss(self, model, batch):
+                x, y = batch
+                return F.cross_entropy(model(x), y)
         """
 
     @abstractmethod
     def optimizer(self, params: Parameters) -> torch.optim.Optimizer:
-        """Any torch optimizer over ``params``: a list of the parameters that need a gradient, in the model's order.
+        """Create the optimizer.
 
-        ``params.named_parameters()`` gives them with their names, to sort them into groups:
+        Always use ``params``, because patterns that split the model replace the tensors that ``model()`` created. A
+        parameter list that the task stored earlier is rejected. A stored model is fine, since its
+        ``named_parameters()`` then match ``params``.
 
+        A parameter that is frozen when this method is called is never trained, and unfreezing it later raises an error.
+        To start training part of the model at a later step, leave it unfrozen in ``model`` and freeze it in ``loss``
+        until then, as in ``model.backbone.requires_grad_(False)``. Optimizers skip parameters without a gradient.
+
+        Args:
+            params: The list of parameters that require gradients, in model order. ``params.named_parameters()`` yields
+                them with their names.
+
+        Returns:
+            Any torch optimizer over ``params``.
+
+        Example:
             def optimizer(self, params):
                 named = dict(params.named_parameters())
                 return torch.optim.AdamW([
-                    {"params": [p for name, p in named.items() if name.endswith("weight")], "weight_decay": 0.1},
-                    {"params": [p for name, p in named.items() if not name.endswith("weight")], "weight_decay": 0.0},
+                    {"params": [p for n, p in named.items() if n.endswith("weight")], "weight_decay": 0.1},
+                    {"params": [p for n, p in named.items() if not n.endswith("weight")], "weight_decay": 0.0},
                 ], lr=1e-3)
-
-        Patterns that take the model apart give the optimizer other tensors than ``model()`` has made. Ask for parameters here, not there: a
-        list of them that the task kept is refused. (A model that it kept is fine: its ``named_parameters()`` are then those of ``params``.)
-
-        A parameter that is frozen then is never trained, and a run that thaws it later stops and says so. To train a part of the model from some step
-        on, leave it unfrozen in ``model``, and freeze it in ``loss`` until then (``model.backbone.requires_grad_(False)``): without a gradient no
-        optimizer moves it.
         """
 
     def schedule(
         self, optimizer: torch.optim.Optimizer, total_steps: int
     ) -> torch.optim.lr_scheduler.LRScheduler | None:
-        """A learning-rate schedule, stepped once after every update; None keeps the rate.
+        """Create the learning rate scheduler.
 
-        A ReduceLROnPlateau is stepped after every evaluation (--eval-every), with the held-out ``schedule_metric``.
+        The scheduler is stepped after every update. A ``ReduceLROnPlateau`` is instead stepped after every evaluation
+        (``--eval-every``), with the value of ``schedule_metric``.
+
+        Args:
+            optimizer: The task's optimizer.
+            total_steps: The number of updates in the run.
+
+        Returns:
+            A scheduler, or None (the default) for a constant learning rate.
+
+        Example:
+            def schedule(self, optimizer, total_steps):
+                return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total_steps)
         """
         return None
 
     def blocks(self, model: torch.nn.Module) -> Sequence[torch.nn.Module]:
-        """The parts that a pattern that splits the model may take apart, in the order in which they compute: modules of ``model``, none
-        inside another. Without this method they are found: the children of the outermost ModuleLists and Sequentials."""
+        """List the blocks into which model-parallel patterns may split the model.
+
+        By default, the blocks are the children of the outermost ``ModuleList`` and ``Sequential`` modules.
+
+        Args:
+            model: The model to split.
+
+        Returns:
+            Submodules of ``model`` in execution order. No block may contain another.
+
+        Example:
+            def blocks(self, model):
+                return [*model.encoder.layers, *model.decoder.layers]
+        """
         return ()
 
     def tensor_plan(self, model: torch.nn.Module) -> Mapping[str, str]:
-        """How tensor parallelism shall cut the model, by module (``*`` stands for any part of a name): "column" and "row" for Linears,
-        "embedding" for Embeddings, "head" for the Linear whose outputs the cross entropy takes. Without this method it is found.
+        """Specify how tensor parallelism splits the model. By default, Weft finds a plan itself.
 
-            def tensor_plan(self, model): return {"layers.*.up": "column", "layers.*.down": "row"}
+        Args:
+            model: The model to split.
+
+        Returns:
+            A style for each module name, where ``*`` is a wildcard. The styles are "column" and "row" for ``Linear``
+            layers, "embedding" for ``Embedding`` layers, and "head" for the ``Linear`` that feeds the cross entropy.
+
+        Example:
+            def tensor_plan(self, model):
+                return {"layers.*.up": "column", "layers.*.down": "row"}
         """
         return {}
 
-    #: Turns a list of examples into a batch of any form: a tensor, nested containers, a dataclass, an object. None is torch's default_collate.
+    #: Converts a list of examples to a batch, which may be a tensor, nested containers, a dataclass or another object.
+    #: None uses torch's default_collate.
     collate: Callable[[list[Any]], Any] | None = None
 
     def num_examples(self, batch: Any) -> float:
-        """How many examples (or tokens, or pixels) ``loss`` is the mean of: the batch's weight in the mean over the global batch.
+        """Count the items (examples, tokens or pixels) over which ``loss`` averages.
 
-        Default: the number of examples that the batch was made of, whatever ``collate`` made of them. Define it where the loss is a
-        mean over something else, such as the tokens that are not padding, or the sum of the weights of their classes:
+        The count is the weight of this batch within the global batch. The default is the number of examples that were
+        collated. Override it if the loss averages over something else, such as non-padding tokens or class weights.
 
-            def num_examples(self, batch): return int((batch["labels"] != -100).sum())
+        Args:
+            batch: A local batch or a micro-batch.
 
-        A part of a batch for which it returns 0 is left out.
+        Returns:
+            The count. A batch whose count is 0 is skipped.
+
+        Example:
+            def num_examples(self, batch):
+                return int((batch["labels"] != -100).sum())
         """
         made_of = examples_of(batch)
         return first_length(batch) if made_of is None else made_of
 
     def evaluate(self, model: torch.nn.Module, batch: Any) -> Mapping[str, tuple[float | torch.Tensor, float]]:
-        """Sums and counts by name, so that shards add up: {"accuracy": (num_correct, num_examples)}.
+        """Compute sums and counts for the validation metrics of one batch.
 
-        A sum may be a tensor of any shape, the same for every batch, for ``summarise`` to make a metric of. The model is
-        in eval mode and gradients are off, unless the task takes some itself (forces of an energy). What it writes to the model's buffers is
-        dropped. Default: the loss. If "loss" is missing, it is added.
+        Weft adds them up over all batches and workers. The model is in eval mode, and writes to its buffers are
+        discarded. Gradients are disabled unless the task computes gradients itself, such as forces from an energy.
+
+        Args:
+            model: This worker's model.
+            batch: A validation batch.
+
+        Returns:
+            A (sum, count) pair for each metric name. A sum may be a tensor of any fixed shape, which ``summarise`` must
+            then reduce to a number. "loss" is added if it is missing, and is the only metric by default.
+
+        Example:
+            def evaluate(self, model, batch):
+                x, y = batch
+                return {"accuracy": ((model(x).argmax(1) == y).sum(), len(y))}
         """
         n = self.num_examples(batch)
         return {"loss": (self.loss(model, batch) * n, n)}
 
     def summarise(self, totals: dict[str, tuple[torch.Tensor, float]]) -> dict[str, float | torch.Tensor]:
-        """Metrics by name, from what ``evaluate`` returned, added up over the whole held-out set.
+        """Compute the final metrics from the totals of ``evaluate``.
 
-        Sums come as float64 tensors on the CPU, the same on every worker. Default: each sum over its count. Define it
-        for metrics that are no mean over examples, such as a ranking's:
+        By default, each sum is divided by its count. Override this for metrics that are not means over examples, such
+        as ranking metrics. The method is also called once before training, with the totals of one or two examples, so
+        return NaN where a metric is undefined.
 
+        Args:
+            totals: The (sum, count) pairs over the whole validation set, by name. The sums are float64 CPU tensors, and
+                are identical on all workers.
+
+        Returns:
+            A number for each metric name. The mean loss is added if "loss" is missing.
+
+        Example:
             def summarise(self, totals):
                 histogram, _ = totals.pop("scores")
                 return super().summarise(totals) | {"average_precision": average_precision(histogram)}
-
-        It is called once before training too, with the sums of one or two examples: where a metric says nothing, return
-        NaN. If "loss" is missing, its mean is added.
         """
         return {name: total / count if count else math.nan for name, (total, count) in totals.items()}
 
     def picture(self, model: torch.nn.Module) -> torch.Tensor | None:
-        """What the model shows, for tasks that have something to look at: a tensor of shape (height, width) or (height, width, 3), from 0 to 1.
+        """Render an image of the model's output for the run's report.
 
-        Drawn at each evaluation, and shown in the run's report; under ``gossip`` of each peer's own model.
+        This is called at each evaluation. Under ``gossip``, it is called with each peer's own model.
+
+        Args:
+            model: The model, in eval mode.
+
+        Returns:
+            A tensor of shape (height, width) or (height, width, 3), with values from 0 to 1.
+
+        Example:
+            def picture(self, model):
+                return model(self.grid).sigmoid().view(64, 64)
         """
         return None
 
     def notes(self) -> dict[str, float]:
-        """Figures of the data that make a result readable, shown beside it: {"unigram entropy": 3.31}."""
+        """Provide reference values that help to interpret the metrics.
+
+        Returns:
+            Numbers by name, which are shown next to the result.
+
+        Example:
+            def notes(self):
+                return {"unigram entropy": 3.31}
+        """
         return {}
 
 
@@ -183,7 +323,10 @@ KNOWN_GOALS: dict[str, Literal["min", "max"]] = {"accuracy": "max", "loss": "min
 
 
 def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
-    """Which way each of ``metrics`` gets better, "min" or "max", the one that matters most first; of the last nothing is known: ""."""
+    """Return the goal of each metric ("min" or "max"), most important first.
+
+    Metrics without a goal come last, with "".
+    """
     own = dict(task.metric_goals)
     if wrong := next((name for name, goal in own.items() if goal not in ("min", "max")), ""):
         raise TaskError(f"{type(task).__name__}.metric_goals[{wrong!r}] is {own[wrong]!r}: write 'min' or 'max'.")
@@ -191,20 +334,20 @@ def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
     return {name: goal for name, goal in known.items() if name in names} | {n: "" for n in names if n not in known}
 
 
-#: The attribute on a batch's tensors that holds (number of examples, whether the tensor itself is the batch).
-#: So a batch that the task has taken apart and put together again is still known, and nothing outlives it.
+#: The attribute of a batch's tensors that holds (number of examples, whether the tensor itself is the batch). On the
+#: tensors, the count survives when a task unpacks and rebuilds the batch, and is freed with them.
 MADE_OF = "_weft_made_of"
-#: The same of batches without tensors (texts, a library's graphs), by their id.
+#: (reference, number of examples) for batches without tensors, such as texts or graphs, by the batch's id.
 OTHERS: dict[int, tuple[Callable[[], Any], int]] = {}
 
 
 def is_tensor(value: Any) -> bool:
-    """Without importing torch, and without asking the object: a dict may answer to any name."""
+    """Test for a tensor without importing torch. It inspects the type, because some dicts accept any attribute name."""
     return hasattr(type(value), "dim")
 
 
 def parts_of(batch: Any) -> Iterable[Any] | None:
-    """What a container holds: a mapping, a list or tuple, a dataclass, a namespace. None of anything else."""
+    """Return the values in a mapping, list, tuple, dataclass or namespace. Return None for any other type."""
     if isinstance(batch, (tuple, list)):
         return batch
     if isinstance(batch, Mapping):
@@ -217,8 +360,8 @@ def parts_of(batch: Any) -> Iterable[Any] | None:
 
 
 def examples_of(batch: Any) -> int | None:
-    """The number of examples in ``batch``; None if no run made it, as for a part of a batch."""
-    first = batch[0] if type(batch) in (list, tuple) and batch else batch  # of most batches that is all to be asked
+    """Return the number of examples recorded for ``batch``, or None if Weft did not collate it, as for a slice."""
+    first = batch[0] if type(batch) in (list, tuple) and batch else batch  # the first item is enough for most batches
     if is_tensor(first):
         made_of: tuple[int | None, bool] = getattr(first, MADE_OF, (None, False))
         number, is_batch = made_of
@@ -233,7 +376,7 @@ def examples_of(batch: Any) -> int | None:
 
 
 def _examples_within(value: Any) -> int | None:
-    """As the first tensor tells that knows."""
+    """Return the count recorded on the first tensor that has one."""
     if is_tensor(value):
         number: int | None = getattr(value, MADE_OF, (None, False))[0]
         return number
@@ -241,18 +384,18 @@ def _examples_within(value: Any) -> int | None:
 
 
 def count_examples(task: Task, batch: Any) -> float:
-    """What the task's ``num_examples`` says, as a plain number, which can be sent to other processes."""
+    """Call ``task.num_examples`` and convert the result to a float, which can be sent to other processes."""
     counted: Any = task.num_examples(batch)
     try:
         return float(counted)
-    except (TypeError, ValueError, RuntimeError) as error:  # torch's, of a tensor of several numbers
+    except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
         raise TaskError(
             f"{type(task).__name__}.num_examples returned {counted!r}: return one number, over how many the loss of this batch is the mean."
         ) from error
 
 
 def first_length(batch: Any) -> int:
-    """Length of the first tensor (or sized leaf) found in a batch of nested containers."""
+    """Return the length of the first tensor in a nested batch, or else the length of the container."""
     if is_tensor(batch):
         return batch.shape[0] if batch.dim() else 1
     for child in parts_of(batch) or ():

@@ -20,30 +20,37 @@ if TYPE_CHECKING:
 
 
 Trials = Literal["auto", "always", "never"]
-#: Weight, loss, stop flag, seconds, buffers first written to, a sum of parameters, in this order: what every rank tells the others beside its gradients.
+#: The values that each rank sends with its gradients, in order: weight, loss, stop flag, seconds, number of newly
+#: written buffers, parameter checksum.
 NUM_COLUMNS = 6
 
 
 def tail_numel(world: int, num_params: int) -> int:
-    """Numbers (float64) beside the gradients in an exchange: a row per rank, a presence count per parameter."""
+    """Return the number of float64 values sent with the gradients: a row per rank and a usage count per parameter."""
     return world * NUM_COLUMNS + num_params
 
 
 def own_rows_numel(world: int) -> int:
-    """Numbers (float64) beside the deltas in an averaging round: per rank a weight, a stop flag, and how many buffers it was the first to write to."""
+    """Return the number of float64 values sent with the deltas in an averaging round.
+
+    Each rank sends its weight, a stop flag and its number of newly written buffers.
+    """
     return 3 * world
 
 
-#: What kinds of state only some patterns have, and leave in their checkpoints.
+#: The kinds of checkpoint state that only some patterns have.
 HELD_BACK, INNER, OUTER = "held back", "inner", "outer"
-OUTER_MOMENTUM = "outer momentum"  # the key of what is OUTER
+OUTER_MOMENTUM = "outer momentum"  # the checkpoint key of the OUTER state
 SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past"
 
 
 @dataclass(frozen=True)
 class ExtraState:
-    """What a checkpoint holds beside what one process would have. A run whose ``kind`` has the same ``layout`` goes on with it;
-    ``otherwise`` says, for the plan, what becomes of it in any other; empty if that loses nothing."""
+    """Pattern-specific state in a checkpoint, beyond what a single process would save.
+
+    A resumed run keeps the state if it has the same ``kind`` with the same ``layout``. For any other run, ``otherwise``
+    describes in the plan what happens to the state. It is empty if nothing is lost.
+    """
 
     kind: str
     layout: str

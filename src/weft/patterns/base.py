@@ -1,4 +1,4 @@
-"""A pattern says how a task is distributed: five answers, its roles, and what it asks of the model. No torch here."""
+"""The ``Pattern`` base class, which describes how a task is distributed. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -29,8 +29,14 @@ Tier = Literal["stable", "beta", "contrib"]
 
 @dataclass(frozen=True)
 class Group:
-    """Members who talk to each other, in rank order; ``nbytes``: what each exchanges, to be held where the transport likes it; ``aside``: while
-    they compute; ``frames``: by an Endpoint, for some may go while others stay."""
+    """A set of processes that communicate with each other.
+
+    Attributes:
+        members: The process numbers, in rank order.
+        nbytes: The bytes that each process exchanges, so that the transport can reserve its buffers.
+        aside: Whether messages arrive while the processes compute.
+        frames: Whether the group uses an Endpoint, which lets some processes leave while others continue.
+    """
 
     name: str
     members: tuple[int, ...]
@@ -41,9 +47,16 @@ class Group:
 
 @dataclass(frozen=True)
 class Role:
-    """``entry``: "module:function" of a generator function Context -> Iterator[SafePoint]. When a member dies, the run ends,
-    or is brought back as a whole; of a role that can be ``spared`` the others go on, as long as one is left. One that was killed is started anew
-    if its role ``returns``: beside the others where it was spared, else with the whole run. ``imports``: modules that the function imports when it is called.
+    """A kind of process that a pattern starts, such as a worker or a server.
+
+    By default, the death of one process ends the run, or restarts all of it.
+
+    Attributes:
+        entry: "module:function" of a generator function that takes a Context and yields SafePoints.
+        does: A short description for the plan.
+        spared: Whether training continues without a dead process of this role, as long as one remains.
+        returns: Whether a killed process is restarted. If ``spared`` is false, the whole run restarts with it.
+        imports: The modules that the entry function imports when it is called.
     """
 
     name: str
@@ -60,14 +73,14 @@ class Role:
 
 
 def fate_of(role: Role) -> str:
-    """What becomes of the others when one in this role dies."""
+    """Describe what happens to the run when a process of this role dies."""
     if role.spared and (role.count > 1 or role.returns):
         return "the others go on"
     return f"all go back to the last checkpoint{'' if role.returns else ', if --restarts allows it'}"
 
 
 def numbered(roles: Iterable[Role]) -> list[tuple[int, Role]]:
-    """Every member's number and role: those of the first role are 0, 1, ..., the others follow."""
+    """Return (process number, role) for every process, numbered from 0 in the order of ``roles``."""
     return list(enumerate(role for role in roles for _ in range(role.count)))
 
 

@@ -1,7 +1,8 @@
-"""From a checkpoint of one pattern to what another can go on from: the state that one process would have, as far as there is such.
+"""Conversion of a checkpoint for resuming under another pattern or number of workers.
 
-Model, place in the data and optimizer are saved so by every pattern. What only some keep (``Pattern.keeps``) stays if the new one
-keeps it alike; else what can be told of it in the optimizer's state goes there, and the rest is left behind.
+All patterns save the model, the data position and the optimizer as a single process would. Pattern-specific state
+(``Recovery.extra_state``) is kept if the new pattern uses the same layout. Otherwise it is merged into the optimizer
+state where possible, and dropped where not.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def without(parts: Parts, kinds: Collection[str]) -> Parts:
-    """All parts of a checkpoint, without what of these ``kinds`` cannot be gone on with."""
+    """Return a copy of ``parts`` with the extra state of these ``kinds`` merged into the optimizer state or dropped."""
     result = {name: dict(part) for name, part in parts.items()}
     first = result[FIRST_PART]
     exchange = first["exchange"] = dict(first["exchange"])

@@ -1,4 +1,7 @@
-"""What passes between a role and the process that drives it: the role gets a Context, and yields a SafePoint after each update."""
+"""The interface between a role and its process.
+
+The role receives a Context and yields a SafePoint after each update.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ class ElasticContext:
 
 @dataclass
 class Context:
-    """Everything a role gets. Rank, world, clock and seed arrive here, never from the environment."""
+    """The inputs of a role. A role reads its rank, world size and seed from here, never from the environment."""
 
     task: Task
     pattern: Pattern
@@ -50,23 +53,21 @@ class Context:
     world: int
     total_steps: int
     device: torch.device
-    link: Link  # of all workers
+    link: Link  # connects all workers
     stop_requested: Callable[[], bool]
-    groups: Mapping[str, Link] = field(default_factory=dict)  # the smaller groups it stands in, by name
-    save_every: int = 0  # as the run was told: 0 is only at the end
-    pause_at: int = 0  # the step at which it is saved and evaluated, and stops; 0: none
-    tell: Callable[..., None] = lambda kind, **values: None  # an event
+    groups: Mapping[str, Link] = field(default_factory=dict)  # links of this process's subgroups, by name
+    save_every: int = 0  # 0 saves only at the end
+    pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
+    tell: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
-    data: tuple[Any, Any] | None = None  # the task's, where they have been loaded
-    spans: Spans | None = None  # of a traced run
-    watch: Callable[[Any, Any, Update], None] | None = (
-        None  # with replica and exchange; sees each step's joined update before it is applied
-    )
+    data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
+    spans: Spans | None = None  # set if the run is traced
+    watch: Callable[[Any, Any, Update], None] | None = None
 
     def report_quorum(self, present: int) -> None:
-        """Report how many workers a run that others may join has, and warn if it has to wait for more."""
+        """Report the number of workers in an elastic run, and warn if training has to wait for more."""
         needed = self.config.min_workers
         if self.config.max_workers:
             self.tell("quorum", present=present, needed=needed)
@@ -76,20 +77,23 @@ class Context:
 
 @dataclass(frozen=True)
 class Resume:
-    """What a checkpoint gives back to a role."""
+    """The contents of the checkpoint from which a role resumes."""
 
     step: int
     world: int
-    parts: Mapping[str, Mapping[str, Any]]  # by name; FIRST_PART is what all workers held alike
+    parts: Mapping[str, Mapping[str, Any]]  # by name; FIRST_PART holds the state common to all workers
     meta: Mapping[str, Any]
 
 
 @dataclass(slots=True)
 class StepReport:
-    """One update as this member saw it. Times are this member's seconds.
+    """Measurements of one update on this process. Times are in seconds.
 
-    ``losses`` (sums over examples) and ``weights`` (their counts, as the task counts) are those of the ranks whose
-    gradients were joined: of all, of an island, or this member's alone. ``examples``: drawn by all ranks in this step.
+    Attributes:
+        losses: The summed loss of each rank whose gradients were averaged. These are all ranks, one island, or only
+            this rank.
+        weights: The matching counts from ``Task.num_examples``.
+        examples: The number of examples that all ranks sampled in this step.
     """
 
     losses: list[float] = field(default_factory=list)
@@ -99,29 +103,36 @@ class StepReport:
     compute_s: float = 0.0
     exchange_s: float = 0.0
     wait_s: float = 0.0
-    skew_s: float = 0.0  # of wait_s: until the slowest rank had computed
-    hidden_s: float = 0.0  # of exchanges beside these, while backward went on
+    skew_s: float = 0.0  # the part of wait_s spent waiting for the slowest rank to compute
+    hidden_s: float = 0.0  # additional exchange time that overlapped with backward
     bytes_sent: int = 0  # since the last report
-    bytes_between: int = 0  # of these, for an evaluation or a save before the step
-    sent: dict[str, int] = field(default_factory=dict)  # the same by group, for a member of several
+    bytes_between: int = 0  # the part of bytes_sent used by an evaluation or a checkpoint before the step
+    sent: dict[str, int] = field(default_factory=dict)  # bytes_sent by group, for a process in several groups
     messages: int = 0
-    balance: Decision | None = None  # the shares change
-    memory: tuple[int, int] | None = None  # bytes taken at the peak of the first steps, and between steps
-    staleness: list[int] = field(default_factory=list)  # of each share that was joined: updates since it read
+    balance: Decision | None = None  # set when the local batch sizes change
+    memory: tuple[int, int] | None = None  # (peak bytes in the first steps, bytes held between steps)
+    staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
 
 
 class Deposed(Exception):
-    """Raised where a member evaluates or saves for all, and finds that another leads meanwhile: there it is done."""
+    """Raised when a process loses leadership while it evaluates or saves. The new leader takes over that work."""
 
 
 @dataclass(slots=True)
 class SafePoint:
-    """The role's state is consistent: the driver may save, evaluate, stop here. ``stop``: all members agreed to stop.
+    """A point between updates where the role's state is consistent, so the run can be saved, evaluated or stopped.
 
-    ``parts`` (by all members together): what this member writes to a checkpoint, by name; ``joint``: others than rank 0
-    write, too. ``follows``: where another member leads, who alone evaluates, saves and stops; here is only what was done. ``leads``: whether it is this
-    one, where who leads may change. ``link``: of those that evaluate and save together, where these may change; when it breaks, the role goes on with another.
-    ``scored``: hears of an evaluation that counts, before the run is saved here.
+    Attributes:
+        version: The number of updates applied so far.
+        stop: Whether all processes agreed to stop.
+        parts: Returns the checkpoint parts that this process writes, by name. All processes must call it together.
+        joint: Whether ranks other than 0 also write parts.
+        scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
+        follows: Whether another process leads, and evaluates, saves and stops alone. This one only reports its
+            progress.
+        leads: Whether this process is the leader. It is None if the leader never changes.
+        link: The link of the processes that evaluate and save together, if that group can change. If the link breaks,
+            the role continues with a new one.
     """
 
     version: int

@@ -1,4 +1,4 @@
-"""What the preflight has found out about a task, as plain values that travel between processes. No torch here."""
+"""The results of the preflight, as plain values that can be sent between processes. It does not import torch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class ParamFact(msgspec.Struct, frozen=True):
 
 
 class BufferFact(msgspec.Struct, frozen=True):
-    """``running``: changed by a training step (BatchNorm's statistics)."""
+    """A model buffer. ``running`` is True if a training step changes it, as with BatchNorm statistics."""
 
     name: str
     dtype: str
@@ -33,36 +33,34 @@ class BufferFact(msgspec.Struct, frozen=True):
 
 
 class Casting(msgspec.Struct, frozen=True, kw_only=True):
-    """To which type the floating-point numbers of batches and model are cast (chosen in patterns/preflight/dtypes.py), and what stays as the task made it."""
+    """The dtype for floating-point tensors of the model and its batches, with exceptions (see preflight/dtypes.py)."""
 
     dtype: str = "float32"
-    inputs: list[str] = []  # names of a batch's tensors that stay
-    model: list[str] = []  # parameters and buffers that stay
+    inputs: list[str] = []  # batch tensors that keep their dtype
+    model: list[str] = []  # parameters and buffers that keep their dtype
 
 
 class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """How a model's tensors can be cut over workers, as a dry run has shown (patterns/model_parallel/tensor/partition_plan.py)."""
+    """A tensor-parallel plan, as found by a dry run (see model_parallel/tensor/partition_plan.py)."""
 
     styles: dict[str, str]  # by module: column, row, embedding, head
-    parameters: list[str]  # those that are cut
-    within: list[str] = []  # whole ones whose gradients come in parts, or as sums that are still to be made
-    exchanged: int  # bytes that a step all-reduces, forward and backward, for one share
-    gathered: int = 0  # of one worker's parts, bytes that it gathers
-    scattered: int = 0  # bytes of whose sums each worker keeps its part
+    parameters: list[str]  # the sharded parameters
+    within: list[str] = []  # unsharded parameters whose gradients are sharded or still need to be summed
+    exchanged: int  # bytes all-reduced in forward and backward, per local batch
+    gathered: int = 0  # bytes of one worker's shards that are all-gathered
+    scattered: int = 0  # bytes that are reduce-scattered
     exchanges: int
-    degree: int = 1  # workers over which they were cut
-    compute_s: float = 0.0  # of forward and backward on one of these, alone, for one share; 0: nobody asked
-    activation_bytes: int  # on one worker, for one share
-    left: dict[str, str] = {}  # large modules that stay whole, and why
-    parted: list[str] = []  # blocks whose result is in parts: no pipeline can be cut after them
-    spread: list[
-        str
-    ] = []  # rows whose result each worker has a part of, by the last dimension but one (the sequence's)
-    entered: list[str] = []  # blocks that may be given what is whole, and go on with parts
-    joined: list[str] = []  # blocks after which it is whole again
+    degree: int = 1  # the number of workers in the dry run
+    compute_s: float = 0.0  # one worker's forward and backward time per local batch; 0 if not measured
+    activation_bytes: int  # per worker and local batch
+    left: dict[str, str] = {}  # large modules that stay unsharded, with the reason
+    parted: list[str] = []  # blocks with a sharded output, after which a pipeline cannot be split
+    spread: list[str] = []
+    entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
+    joined: list[str] = []  # blocks after which the sequence is gathered again
 
     def in_words(self) -> list[str]:
-        """For the plan."""
+        """Describe the sharding as notes for the plan."""
         by_style: dict[str, list[str]] = {}
         for name, style in self.styles.items():
             by_style.setdefault(style, []).append(name)
@@ -84,41 +82,43 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
-    """What a part of a model between two possible cuts takes for one micro-batch."""
+    """The cost per micro-batch of the part of a model between two possible stage boundaries."""
 
     name: str
     forward_s: float
     input_gradient_s: float
-    weight_gradient_s: float  # of a whole backward, with the one above
-    split_s: float = 0.0  # what it takes more in two
+    weight_gradient_s: float  # together with input_gradient_s, the time of an unsplit backward
+    split_s: float = 0.0  # the extra time if backward is split into these two passes
     output_bytes: int
     activation_bytes: int
 
 
 class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a model can be cut into stages (patterns/model_parallel/pipeline/stage_runner.py)."""
+    """A profile of a model's possible pipeline stages (see model_parallel/pipeline/stage_runner.py)."""
 
     items: list[ItemFact]
-    uses: dict[str, list[int]]  # at which items each parameter and buffer is used
-    made_of: list[Any]  # by block: what it returns, as stage_runner.made_of describes it
-    loss_aside: bool = False  # the task's evaluate does not give the loss: it takes a pass of its own
-    examples: int  # of a micro-batch as it was measured
-    microbatches: int = 0  # of a share
-    unsplit: str = ""  # why its backward cannot be split; empty: it can
-    recurrent: list[int] = []  # blocks that carry state through time, if there are any
-    chunks: list[int] = []  # time steps in each chunk, as measured; none: a sequence is taken whole
-    speeds: dict[str, LinkSpeed] = {}  # measured, by the name of a channel
-    settled: Settled | None = None  # what was chosen; None: nothing yet
+    uses: dict[str, list[int]]  # the items that use each parameter and buffer
+    made_of: list[Any]  # the output structure of each block, as described by the stage runner
+    loss_aside: bool = False  # Task.evaluate returns no loss, so the loss needs a separate pass
+    examples: int  # the micro-batch size of the measurement
+    microbatches: int = 0  # per local batch
+    unsplit: str = ""  # why backward cannot be split into two passes; empty if it can
+    recurrent: list[int] = []  # blocks that carry state through time
+    chunks: list[int] = []  # the time steps in each chunk; empty if sequences are not chunked
+    speeds: dict[str, LinkSpeed] = {}  # measured link speeds, by channel name
+    settled: Settled | None = None  # the chosen schedule and stages, or None before the choice
 
     @property
     def through_time(self) -> range:
-        """The blocks that take one time chunk after the other."""
+        """The blocks that process a sequence one time chunk after another."""
         return range(self.recurrent[0], self.recurrent[-1] + 1) if self.chunks else range(0)
 
     @property
     def shares(self) -> list[list[float]]:
-        """By item, the part of its micro-batch that it computes at each time chunk: what comes before those blocks all at the first, what comes
-        after them all at the last. None: there are no chunks."""
+        """The fraction of each item's work that falls in each time chunk. It is empty if there are no chunks.
+
+        Items before the recurrent blocks do all their work in the first chunk, and items after them in the last.
+        """
         if not self.chunks:
             return []
         inside, num = self.through_time, len(self.chunks)
@@ -128,12 +128,12 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def summed_up(names: Iterable[str]) -> str:
-    """ "blocks.*.up, blocks.*.down": names that differ in their numbers alone, once."""
+    """Join module names and collapse their indices, as in "blocks.*.up, blocks.*.down"."""
     return ", ".join(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
 
 class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
-    name: str = ""  # of its class
+    name: str = ""  # the class name
     state_bytes: int = 0
     is_elementwise: bool = False  # known to update each element independently
     is_random: bool = False  # its step samples random numbers
@@ -175,51 +175,51 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """What one trial step taught about the task, before any worker starts."""
+    """The facts that the preflight gathers from one trial step, before any worker starts."""
 
     params: list[ParamFact]
     buffers: list[BufferFact]
-    train_examples: int | None  # None: a stream that does not tell its length
+    train_examples: int | None  # None for a stream without a length
     test_examples: int
     activation_bytes: int
-    sums: dict[str, tuple[int, ...]]  # shapes of what the task's evaluation adds up, by name
-    metric_goals: dict[str, str] = {}  # which way each metric gets better: min, max, or not known
-    schedule_metric: str = ""  # the held-out metric that the task's schedule watches, if it goes by one
+    sums: dict[str, tuple[int, ...]]  # the shapes of the sums that Task.evaluate returns, by name
+    metric_goals: dict[str, str] = {}  # "min", "max" or "" (unknown) for each metric
+    schedule_metric: str = ""  # the validation metric that the task's scheduler monitors, if any
     notes: dict[str, float]
     device: str
     why_device: str = ""  # for the plan
-    gpus: int = 0  # that the preflight's process sees
-    indexes: dict[str, Index] = {}  # of what is sharded: "training", "held-out"
-    samples: list[Sample] = []  # of the training set, to know it again
-    about_data: list[str] = []  # how it streams, in words, for the plan
-    warnings: list[str] = []  # what is probably not as the user means it
-    about_loss: str = ""  # of these, why the loss of a batch is not the mean of its parts' losses
-    owned: list[int] = []  # training examples of each worker, where shards make them unequal
-    least_examples: int = 1  # in a training batch: 2 if BatchNorm fails on a single example
+    gpus: int = 0  # the number of GPUs visible to the preflight
+    indexes: dict[str, Index] = {}  # shard indexes, under "training" and "held-out"
+    samples: list[Sample] = []  # fingerprints of training examples, to detect changed data
+    about_data: list[str] = []  # notes about the datasets, for the plan
+    warnings: list[str] = []  # likely mistakes in the task
+    about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
+    owned: list[int] = []  # training examples per worker, if shards make the counts unequal
+    least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     casting: Casting = Casting()
-    evaluates_with_gradients: bool = False  # the task takes a gradient itself, also in evaluation
+    evaluates_with_gradients: bool = False  # the task computes gradients during evaluation
 
-    between_hosts: bool = False  # workers talk over a network
-    hosts: list[list[int]] = []  # the workers on each, who share its cores, memory and GPUs; empty: nobody looked
-    cores: float = 1.0  # of a host, in such as a worker's threads take
-    memory_left: int = 0  # bytes of this machine or container, before any worker starts; 0: nobody looked
-    step_s: float = 0.0  # of one worker's share, computing alone; 0: nobody asked
-    optimizer_s: float = 0.0  # of that, in the optimizer
-    step_cost: StepCost | None = None  # how a step's seconds grow with its examples; None: it was not timed
-    speed: LinkSpeed | None = None  # of the slowest way between two workers, if it was measured
+    between_hosts: bool = False  # workers communicate over a network
+    hosts: list[list[int]] = []  # the ranks on each host; empty if unknown
+    cores: float = 1.0  # the usable cores of a host, divided by the threads per worker
+    memory_left: int = 0  # free bytes of this machine or container before any worker starts; 0 if unknown
+    step_s: float = 0.0  # the time of a step on one local batch, without communication; 0 if not measured
+    optimizer_s: float = 0.0  # the optimizer's part of step_s
+    step_cost: StepCost | None = None  # step time as a function of batch size; None if not measured
+    speed: LinkSpeed | None = None  # the slowest link between two workers, if measured
 
     optimizer: OptimizerFacts = OptimizerFacts()
     side_effects: SideEffects = SideEffects()
     allreduce: AllReduceFacts = AllReduceFacts()
     federated: FederatedFacts = FederatedFacts()
     sharding: ShardingFacts = ShardingFacts()
-    tensor: TensorFacts | None = None  # of a pattern that cuts tensors
-    pipeline: PipelineFacts | None = None  # of a pattern that cuts the model into stages
-    unsaved: str = ""  # what training changes and this pattern's checkpoints do not hold, in words
+    tensor: TensorFacts | None = None  # set for tensor parallelism
+    pipeline: PipelineFacts | None = None  # set for pipeline parallelism
+    unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
 
     @property
     def running(self) -> list[BufferFact]:
-        """Buffers that a training step writes to (BatchNorm's statistics)."""
+        """The buffers that a training step writes to, such as BatchNorm statistics."""
         return [b for b in self.buffers if b.running]
 
     @property
@@ -228,19 +228,19 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def per_host(self) -> int:
-        """Workers on the host that has the most; 0: nobody looked."""
+        """The largest number of workers on one host, or 0 if it is unknown."""
         return max(map(len, self.hosts), default=0)
 
     @property
     def together(self) -> list[list[int]]:
-        """Workers who need no network to talk to each other."""
-        if self.between_hosts and len(self.hosts) == 1:  # one machine, on which each has a network of its own
+        """The groups of workers that can communicate without a network."""
+        if self.between_hosts and len(self.hosts) == 1:  # one machine, but each worker has its own network
             return [[rank] for rank in self.hosts[0]]
         return self.hosts
 
     @property
     def gradient_bytes(self) -> dict[str, int]:
-        """Dense gradients by dtype: what a step exchanges."""
+        """The bytes of dense gradients that a step exchanges, by dtype."""
         result: dict[str, int] = {}
         for p in self.params:
             if p.trainable and not p.sparse:

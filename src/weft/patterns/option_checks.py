@@ -1,4 +1,4 @@
-"""Checks and remedies for options that several patterns have."""
+"""Validation and advice for options that several patterns share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def check_clip_norm(value: float | None) -> None:
 
 
 def check_accumulate(accumulate: int, batch: int, shares: int) -> None:
-    """Each micro-batch of a worker's share has an example."""
+    """Raise ConfigError if a local batch has fewer examples than micro-batches."""
     if accumulate > (share := batch // shares):
         raise ConfigError(
             f"accumulate={accumulate} cannot cut a worker's share of {share} examples (batch {batch} in {shares} shares): "
@@ -35,7 +35,7 @@ def check_autocast(autocast: str, dtype: str) -> None:
 
 
 def differs_by(compress: str) -> str:
-    """Why the gradients are not those of one process; empty if they are."""
+    """Explain why ``compress`` makes gradients differ from those of a single process, or return "" if it does not."""
     if compress == NONE:
         return ""
     return f"compress={compress} changes what a step is given: check without it, all else is the same"

@@ -1,4 +1,4 @@
-"""The patterns that exist, by name. A pattern stands here once its laws pass."""
+"""The available patterns, by name. Add a pattern here once it passes the invariant tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PATTERNS: dict[str, type[Pattern]] = {
 
 
 def build(name: str, options: Mapping[str, Any]) -> Pattern:
-    """``options`` as ``-o`` gives them: an option that is a pattern itself is its name, or {"kind": name, its options}."""
+    """Create a pattern from ``-o`` options. A nested pattern is given by name, or as {"kind": name, **options}."""
     if name not in PATTERNS:
         raise UnknownName.of("pattern", name, PATTERNS)
     cls = PATTERNS[name]
@@ -46,7 +46,7 @@ def default_of(cls: type[Pattern], option: str) -> Any:
 
 
 def options_of(pattern: Pattern) -> dict[str, Any]:
-    """Plain data, from which ``build`` makes the same pattern."""
+    """Return the pattern's options as plain data that ``build`` accepts."""
     return {f.name: _plain(getattr(pattern, f.name)) for f in dataclasses.fields(pattern)}
 
 

@@ -1,4 +1,4 @@
-"""A pattern's own part of a run's report, as plain data: the report decides how it looks (``Pattern.sections``)."""
+"""Plain data for the sections that a pattern adds to a run's report (``Pattern.report_sections``)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Line:
-    """A curve. What is not finite leaves a gap. ``dots``: points stand by themselves (few measurements)."""
+    """A curve, with gaps at non-finite values. ``dots`` marks the individual points, which suits sparse data."""
 
     label: str
     xs: Sequence[float]
@@ -24,7 +24,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Chart:
-    """Lines over a common x axis, with the table of what they show."""
+    """Lines over a common x axis. The report also lists their values in a table."""
 
     title: str
     x_label: str
@@ -35,7 +35,7 @@ class Chart:
 
 @dataclass(frozen=True)
 class Drawing:
-    """An image of a size of its own. ``alt``: the same in words."""
+    """An SVG image with a fixed size. ``alt`` is its text alternative."""
 
     alt: str
     svg: str
@@ -43,7 +43,7 @@ class Drawing:
 
 @dataclass(frozen=True)
 class Pictures:
-    """PNG files in base64, in rows that each have a name; "" leaves a gap."""
+    """A grid of base64-encoded PNG images with named rows. An empty string leaves a gap."""
 
     title: str
     columns: Sequence[str]

@@ -1,4 +1,4 @@
-"""What travels between members: an Update (entries by parameter name, weight, version, sender) and the Transforms on it."""
+"""The ``Update`` that processes exchange, and the transforms that apply to it."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Dense:
-    """A whole tensor of the parameter's shape; usually a view into a flat buffer."""
+    """A dense tensor with the parameter's shape. It is usually a view into a flat buffer."""
 
     tensor: torch.Tensor
 
 
 @dataclass(slots=True)
 class Rows:
-    """Some rows of a parameter (sparse): ``values[k]`` belongs to row ``indices[k]``; rows may repeat and then add up."""
+    """Sparse rows of a parameter. ``values[k]`` belongs to row ``indices[k]``, and duplicate rows are summed."""
 
     indices: torch.Tensor  # (K,) int64
     values: torch.Tensor  # (K, ...)
@@ -32,8 +32,14 @@ Entry = Dense | Rows
 
 @dataclass(slots=True)
 class Update:
-    """``weight``: number of examples behind it (a plain mean over unequal shards is wrong); ``version``: the step it
-    belongs to; ``sender``: member id, -1 once combined. A parameter that no example touched has no entry."""
+    """Gradients or parameter deltas, by parameter name.
+
+    Attributes:
+        entries: The tensors. A parameter that no example used has no entry.
+        weight: The number of examples, which is needed to average batches of unequal size.
+        version: The step that the update belongs to.
+        sender: The process that computed it, or -1 after aggregation.
+    """
 
     entries: dict[str, Entry] = field(default_factory=dict)
     weight: float = 0.0
@@ -41,16 +47,16 @@ class Update:
     sender: int = -1
 
     def tensors(self) -> list[torch.Tensor]:
-        """The numbers of every entry, in name order of insertion."""
+        """Return the values of all entries, in insertion order."""
         return [e.tensor if isinstance(e, Dense) else e.values for e in self.entries.values()]
 
 
 class Transform(ABC):
-    """One link of the chain clip -> noise -> compress -> mask. Its state is visible and saved in checkpoints."""
+    """One stage of the chain clip -> noise -> compress -> mask. Its state is saved in checkpoints."""
 
     @abstractmethod
     def __call__(self, update: Update) -> Update:
-        """May work in place and return the same update."""
+        """Transform ``update``. An implementation may work in place and return the same object."""
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -64,12 +70,14 @@ EPSILON = 1e-6
 
 
 class ClipNorm(Transform):
-    """Scale the update so that its global L2 norm is at most ``max_norm`` (Pascanu et al. 2013): by max_norm / (norm + EPSILON), as
-    torch.nn.utils.clip_grad_norm_ does."""
+    """Clipping of an update to a global L2 norm of ``max_norm`` (Pascanu et al. 2013).
+
+    The scale factor is max_norm / (norm + EPSILON), as in ``torch.nn.utils.clip_grad_norm_``.
+    """
 
     def __init__(self, max_norm: float) -> None:
         self.max_norm = max_norm
-        self.norm: float | None = None  # set before each call where the update is a part of the whole
+        self.norm: float | None = None  # the global norm; set it before each call if the update is a shard
 
     def __call__(self, update: Update) -> Update:
         tensors = update.tensors()
@@ -79,7 +87,7 @@ class ClipNorm(Transform):
 
 
 def multiply(tensors: Sequence[torch.Tensor], factor: float) -> None:
-    """In place; there may be none."""
+    """Scale ``tensors`` in place. The sequence may be empty."""
     import torch
 
     if tensors and factor != 1.0:
@@ -87,7 +95,7 @@ def multiply(tensors: Sequence[torch.Tensor], factor: float) -> None:
 
 
 def norm(tensors: Sequence[torch.Tensor]) -> float:
-    """The L2 norm of all ``tensors`` together; the per-tensor norms are combined in float64."""
+    """Return the L2 norm over all ``tensors``. The per-tensor norms are combined in float64."""
     import torch
 
     if not tensors:

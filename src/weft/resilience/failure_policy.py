@@ -1,4 +1,4 @@
-"""What to do when members fail: facts in, a decision with its reason out. Nothing here acts."""
+"""The policy for process failures. It returns decisions with their reasons, and leaves acting on them to the caller."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ from weft.errors import CommError, WeftError
 
 @dataclass(frozen=True)
 class Failure:
-    """How one member ended. ``signal``: 0 if it was not killed; ``kind``, ``message``: of the error it raised, if any."""
+    """The way in which a process failed.
+
+    Attributes:
+        signal: The signal that killed it, or 0.
+        kind: The class name of the error it raised, if any.
+        blames: The processes that it named as the cause.
+    """
 
     member: int
     role: str = "worker"
@@ -25,18 +31,21 @@ class Failure:
 
     @property
     def is_echo(self) -> bool:
-        """It failed because another did: its own words are about the connection."""
+        """Whether this is a secondary failure: a communication error caused by another process."""
         kind = getattr(errors, self.kind, None)
         return isinstance(kind, type) and issubclass(kind, CommError) and not issubclass(kind, errors.Mismatch)
 
     @property
     def is_out_of_memory(self) -> bool:
-        """It was refused some (by Python, NumPy, or torch)."""
+        """Whether a memory allocation failed in Python, NumPy or torch."""
         return "MemoryError" in self.kind or "can't allocate memory" in self.message
 
     @property
     def may_be_spared(self) -> bool:
-        """It was ended from outside, or lost the others, or had no memory: no mistake in the task, which the others would come to as well."""
+        """Whether the others can continue, because the cause is not a task error that they would hit too.
+
+        This holds if the process was killed, lost its connection, or ran out of memory.
+        """
         return self.is_echo or not self.kind or self.is_out_of_memory
 
     @property
@@ -50,19 +59,25 @@ class Failure:
 
 
 class FailureRecord:
-    """Who has failed in a run under way: those for whom it ends (``failures``), and those that the others go on without (``spared``)."""
+    """The failures of a running job: fatal ones in ``failures``, and those that training survives in ``spared``."""
 
     def __init__(self) -> None:
         self.failures: list[Failure] = []
         self.spared: list[Failure] = []
 
     def is_back(self, member: int) -> None:
-        """Another is in its place: what befalls that has nothing to do with how it ended."""
+        """Forget the tolerated failure of ``member``, because a replacement has started."""
         self.spared = [failure for failure in self.spared if failure.member != member]
 
     def spares(self, failure: Failure, may_go: bool, came_later: bool = False) -> bool:
-        """Whether the others go on. ``may_go``: there are others to do what it did; ``came_later``: it joined, and its mistakes are its own. Once
-        the run has ended for somebody nobody is spared: whoever fails then may know why."""
+        """Record ``failure``, and return True if training continues without the process.
+
+        After one fatal failure, all later ones count as fatal, because they may reveal the cause.
+
+        Args:
+            may_go: Whether other processes can take over its work.
+            came_later: Whether it joined the running job. Any error of such a process is tolerated.
+        """
         if may_go and (failure.may_be_spared or came_later) and not self.failures:
             self.spared.append(failure)
             return True
@@ -73,8 +88,10 @@ class FailureRecord:
 
 
 class RestartBudget:
-    """How often one that was killed is started anew: ``MOST`` times within ``WITHIN_S``, and as often from one place, as one that dies each time
-    would be for ever."""
+    """A limit on the restarts of a killed process, which prevents endless crash loops.
+
+    A process is restarted at most ``MOST`` times within ``WITHIN_S`` seconds or from the same point of the run.
+    """
 
     MOST, WITHIN_S = 5, 60.0
     TOO_OFTEN = f"was lost {MOST + 1} times within {WITHIN_S:g} s, or got no further each time"
@@ -83,23 +100,29 @@ class RestartBudget:
         self._when: dict[int, list[tuple[float, object]]] = {}
 
     def take(self, member: int, now: float, place: object) -> bool:
-        """Once more, if it may. ``place``: how far the run is, or where it would begin anew."""
+        """Use one restart, or return False if none is left.
+
+        ``place`` identifies the run's progress or restart point.
+        """
         recent = [(when, at) for when, at in self._when.get(member, ()) if now - when < self.WITHIN_S or at == place]
         may = len(recent) < self.MOST
         self._when[member] = [*recent, (now, place)] if may else recent
         return may
 
     def recent(self, member: int) -> int:
-        """How often it was, of late."""
+        """Return the number of recent restarts of ``member``."""
         return len(self._when.get(member, ()))
 
 
 def culprit(
     failures: Sequence[Failure], stopped: Collection[int] = (), roles: Mapping[int, str] | None = None
 ) -> Failure:
-    """The first that failed for its own reason; else who is seen to be ``stopped``; else, of those who only lost somebody, the one that the others
-    name: first of all one that has said nothing itself, for who gave up waited for somebody else. ``roles``: by member, where not all have the
-    same."""
+    """Return the root cause among ``failures``.
+
+    This is the first failure that is not a secondary communication error. Without one, it is a ``stopped`` process, or
+    else the process that the others blame most. Blamed processes that reported nothing take precedence, since one that
+    timed out was itself waiting for another. ``roles`` gives each process's role, if they differ.
+    """
     for failure in failures:
         if not failure.is_echo:
             return failure
@@ -107,7 +130,7 @@ def culprit(
     everybody = [rank for f in failures for rank in f.blames]
     quiet = [rank for rank in everybody if rank not in spoke]
     if blamed := sorted(stopped) or quiet or everybody:
-        most = max(dict.fromkeys(blamed), key=everybody.count)  # of equals who was blamed first
+        most = max(dict.fromkeys(blamed), key=everybody.count)  # ties go to the one blamed first
         words = next((f for f in failures if most in f.blames), None)
         role = (roles or {}).get(most, failures[0].role)
         if words is None:
@@ -118,14 +141,14 @@ def culprit(
 
 @dataclass(frozen=True)
 class Decision:
-    """``reason``: empty where there is nothing to tell."""
+    """Whether to restart the run. ``reason`` is empty if there is nothing to report."""
 
     restart: bool
     reason: str
 
 
 def decide(failure: Failure, may_restart: bool) -> Decision:
-    """Restart what may go better next time; end what would fail again."""
+    """Decide to restart if that is allowed, unless the failure is deterministic."""
     kind = getattr(errors, failure.kind, None)
     deterministic = isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
     if deterministic:

@@ -1,6 +1,6 @@
-"""What a run remembers of its evaluations: which was the best (--keep-best), and for how many none was better (--stop-early).
+"""Tracking of evaluations for --keep-best and --stop-early. This module does not import torch.
 
-``Scores`` is plain data. It stands in every checkpoint as it was at that step, and servers and peers pass it on. No torch here.
+``Scores`` is plain data. Every checkpoint stores the scores as of its step, and servers and peers pass them on.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from weft.config import Config
 from weft.errors import ConfigError
 
 KEEP_BEST, STOP_EARLY = "--keep-best", "--stop-early"
-SCORES = "scores"  # their key in a checkpoint's meta
+SCORES = "scores"  # the key in a checkpoint's meta
 FORMS = {
     KEEP_BEST: "write a metric, such as accuracy or loss, or one with the direction that is better: rmse:min",
     STOP_EARLY: "write METRIC[:min|:max][:patience=N][:min_delta=X] with N of 1 or more and X of 0 or more, such as accuracy:patience=5",
@@ -24,7 +24,7 @@ FORMS = {
 
 
 class Best(msgspec.Struct, frozen=True):
-    """The evaluation that is best by ``metric``. ``metrics``: all that it measured, None for what is not finite."""
+    """The best evaluation by ``metric``. ``metrics`` holds all of its metrics, with None for non-finite values."""
 
     metric: str
     direction: str
@@ -33,8 +33,14 @@ class Best(msgspec.Struct, frozen=True):
 
 
 class Scores(msgspec.Struct, frozen=True):
-    """After the evaluation of ``step``, which gave ``metrics``. ``best``: whose checkpoint is kept. ``to_beat``: the last that was an improvement
-    for --stop-early; ``waited``: evaluations since then."""
+    """The state of --keep-best and --stop-early after the evaluation at ``step``.
+
+    Attributes:
+        metrics: The metrics of that evaluation.
+        best: The evaluation whose checkpoint --keep-best retains.
+        to_beat: The last evaluation that --stop-early counted as an improvement.
+        waited: The number of evaluations since ``to_beat``.
+    """
 
     step: int = 0
     metrics: dict[str, float | None] = {}
@@ -48,13 +54,13 @@ class Scores(msgspec.Struct, frozen=True):
 
 
 def as_numbers(metrics: Mapping[str, float | None]) -> dict[str, float]:
-    """JSON has no NaN."""
+    """Convert None back to NaN, which JSON cannot represent."""
     return {name: math.nan if value is None else value for name, value in metrics.items()}
 
 
 @dataclass(frozen=True)
 class Criterion:
-    """What counts as better. ``direction``: min or max; empty: as the task declares."""
+    """A rule for comparing evaluations. ``direction`` is "min", "max", or "" for the task's declared goal."""
 
     metric: str
     direction: str = ""
@@ -62,7 +68,7 @@ class Criterion:
     min_delta: float = 0.0
 
     def improved(self, best: Best | None, step: int, metrics: dict[str, float | None]) -> Best | None:
-        """This evaluation, if it is better than ``best``. An equal one is not, nor one that is not finite."""
+        """Return this evaluation if it beats ``best`` by more than ``min_delta``. A non-finite value never does."""
         if (value := metrics.get(self.metric)) is None:
             return None
         if best is not None and (old := best.metrics[self.metric]) is not None:
@@ -72,14 +78,14 @@ class Criterion:
 
 
 def chose(criterion: Criterion | None, best: Best | None) -> bool:
-    """Whether ``criterion`` can go on from ``best``."""
+    """Return True if ``criterion`` is set, and ``best`` is None or has the same metric and direction."""
     return criterion is not None and (
         best is None or (best.metric, best.direction) == (criterion.metric, criterion.direction)
     )
 
 
 def parse_criterion(flag: str, text: str) -> Criterion | None:
-    """None of an empty text. Raises ConfigError."""
+    """Parse the value of ``flag``. Return None for an empty string, and raise ConfigError for an invalid one."""
     if text == "":
         return None
     wrong = ConfigError(f"{flag} {text!r} is not possible: {FORMS[flag]}.")
@@ -101,7 +107,7 @@ def parse_criterion(flag: str, text: str) -> Criterion | None:
 
 
 def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | None, Criterion | None]:
-    """The criteria of --keep-best and --stop-early, with their directions. Raises ConfigError.
+    """Return the criteria of --keep-best and --stop-early, with their directions filled in, or raise ConfigError.
 
     ``goals`` maps each of the run's metrics to the direction in which it improves.
     """
@@ -125,34 +131,37 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
 
 @dataclass
 class Scoreboard:
-    """A process's scores, and the rules by which they change. ``every``: steps between evaluations that count; 0: nothing watches them."""
+    """A process's scores and the rules that update them.
+
+    ``every`` is the number of steps between monitored evaluations. It is 0 if nothing monitors them.
+    """
 
     keep: Criterion | None = None
     stop: Criterion | None = None
     every: int = 0
     total_steps: int = 0
     scores: Scores = field(default_factory=Scores)
-    #: This process is cut off from those that save the run, so what it evaluates does not count.
+    #: Whether this process is disconnected from those that save the run. Its evaluations are then ignored.
     is_cut_off: bool = False
 
     def take_up(self, saved: Scores) -> None:
-        """Go on from a checkpoint's scores. What was counted by another metric begins anew."""
+        """Resume from a checkpoint's scores. Records for a different metric or direction are reset."""
         best = saved.best if chose(self.keep, saved.best) else None
         to_beat, waited = (saved.to_beat, saved.waited) if chose(self.stop, saved.to_beat) else (None, 0)
         self.scores = Scores(saved.step, saved.metrics, best, to_beat, waited)
 
     def counts(self, step: int) -> bool:
-        """An evaluation at another step, as where a run pauses, changes nothing."""
+        """Return True if the evaluation at ``step`` is monitored. Extra ones, such as at a pause, are not."""
         if not self.every or not step or self.is_cut_off:
             return False
         return step % self.every == 0 or step == self.total_steps
 
     def is_due(self, step: int) -> bool:
-        """Whoever begins at ``step`` has to evaluate, or to end, before any update."""
+        """Return True if a process that starts at ``step`` must evaluate or stop before its first update."""
         return self.counts(step) and (self.scores.step < step or bool(self.why_end(self.scores)))
 
     def after(self, step: int, metrics: Mapping[str, float]) -> Scores:
-        """The scores with this evaluation. That of a step counts once, however often it is made."""
+        """Return the scores including this evaluation. Repeated evaluations of a step count once."""
         old = self.scores
         if step <= old.step:
             return old
@@ -163,7 +172,7 @@ class Scoreboard:
         return Scores(step, finite, best or old.best, to_beat or old.to_beat, waited)
 
     def why_end(self, scores: Scores) -> str:
-        """Why the run ends early with these; empty: it does not."""
+        """Return the reason to stop early with these ``scores``, or "" to continue."""
         if self.stop is None or scores.waited < self.stop.patience or scores.step >= self.total_steps:
             return ""
         metric, times = self.stop.metric, f"{scores.waited} evaluation{'s' * (scores.waited != 1)}"

@@ -1,4 +1,4 @@
-"""A state_dict from one rank to the others, in the form that checkpoints have."""
+"""Broadcast of a state_dict between ranks, using the checkpoint encoding."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from weft.resilience.checkpoint.state import decode, encode
 
 
 def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
-    """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
+    """Send the ``state`` of rank ``root`` to the ranks that pass None. Other ranks get their own state back.
 
-    Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
+    Nothing is unpickled. A receiving rank raises DamagedCheckpoint if the checksum does not match.
     """
     tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}

@@ -1,4 +1,4 @@
-"""Faults in a member's own work, committed on its task: slow compute, slow loading. The loop never knows of them."""
+"""Injection of slow compute and slow loading. The faults wrap the task's methods, so the training loop is unchanged."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from weft.task import Task
 
 
 def strike_task(task: Task, faults: Sequence[Fault], step: Callable[[], int]) -> None:
-    """Commit those of ``faults`` that concern the task, from now on and on this object. ``step`` tells where it stands."""
+    """Patch ``task`` in place with the ``faults`` that apply to a task. ``step`` returns the current step."""
     for fault in faults:
 
         def is_due(fault: Fault = fault) -> bool:
@@ -30,7 +30,7 @@ def strike_task(task: Task, faults: Sequence[Fault], step: Callable[[], int]) ->
 
 
 def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
-    """Sleeps stand where the time went: at the end of the backward pass (for loss and backward), and of the update."""
+    """Slow the task by ``factor``, by sleeping after each backward pass and after each optimizer step."""
     loss_of, optimizer_of = task.loss, task.optimizer
 
     def loss(model: torch.nn.Module, batch: Any) -> Tensor:
@@ -59,9 +59,9 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
 
 
 def own_time() -> float:
-    """The clock, but for the time that this thread was ready to run and had no core (Linux; else the plain clock).
+    """Return a clock that excludes the time this thread spent waiting for a core, where Linux reports that.
 
-    A slow worker takes longer for the same work; it does not feel its neighbours more than others do.
+    An injected slowdown should scale a worker's own work, and not its contention with other processes.
     """
     queued_ns = 0
     with suppress(OSError, ValueError):
@@ -70,11 +70,11 @@ def own_time() -> float:
 
 
 def _sleep(seconds: float) -> None:
-    time.sleep(max(0.0, seconds))  # the kernel counts time without a core late, at times more of it than had passed
+    time.sleep(max(0.0, seconds))  # run-queue time is reported late, so ``seconds`` can be negative
 
 
 class _Slower(torch.autograd.Function):
-    """The identity, which makes the backward pass that begins with it last ``extra`` times (its time and the loss's) longer."""
+    """An identity function that makes backward sleep for ``extra`` times the duration of forward and backward."""
 
     @staticmethod
     def forward(ctx: Any, loss: Tensor, extra: float, forward_s: float) -> Tensor:

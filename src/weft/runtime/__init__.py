@@ -1,1 +1,1 @@
-"""What runs inside each worker or server process."""
+"""The code that runs inside each worker or server process."""

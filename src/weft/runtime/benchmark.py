@@ -1,4 +1,4 @@
-"""What a member does that measures: the link it stands on, the codecs beside its fellows, steps of what may be chosen."""
+"""Entry points of temporary workers that time links, codecs and candidate pipeline schedules."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from weft.patterns.training.compressed_buffers import bytes_per_exchange
 from weft.patterns.training.devices import choose_device, identity, own_device
 from weft.runtime.first_steps import first_steps, joined, own_groups
 
-SMALL_BYTES = 64 << 10  # all send to all at once
-MAX_NUMEL = {False: 1 << 20, True: 4 << 20}  # values that a codec is timed on, quickly or thoroughly
-ROOM = 2.0  # for another contender: of what one has taken
-BUDGET_S = {False: 0.01, True: 0.3}  # for each codec
+SMALL_BYTES = 64 << 10  # up to this size, all ranks send to each other at once
+MAX_NUMEL = {False: 1 << 20, True: 4 << 20}  # elements on which a codec is timed, by ``thorough``
+ROOM = 2.0  # another candidate starts only if this multiple of one's memory is free
+BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 
 
 def measure(seat: ProcessHandle) -> None:
-    """Entry. The pairs one after the other, while the rest wait; then all at once; then the codecs, all at once too."""
+    """Time the link of each pair of workers in turn, then all links at once, then each codec on all workers."""
     order = msgspec.convert(seat.spec.payload, Order, strict=False)
     config, rank = order.config, seat.spec.member
     torch.set_num_threads(config.threads)
@@ -69,8 +69,11 @@ def measure(seat: ProcessHandle) -> None:
 
 
 def try_steps(seat: ProcessHandle) -> None:
-    """Entry. What is to be compared lives side by side in these members, as far as there is memory, and takes its turns one step after the other: a machine's
-    pace changes from one second to the next, and so for all. Rank 0 says who goes on."""
+    """Time training steps of the candidate pipelines.
+
+    As many candidates as fit in memory are loaded side by side. They take turns, so that drift in the machine's speed
+    affects all of them equally. Rank 0 decides which candidates stay in the race.
+    """
     order, begun = msgspec.convert(seat.spec.payload, Trial, strict=False), time.monotonic()
     config, rank = order.config, seat.spec.member
     among = [with_settled(order.facts, one) for one in order.contenders]
@@ -94,7 +97,7 @@ def try_steps(seat: ProcessHandle) -> None:
             own_links = {name: links[at] for name, at in own.items()}
             runs.append(at_end.enter_context(first_steps(seat, own_links, config, facts, order.total_steps)))
             took.append([])
-            next(runs[-1])  # makes what is made once
+            next(runs[-1])  # a warm-up step
             each = (left - memory_left()) / len(runs)
             if not all(all_gather_object(links[WORLD], in_time() and memory_left() > ROOM * each)):
                 break
@@ -111,7 +114,7 @@ def try_steps(seat: ProcessHandle) -> None:
 
 
 def tell_gpus(seat: ProcessHandle) -> None:
-    """Entry. Which GPU each worker would take, by rank."""
+    """Report the UUID of the GPU that each worker would use, by rank."""
     config, rank = msgspec.convert(seat.spec.payload["config"], Config, strict=False), seat.spec.member
     with joined(seat, config, [WORLD]) as links:
         found = all_gather_object(links[WORLD], identity(rank, seat.spec.payload["hosts"]))
@@ -120,7 +123,7 @@ def tell_gpus(seat: ProcessHandle) -> None:
 
 
 def look(seat: ProcessHandle) -> None:
-    """Entry, where there is no task: 25 MB of matrices trained by AdamW stand for one."""
+    """Report stand-in facts for a benchmark without a task: 25 MB of matrices, trained by AdamW."""
     config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
     payload = seat.spec.payload
     device, why = choose_device(config, None, payload["per_host"], payload["shares_gpus"])
@@ -148,7 +151,7 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
 
 
 def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
-    """One exchange of what the pattern exchanges; its bytes as the plan counts them, a sparsifier's warm-up included."""
+    """Measure one exchange with ``compress``. Its bytes are counted as in the plan, including any warm-up."""
     config, facts, world = order.config, order.facts, order.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
 
@@ -191,11 +194,15 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
 
 
 def large_of(facts: Facts) -> list[tuple[str, tuple[int, ...]]]:
-    """What a codec gets to see."""
+    """Return the names and shapes of the parameters that a codec compresses."""
     return [(p.name, p.shape) for p in facts.params if p.trainable and not p.sparse and is_compressed(p.shape)]
 
 
 def rounds(order: Order, sums: Sequence[int], gathers: int = 0) -> int:
-    """Messages that wait for one another: a ring's 2(p-1), one where all send to all at once; torch.distributed's slots."""
+    """Count the sequential message rounds in an exchange.
+
+    A ring all-reduce takes 2(p-1) rounds, and a small all-reduce or a gather takes one. On torch.distributed, each call
+    takes one more for its slots.
+    """
     slots = len(sums) + gathers if order.transport in ("gloo", "nccl") else 0
     return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (order.config.workers - 1) for n in sums)

@@ -25,7 +25,7 @@ from weft.runtime.reporter import Reporter
 
 
 def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
-    """The pattern that saved a checkpoint. Raises CheckpointError for one of before checkpoints said so in full."""
+    """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
     if "pattern_options" not in meta:
         raise CheckpointError(
             f"checkpoint {path} is of an older Weft, whose checkpoints do not name the options of their pattern: resume with the version "
@@ -35,7 +35,7 @@ def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
 
 
 def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
-    """What a checkpoint, of whatever pattern and world, holds for this rank."""
+    """Load this rank's state from a checkpoint of any pattern and world size."""
     manifest = checkpoint.read_manifest(path)
     saved = saved_under(path, manifest.meta)
     lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, config.workers)]
@@ -47,7 +47,10 @@ def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> 
 
 
 def begin_with(begun: Begun) -> Resume | None:
-    """For a worker that joins a run which was resumed: the checkpoint may be out of its reach, and it needs but the data's cursor."""
+    """Return a Resume with only the data position, for a worker that joins a resumed run.
+
+    Such a worker may have no access to the checkpoint, and needs nothing else from it.
+    """
     if begun.sampler is None:
         return None
     return Resume(begun.step, 0, {FIRST_PART: {}}, {"sampler": begun.sampler})
@@ -56,7 +59,10 @@ def begin_with(begun: Begun) -> Resume | None:
 def save(
     point: SafePoint, reporter: Reporter, job: Job, link: Link, scores: Scores, also_kept: Best | None = None
 ) -> None:
-    """By all members together. What all hold alike rank 0 writes alone; where others hold state of their own, each its part."""
+    """Save a checkpoint. All processes call this together.
+
+    The leader writes the common state. If other ranks have local state, each writes its own part.
+    """
     root, config, begun = Path(job.run_dir) / CHECKPOINTS, job.config, time.perf_counter()
     parts = point.parts()
     meta = {
@@ -89,9 +95,9 @@ def save(
 def save_jointly(
     root: Path, parts: Mapping[str, checkpoint.State], link: Link, known: dict[str, Any]
 ) -> checkpoint.Saved | None:
-    """Rank 0 makes the folder and commits; every rank writes its parts into it. They must share a file system.
+    """Save a checkpoint from several ranks, which must share a file system. Rank 0 creates the folder and commits it.
 
-    Returns None on the other ranks. Raises CheckpointError on all ranks if one could not write, and names it.
+    The other ranks return None. If any rank fails to write, all raise a CheckpointError that names it.
     """
     staging = ""
     if link.rank == 0:

@@ -1,7 +1,7 @@
-"""What members do for `--check-equivalence`: the layout's first steps, kept by rank 0; and those of one process, compared with them.
+"""The processes of ``--check-equivalence``, which compares the first distributed steps with a single process.
 
-A step of the layout is kept as .npy arrays, one after the other in a file, with their names and the joined loss beside it. So nobody
-holds more than one parameter of it at a time.
+Rank 0 saves each step's gradients as consecutive .npy arrays in one file, and their names and the global loss in a JSON
+file. The saved gradients are streamed, so only one of them is in memory at a time.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ from weft.task_loading import load_task
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """What is saved with the gradients of a distributed step. ``names``: the parameters, in the order of the gradients."""
+    """The metadata saved with a distributed step. ``names`` lists the parameters in the order of their gradients."""
 
     names: list[str]
     loss: float
 
 
-# -- the layout's side
+# -- the distributed run
 
 
 def take_steps(seat: ProcessHandle) -> None:
-    """Entry. The roles of the run itself, for its first steps."""
+    """Run the first steps of the distributed run, and save their gradients on rank 0."""
     order = msgspec.convert(seat.spec.payload, Order, strict=False)
     rank = seat.spec.member
 
@@ -69,7 +69,7 @@ def take_steps(seat: ProcessHandle) -> None:
         if rank == 0:
             report = replica.report
             keep(Path(order.folder), replica.step + 1, whole, sum(report.losses) / sum(report.weights))
-        deque(whole, maxlen=0)  # the other ranks' part in it
+        deque(whole, maxlen=0)  # the other ranks must take part in the gathers
 
     names = [group.name for group in own_groups(order.config, order.facts, rank)]
     with (
@@ -99,14 +99,15 @@ def kept(folder: Path, step: int) -> tuple[Kept, Iterator[tuple[str, Tensor]]]:
     return about, tensors()
 
 
-# -- one process
+# -- the single-process reference
 
 
 def compare(seat: ProcessHandle) -> None:
-    """Entry. Stops at the first step that differs by too much.
+    """Compare the saved steps with a single process, and stop at the first that exceeds the tolerance.
 
-    A step is made of the layout's gradient, once it has been compared: so rounding does not add up (AdamW makes much of it where a
-    gradient is nearly 0), and an optimizer that the layout steps wrongly shows in the gradients of the next step.
+    After each comparison, the reference applies the distributed gradient and not its own. Rounding errors therefore do
+    not accumulate, which AdamW would amplify for gradients near 0. An incorrect distributed optimizer step still shows
+    in the gradients of the next step.
     """
     order = msgspec.convert(seat.spec.payload, Order, strict=False)
     torch.set_num_threads(order.config.threads)
@@ -133,7 +134,7 @@ def compare(seat: ProcessHandle) -> None:
 
 
 class OneProcess:
-    """The plain loop that the workers together should equal: it is told what they draw, and shares no code of theirs beyond that."""
+    """The plain training loop that the workers should match. It uses their examples and seeds, but not their loop."""
 
     def __init__(self, order: Order, task: Task) -> None:
         config, self.loop, self.task = order.config, order.loop, task
@@ -150,12 +151,12 @@ class OneProcess:
         self.least = order.facts.least_examples
         self.least_in_piece = 2 if order.facts.running else self.least
         self.pipeline, self.seed, self.step_draws = order.facts.pipeline, config.seed, order.facts.optimizer.is_random
-        # global batches depend on who owns what, where a worker draws from its own examples only
+        # If each worker samples only from its own examples, the global batches depend on the partition.
         fixed = isinstance(train, Shards) or parse_partitioner(config.partition).fixed
         places = [(rank, self.world) for rank in range(self.world)] if fixed else [(0, 1)]
         self.feeds = [make_feed(train, self._context(order, *place)) for place in places]
         self.seeds = [key_int(config.seed, "step", rank) >> 1 for rank in range(self.world)]
-        self.hosts = []  # of Python's and numpy's generators, by worker
+        self.hosts = []  # the state of Python's and NumPy's generators, by worker
         for rank in range(self.world):
             seed_everything(key_int(config.seed, "worker", rank, 0))
             self.hosts.append(host_state())
@@ -163,7 +164,7 @@ class OneProcess:
     def _context(self, order: Order, rank: int, world: int) -> Context:
         return Context(
             task=self.task,
-            pattern=registry.build("allreduce", {}),  # a share for each rank
+            pattern=registry.build("allreduce", {}),  # gives each rank its own local batch
             config=order.config,
             facts=order.facts,
             rank=rank,
@@ -175,7 +176,7 @@ class OneProcess:
         )
 
     def draw(self) -> None:
-        """The next global batch, as the workers share it."""
+        """Sample the next global batch, and split it as the workers do."""
         drawn = [feed.next().indices for feed in self.feeds]
         if len(drawn) < self.world:
             (joined,), bounds = drawn, range(self.world + 1)
@@ -184,7 +185,10 @@ class OneProcess:
         self.buffers = {name: b.detach().clone() for name, b in self.model.named_buffers()}
 
     def at_once(self) -> tuple[float, bool]:
-        """The loss of the global batch, and whether random numbers were drawn for it: then it is not what the workers have."""
+        """Compute gradients on the whole global batch. Return the loss, and whether it sampled random numbers.
+
+        If it did, the result cannot match the workers, which each have their own seed.
+        """
         self._forget()
         self._begin(0)
         before = random_state()
@@ -192,7 +196,7 @@ class OneProcess:
         return loss, any(not torch.equal(a, b) for a, b in zip(before, random_state(), strict=True))
 
     def share_by_share(self) -> float:
-        """The same, each worker's share with its own random numbers, in as many pieces as it takes."""
+        """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""
         self._forget()
         losses, weights = 0.0, 0.0
         for rank, share in enumerate(self.shares):
@@ -207,7 +211,7 @@ class OneProcess:
         return losses / weights
 
     def _as_stages(self, rank: int, microbatch: int) -> Callable[[Callable[[], Tensor]], Tensor]:
-        """Computes a loss; of a pipeline with the random numbers that its stages draw, block by block."""
+        """Return a function that computes a loss. For a pipeline, it seeds each block as the stages do."""
         if self.pipeline is None or self.pipeline.chunks:
             return lambda loss: loss()
         items = self.pipeline.items
@@ -230,7 +234,7 @@ class OneProcess:
             p.grad = None
 
     def _begin(self, rank: int) -> None:
-        """As this worker begins the step."""
+        """Set the random generators and buffers to their state on worker ``rank`` at the start of this step."""
         seed_torch(self.seeds[rank] + self.step)
         set_host_state(self.hosts[rank])
         with torch.no_grad():
@@ -240,7 +244,7 @@ class OneProcess:
     def _backward(
         self, indices: Indices, weighted: bool, compute: Callable[[Callable[[], Tensor]], Tensor] = lambda loss: loss()
     ) -> tuple[float, float]:
-        """Returns (loss, its weight)."""
+        """Run forward and backward on ``indices``, and return (loss, weight)."""
         batch, weight = weighted_batch(self.feeds[0], indices, self.task, self.least)
         if weighted and not weight:
             return 0.0, 0.0
@@ -253,7 +257,7 @@ class OneProcess:
         return {name: p.grad for name, p in self.params.items() if p.grad is not None}
 
     def apply(self, gradients: Iterator[tuple[str, Tensor]]) -> None:
-        """One step by these, clipped; sparse ones stay what they were."""
+        """Clip ``gradients`` and step the optimizer. Parameters with sparse gradients keep their own."""
         own = self.gradients()
         self._forget()
         for name, gradient in gradients:
@@ -261,7 +265,7 @@ class OneProcess:
             self.params[name].grad = mine if mine is not None and mine.is_sparse else gradient.to(self.params[name])
         if (largest := self.loop.clip_norm) is not None:
             found = list(self.gradients().values())
-            scale = largest / (math.sqrt(sum(square(g) for g in found)) + 1e-6)  # as torch's clip_grad_norm_
+            scale = largest / (math.sqrt(sum(square(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
             for gradient in found if scale < 1 else ():
                 gradient *= scale
         with drawing_for_step(self.seed, self.step) if self.step_draws else AS_IS:
@@ -272,13 +276,13 @@ class OneProcess:
 
 
 def random_state() -> list[Tensor]:
-    """The states of all generators that are seeded."""
+    """Return the states of all global generators, including CUDA's."""
     on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
     return [torch.get_rng_state(), host_state(), *on_gpu]
 
 
 def square(tensor: Tensor) -> float:
-    """The squared norm, in float64."""
+    """Return the squared L2 norm, computed in float64."""
     return (
         float(torch.linalg.vector_norm(tensor.coalesce().values() if tensor.is_sparse else tensor, dtype=torch.float64))
         ** 2
@@ -286,11 +290,11 @@ def square(tensor: Tensor) -> float:
 
 
 def difference(step: int, gradients: Mapping[str, Tensor], folder: Path, loss: float) -> StepFound:
-    """How far the distributed step is from one process's ``gradients``. A missing gradient counts as zeros."""
+    """Compare a saved distributed step with the reference ``gradients``. A missing gradient counts as zeros."""
     about, theirs = kept(folder, step)
     squares = {name: square(gradient) for name, gradient in gradients.items()}
     shapes = {name: tuple(gradient.shape) for name, gradient in gradients.items()}
-    apart = dict(squares)  # of those that the layout has none of
+    apart = dict(squares)  # the value for gradients that the distributed step lacks
     for name, gradient in theirs:
         mine, gradient = gradients.get(name), gradient.double()
         apart[name] = square(gradient if mine is None else gradient - mine.to_dense().cpu())

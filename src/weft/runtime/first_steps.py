@@ -1,4 +1,4 @@
-"""The first steps of a run in temporary workers, joined as the run's will be: to compare them with one process's, or to time them."""
+"""The first steps of a run on temporary workers, for timing or for the equivalence check."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from weft.task_loading import load_task
 
 
 def own_groups(config: Config, facts: Facts, rank: int) -> list[Group]:
-    """In which a worker of this rank stands."""
+    """Return the communication groups that contain ``rank``."""
     pattern = registry.build(config.pattern, config.pattern_options)
     return [group for group in pattern.groups(facts, config.workers) if rank in group.members]
 
 
 @contextlib.contextmanager
 def joined(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
-    """This member's links of these groups, by name. A network that is slow from the start (``config.faults``) is."""
+    """Open this process's links to the named groups, with any permanent network faults from ``config.faults``."""
     lasting = lasting_faults(config)
     with contextlib.ExitStack() as at_end:
         links: dict[str, Link] = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
@@ -50,8 +50,11 @@ def first_steps(
     total_steps: int,
     watch: Callable[[Replica, Exchange, Update], None] | None = None,
 ) -> Iterator[Iterator[SafePoint]]:
-    """A safe point after each. ``links``: of this member's groups, by name. Of the config's faults those count that last from the start: a
-    network, or a worker, that is slow."""
+    """Start this process's role, and yield an iterator over its safe points.
+
+    ``links`` holds the process's links by group name. Only permanent faults apply, such as a slow network or a slow
+    worker.
+    """
     torch.set_num_threads(config.threads)
     pattern, rank = registry.build(config.pattern, config.pattern_options), seat.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)

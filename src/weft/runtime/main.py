@@ -1,4 +1,4 @@
-"""What a member of a run does: the entries that clusters start. Everything here runs beside torch, in the member."""
+"""The entry points that a cluster starts in each process of a run. Unlike the driver, they import torch."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from weft.task_loading import load_task
 
 
 def learn_facts(seat: ProcessHandle) -> None:
-    """Preflight: one step in a temporary process, so that what is wrong with a task shows before any worker starts."""
+    """Run the preflight in a temporary process, so that errors in the task show up before any worker starts."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     task = load_task(job.config.task)
@@ -66,7 +66,7 @@ def pattern_of(config: Config) -> Pattern:
 
 
 def known_indexes(run_dir: str) -> dict[str, Index]:
-    """What was counted when the run began; empty for a new run, and for data that is not in shards."""
+    """Return the shard indexes from the start of the run. The result is empty for a new run or for unsharded data."""
     path = Path(run_dir) / DATA
     if not run_dir or not path.is_file():
         return {}
@@ -77,7 +77,7 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
 
 
 def complete(config: Config, task: Task) -> tuple[Config, str]:
-    """What the user left open is as the task likes it; and for the plan what is not plain in that."""
+    """Fill unset settings with the task's defaults. Return the new config and an explanation for the plan, if any."""
     defaults = task.defaults
     options, why = pattern_of(config).resolver.task_defaults(task, config.partition)
     config = msgspec.structs.replace(config, pattern_options={**config.pattern_options, **options})
@@ -88,7 +88,7 @@ def complete(config: Config, task: Task) -> tuple[Config, str]:
 
 
 def find_checkpoint(seat: ProcessHandle) -> None:
-    """The newest good checkpoint, and why newer ones were passed over."""
+    """Report the newest valid checkpoint, and why newer ones were skipped."""
     found, skipped = checkpoint.newest_good(Path(seat.spec.payload["run_dir"]) / CHECKPOINTS)
     seat.send({"skipped": skipped})
     if found is not None:
@@ -101,7 +101,7 @@ def find_checkpoint(seat: ProcessHandle) -> None:
 
 
 def work(seat: ProcessHandle) -> None:
-    """A member of the run proper."""
+    """Run a worker or server: open its links, load any checkpoint, and drive its role to the end."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     config, rank = job.config, seat.spec.member
     assert job.facts is not None
@@ -156,7 +156,7 @@ def work(seat: ProcessHandle) -> None:
             left = [fault for fault in faults if fault.step is None or fault.step > reporter.step + 1]
             return FaultyLink(formed, left, step=lambda: reporter.step + 1, rank=rank) if left else formed
 
-        at_end.callback(reporter.close)  # what was done before an error is known, to the step
+        at_end.callback(reporter.close)  # report all completed steps, even after an error
         world = links.pop(WORLD, None) or SoloLink()
         context = Context(
             task=task,
@@ -201,7 +201,10 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
 
 @contextlib.contextmanager
 def closing_with_reason(endpoint: Endpoint, comes: bool) -> Iterator[Endpoint]:
-    """Who leaves in an error says so, and whether the others could go on without it. ``comes``: it joined them, and its mistakes are its own."""
+    """Close ``endpoint`` on exit. After an error, tell the peers its cause and whether they can continue.
+
+    ``comes`` is True for a process that joined late. Its errors never end the run.
+    """
     try:
         yield endpoint
     except BaseException as error:

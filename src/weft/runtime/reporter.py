@@ -1,4 +1,4 @@
-"""Batches a process's step reports into events for the driver."""
+"""Batching of a process's step reports into events for the driver."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ USAGE_S = 1.0
 
 
 class Reporter:
-    """Tells the driver what happens, many steps in one message."""
+    """A sender of events to the driver. It combines many steps in one message."""
 
     def __init__(
         self, seat: ProcessHandle, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic
@@ -62,9 +62,10 @@ class Reporter:
         r = point.report
         joined = len(r.weights) == self.world or (self.leads and bool(r.staleness))
         if joined != self._joined:
-            self.flush()  # a tick tells either the joined loss of its steps or this member's own
+            self.flush()  # a tick holds either global or local losses, never both
             self._joined = joined
-        if point.link is not None and (point.version > self.step + 1 or not r.weights):  # others have made steps
+        # other peers have advanced the step
+        if point.link is not None and (point.version > self.step + 1 or not r.weights):
             self.flush()
             self._first = point.version
         self.step = max(self.step, point.version)

@@ -1,4 +1,4 @@
-"""What happens between two updates: evaluation, checkpoints and stopping."""
+"""The work between two updates: evaluation, checkpointing and stopping."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from weft.runtime.reporter import Reporter
 
 
 def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
-    """At each safe point: evaluate, save or stop, as the run's settings say. All members decide alike."""
+    """Run a role, and evaluate, save or stop at its safe points as configured. All processes decide the same way."""
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
-    told = led = reporter.step  # up to here steps were told of, and what is due was done
+    told = led = reporter.step  # the last step that was reported, and the last that was fully handled
     for point in points:
         if point.follows:
             reporter.leads = False
@@ -44,7 +44,7 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboa
         except CommError:
             if point.link is None:
                 raise
-            continue  # the role sees that its link is broken
+            continue  # the role will notice that its link is broken
         led = max(led, point.version)
         if point.stop and not point.ended:
             if reporter.leads:
@@ -61,7 +61,7 @@ def keep(
     scores: Scores,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> None:
-    """What is due here is saved and evaluated."""
+    """Save a checkpoint and evaluate, if either is due at this safe point."""
     link = point.link or link
     eval_every = job.config.eval_every
     if is_new and is_saved(point, job):
@@ -89,23 +89,26 @@ def keep_score(
     board: Scoreboard,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> bool:
-    """Where an evaluation counts it comes first, so that the checkpoint holds all that follows from it. True: the run ends early here."""
+    """Handle a safe point with a monitored evaluation. Return True if the run stops early.
+
+    The evaluation runs first, so that the checkpoint includes its effects on the scores and the scheduler.
+    """
     link, before, regroups = point.link or link, board.scores, point.link is not None
     reporter.flush()
     with span("evaluate"):
         own = board.after(point.version, point.evaluate())
-        # all go by rank 0, for a task's summarise() may give each other numbers
+        # All ranks use rank 0's scores, because a task's summarise() may return different values on each.
         scores = msgspec.convert(all_gather_object(link, own)[0], Scores)
     if reporter.leads:
         reporter.send("eval", **as_numbers(scores.metrics))
     point.scored(scores)
     why_end, is_best = board.why_end(scores), scores.best is not None and scores.best.step == point.version
-    # servers hear of an evaluation before it is saved, so one that has come to lead saves it again
+    # Servers receive the scores before the checkpoint is saved, so a newly elected leader saves again.
     is_unsaved = before.step < point.version or (is_new and not regroups)
     if is_unsaved and (is_best or why_end or is_saved(point, job)):
         with span("save"):
             save(point, reporter, job, link, scores, before.best if regroups else None)
-    if regroups:  # no peer counts it before it is told and saved: else they go on with the best before
+    if regroups:  # peers adopt the new scores only after they are reported and saved
         link.barrier()
     board.scores = scores
     if reporter.leads:

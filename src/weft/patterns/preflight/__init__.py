@@ -1,1 +1,1 @@
-"""One trial step before any worker starts: what a task costs, and what is wrong with it."""
+"""The preflight, which runs one trial step to measure a task and find its mistakes before any worker starts."""

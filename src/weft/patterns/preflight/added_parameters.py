@@ -1,6 +1,7 @@
-"""Whether a task gives its optimizer more parameters in the course of training (``add_param_group``).
+"""Detection of tasks that add parameters to the optimizer during training (``add_param_group``).
 
-One step does not show it. So a schedule goes through all steps beforehand, and the names in the loss's code tell the rest.
+One trial step cannot reveal this. The check therefore runs the scheduler ahead, and searches the code of the loss for
+the method's name.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.preflight.optimizer import scheduled
 from weft.task import Parameters, Task
 
-LOOKED_S = 1.0  # at the steps of a schedule
+LOOKED_S = 1.0  # the time limit for running a scheduler ahead
 ADD = "add_param_group"
 
 
@@ -30,7 +31,7 @@ def why_not(
     pattern: Pattern,
     total_steps: int,
 ) -> str:
-    """Why the task cannot run where it is settled before training which optimizer steps which parameter; empty: it can."""
+    """Return an error message if the task adds parameters but the pattern assigns them before training, or ""."""
     is_settled, has_clients = (
         pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer,
         pattern.workload.num_clients is not None,
@@ -52,9 +53,9 @@ def why_not(
 
 
 def step_of_schedule(task: Task, params: Mapping[str, nn.Parameter], total_steps: int) -> tuple[int, str] | None:
-    """After which step a schedule of the task's own first adds parameters, and its kind. None: in no step that was looked at."""
+    """Return (step, class name) if a custom scheduler adds parameters within the steps that are tried, or None."""
     until, held, kind = time.perf_counter() + LOOKED_S, 0, ""
-    # a copy, for a task may keep its optimizer
+    # Use a copy, because a task may store its optimizer.
     for step, optimizer, schedule in scheduled(copy(task), Parameters(params), total_steps + 1):
         now = sum(len(group["params"]) for group in optimizer.param_groups)
         if step and now != held:
@@ -67,7 +68,7 @@ def step_of_schedule(task: Task, params: Mapping[str, nn.Parameter], total_steps
 
 
 def names_in(task: Task, method: str) -> set[str]:
-    """All names in the code of a task's method, and of those of its other methods that this one names."""
+    """Return all names used in a task's ``method``, and recursively in the task's methods that it mentions."""
     found, left = set[str](), [method]
     done = {"optimizer", "schedule"}
     while left:
@@ -86,7 +87,7 @@ def names_in(task: Task, method: str) -> set[str]:
 
 
 def names_of(code: Any) -> set[str]:
-    """With those of the functions inside it."""
+    """Return the names used in ``code``, including its nested functions."""
     if not isinstance(code, CodeType):
         return set()
     return {*code.co_names}.union(*(names_of(each) for each in code.co_consts))

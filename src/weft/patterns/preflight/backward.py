@@ -1,4 +1,4 @@
-"""The first backward pass of a task's loss: what torch cannot do there is told with the line of the task that it comes from."""
+"""The first backward pass of a task, with errors traced to the line of the task that caused them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OF_ANOMALY_MODE = "Traceback of forward call that caused the error:\n"
 
 
 def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> None:
-    """``loss``: what the task has made of ``batch``."""
+    """Call ``loss.backward()``. On failure, raise a TaskError that locates the operation by rerunning ``batch``."""
     try:
         loss.backward()
     except torch.OutOfMemoryError:
@@ -31,7 +31,7 @@ def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> No
 
 
 def forward_lines(task: Task, model: nn.Module, batch: Any) -> str:
-    """Where in the task's code the operation stands whose backward fails, as in a traceback; empty: it cannot be told."""
+    """Return the task's traceback lines for the operation whose backward fails, or "" if they cannot be found."""
     with warnings.catch_warnings(record=True) as told, torch.autograd.detect_anomaly(check_nan=False):
         warnings.simplefilter("always")
         with suppress(Exception):

@@ -1,4 +1,4 @@
-"""Whether a task remembers something of its batches in a plain attribute: a running mean that is no buffer, which no worker would join with the others'."""
+"""Detection of batch statistics kept in plain attributes, which workers do not synchronize as they do buffers."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ MOST_PLACES = 20
 def about_batch_memory(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Place]
 ) -> str:
-    """What to say of ``changed``, the plain attributes that a training step writes to, where what they hold depends on the batch, and the next step on them."""
+    """Return a warning if an attribute depends on the batch and affects the next step, or "".
+
+    ``changed`` lists the plain attributes that a training step writes to.
+    """
     if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
         return ""
     chosen = np.linspace(0, examples - 1, min(examples, 2 * TRIED)).astype(np.int64)
     try:
         first, second = map(batch, np.array_split(chosen, 2))
         found = remembered(task, model, first, second, changed[:MOST_PLACES])
-    except (
-        Exception
-    ):  # of a task's code that does not take this: a step of the run has shown that it takes what it gets there
+    except Exception:
         return ""
     if not found:
         return ""
@@ -45,7 +46,7 @@ def about_batch_memory(
 
 def remembered(task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Place]) -> list[str]:
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
-        """The loss, and what the places hold then, if they held ``values`` before."""
+        """Set the attributes to ``values``, compute the loss, and return it followed by the new attribute values."""
         for place, value in zip(changed, values, strict=True):
             put(place.holder, place.key, copied(value))
         with leaving_no_trace(model):
@@ -66,7 +67,7 @@ def remembered(task: Task, model: nn.Module, first: Any, second: Any, changed: S
 
 @contextmanager
 def kept(places: Sequence[Place]) -> Iterator[list[Any]]:
-    """Copies of what they hold, which they hold again afterwards."""
+    """Yield copies of the values at ``places``, and restore them on exit."""
     values = [copied(place.value) for place in places]
     try:
         yield values

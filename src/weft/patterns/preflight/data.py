@@ -1,4 +1,4 @@
-"""A task's datasets: what they hold, whether the workers can share them, and a few examples to try."""
+"""Loading and validation of a task's datasets in the preflight."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Data(NamedTuple):
     test: Any
     num_train: int | None
     num_test: int
-    first: list[Any] | None  # of a stream: examples of the first global batch
+    first: list[Any] | None  # for a stream, the examples of the first global batch
     indexes: dict[str, Index]
     notes: list[str]
     owned: list[int]
@@ -99,25 +99,25 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
 def count_clients(
     train: Any, test: Any, task: Task, config: Config, number: int, least: int = 1
 ) -> tuple[list[int], int]:
-    """(the examples of each client with ``least`` or more, how many of these clients have held-out ones)."""
+    """Return the sizes of the clients with at least ``least`` examples, and how many of them have validation data."""
     dealt = clients_of(train, task, config, number, least)
     judged = sum(len(own) > 0 for own in held_out_of(train, test, task, config, number, dealt))
     return [len(own) for own in dealt], judged
 
 
 def some_examples(data: Data, batches: Batches) -> tuple[Callable[[Indices], Any], int]:
-    """What makes a batch of examples by number, and of how many it can."""
+    """Return a function that builds a batch from indices, and the number of examples available to it."""
     if data.first is not None:
         first = data.first
         return lambda indices: batches.of([first[k] for k in indices]), len(first)
     return batches, min(data.num_train or 0, FIRST_OF_SHARDS) if data.indexes else data.num_train or 0
 
 
-FIRST_OF_SHARDS = 64  # neighbours lie in one part of a file; each other part would have to be read
+FIRST_OF_SHARDS = 64  # adjacent examples share a block of a file, so only that block has to be read
 
 
 def without_small(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
-    """Clients with fewer examples than the model can train on take no part."""
+    """Exclude the clients that have fewer than ``least`` examples, and add a warning about them."""
     assert pattern.workload.num_clients is not None
     if not (told := left_out(data.train, task, config, pattern.workload.num_clients, least)):
         return data
@@ -126,7 +126,7 @@ def without_small(data: Data, task: Task, config: Config, pattern: Pattern, leas
 
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:
-    """Its length, if it tells one, and the examples of a global batch."""
+    """Validate a stream. Return its length, or None if it has none, and the examples of its first global batch."""
     who, length = f"{type(task).__name__}.data: the training stream {name_of(dataset)}", length_of(dataset)
     if length is None and config.steps is None:
         raise ConfigError(

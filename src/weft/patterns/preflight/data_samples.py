@@ -1,7 +1,7 @@
-"""A few training examples, boiled down: does ``data()`` give the same as when the run began, and the same in every process?
+"""Fingerprints of a few training examples, to check that ``data()`` is the same in every process and after a resume.
 
-What is numbered by the order of a set, or read in the order of a folder, may be another thing in each process, and nothing
-else would tell: the model goes on with inputs that mean something else.
+Data that is numbered in the order of a set or a directory listing may differ between processes. Without this check, the
+model would silently train on inputs whose meaning has changed.
 """
 
 from __future__ import annotations
@@ -21,14 +21,16 @@ from weft.task import Task
 from weft.utils.run_origin import HASH_SEED, USUAL_SEED, Sample, differing
 
 NUM = 16
-LIMIT_S = 0.2  # for all of them; those that come first are compared
+LIMIT_S = 0.2  # the time limit for all samples; only those taken in time are compared
 GOLDEN = 0.6180339887498949
-DEPTH = 6  # of containers in containers
+DEPTH = 6  # the nesting limit for containers
 
 
 def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]:
-    """Samples from all over a dataset with len() and [i], in an order that does not depend on how many there is time for.
-    ``first``: the examples that a stream begins with. Empty where an example cannot be had: whoever needs it says why.
+    """Fingerprint examples spread over a map-style dataset, or the ``first`` examples of a stream.
+
+    The order does not depend on how many fit in the time limit. If loading fails, the result is empty, and the error is
+    left to the code that needs the example.
     """
     if first is not None:
         return [sample_of(example) for example in first[:NUM]]
@@ -38,7 +40,7 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
 
 
 def check_same(task: Task, known: Sequence[Sample], rank: int) -> None:
-    """From now on ``task.data`` raises DataError where it gives other examples than rank 0's process had (``known``)."""
+    """Wrap ``task.data`` so that it raises DataError if its examples differ from rank 0's fingerprints, ``known``."""
     data_of = task.data
 
     def data() -> Any:
@@ -67,7 +69,7 @@ def _from_all_over(dataset: Any) -> list[Sample]:
         if found and time.monotonic() > until:
             break
         sample, again = sample_of(dataset[place]), sample_of(dataset[place])
-        found.append(sample if sample.equals(again) else Sample())  # drawn at random each time
+        found.append(sample if sample.equals(again) else Sample())  # a random example cannot be compared
     return found
 
 
@@ -83,7 +85,10 @@ class _Gathered:
         self.total = self.size = 0.0
 
     def add(self, value: Any, depth: int) -> None:
-        """Objects of unknown kind count by their type and, as far as ``DEPTH``, by what they hold."""
+        """Add ``value`` to the fingerprint.
+
+        Other objects contribute their type and, up to ``DEPTH``, their contents.
+        """
         self.exact.update(type(value).__name__.encode() + b"\0")
         if isinstance(value, torch.Tensor):
             self._add_tensor(value.detach())
@@ -129,7 +134,7 @@ class _Gathered:
             self.exact.update(repr(value.shape).encode() + value.tobytes())
 
     def _add_floats(self, value: np.ndarray[Any, Any]) -> None:
-        """Each place weighs otherwise, so that an exchange of two shows."""
+        """Add a weighted sum of ``value``. Each position has a different weight, so that swaps are detected."""
         self.exact.update(repr(value.shape).encode())
         flat = np.nan_to_num(np.ravel(value).astype(np.float64), posinf=1e9, neginf=-1e9)
         weights = 1 + np.arange(1, len(flat) + 1) * GOLDEN % 1

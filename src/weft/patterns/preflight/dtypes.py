@@ -1,8 +1,9 @@
-"""Which numbers keep the type that the task gave them.
+"""Selection of the tensors that keep their dtype and those that are cast.
 
-Plain PyTorch leaves every tensor as it is, and raises where a float64 input meets a float32 layer. Weft does the same, but for that: what the task
-cannot compute with as it is, is cast to the type of most of the model's parameters. So times in float64 stay exact, and tables that numpy made in
-float64 can be given to any model. It is found by trying, on a few examples, before any worker starts. ``--dtype`` casts everything.
+Plain PyTorch never casts, and raises an error when a float64 input meets a float32 layer. Weft also keeps dtypes, but
+casts the tensors that would cause such an error to the dtype of most of the model's parameters. Float64 timestamps thus
+stay exact, and float64 NumPy tables work with any model. The preflight finds these tensors by trial on a few examples.
+``--dtype`` casts everything.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from weft.patterns.training.evaluation import evaluated_first
 from weft.task import Task
 
 TRIED = MOST_PLACES  # examples
-MOST_TRIES = 40  # where many tensors are of another type; what is undecided then is cast
-COARSE = 1e-3  # of how much an input varies: a rounding by more is told
+MOST_TRIES = 40  # tensors that are still undecided after this many trials are cast
+COARSE = 1e-3  # warn if the rounding error exceeds this fraction of a tensor's standard deviation
 
 
 class Loss(nn.Module):
-    """The task's code as that of a module: what functional_call can give other parameters."""
+    """A module that runs the task's loss and evaluation, so that ``functional_call`` can substitute its tensors."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
@@ -40,8 +41,13 @@ class Loss(nn.Module):
 
 
 def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple[Any, Any]]) -> tuple[Casting, str]:
-    """And what to say of it, if anything. ``model`` as the task made it, on its device; ``asked``: a type, or "auto"; ``batches``: a few training
-    examples, and held-out ones, as ``collate`` makes them, anew at each call."""
+    """Return the casting for a task, and a warning about lost precision or "".
+
+    Args:
+        model: The model on its device, with the dtypes that the task gave it.
+        asked: A dtype name, or "auto".
+        batches: Returns a small, freshly collated training batch and validation batch.
+    """
     if asked != AUTO:
         return Casting(dtype=asked), ""
     numbers = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if t.is_floating_point()}
@@ -70,7 +76,7 @@ def casting_of(dtype: str, kept: Collection[tuple[str, str]]) -> Casting:
 
 
 def floats_of(batch: Any, name: str = "") -> dict[str, Tensor]:
-    """By the names that Placing gives them."""
+    """Return the floating-point tensors of ``batch``, under the names that ``Placing`` uses."""
     if isinstance(batch, Tensor):
         return {name: batch} if batch.is_floating_point() else {}
     parts: Mapping[Any, Any] = held(batch)
@@ -85,21 +91,21 @@ def floats_of(batch: Any, name: str = "") -> dict[str, Tensor]:
 
 
 class Trial:
-    """Does the task compute if these keep their type, and the others are cast?"""
+    """A search for the tensors that can keep their dtype, by running the task with all others cast."""
 
     def __init__(
         self, task: Task, model: nn.Module, batches: Callable[[], tuple[Any, Any]], dtype: torch.dtype
     ) -> None:
         self.task, self.model, self.batches, self.dtype = task, model, batches, dtype
         self.device = next(model.parameters()).device
-        self.left, self.error = MOST_TRIES, ""  # of the newest that failed
+        self.left, self.error = MOST_TRIES, ""  # the remaining trials, and the latest error
 
     def most_of(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """As many of ``names`` as can keep their type. All are tried at once and, where that fails, one half after the other."""
+        """Return as many ``names`` as can keep their dtype. Try all at once, and bisect if that fails."""
         if not names or self.works(names):
             return names
         whole = self.error
-        if not self.works([]) and self.error == whole:  # nothing that types could mend
+        if not self.works([]) and self.error == whole:  # the error is unrelated to dtypes
             return []
         return self._halves(names, [])
 
@@ -128,9 +134,7 @@ class Trial:
             with leaving_no_trace(self.model):
                 functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
             return True
-        except (
-            Exception
-        ) as error:  # torch's of types that do not go together, or the task's own, which the preflight meets again
+        except Exception as error:
             self.error = f"{type(error).__name__}: {error}"
             return False
         finally:
@@ -139,11 +143,9 @@ class Trial:
 
 
 def told(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
-    """Where rounding leaves little of what tells examples apart (Unix times in float32: two minutes)."""
+    """Return a warning if casting loses most of a tensor's variation. Float32 rounds Unix times to two minutes."""
     for name, tensor in cut.items():
-        if (
-            tensor.dtype != torch.float64
-        ):  # float32 is what most are content with; who makes a model of bfloat16 knows it
+        if tensor.dtype != torch.float64:
             continue
         numbers = tensor.detach().double().flatten()
         error = float((numbers - numbers.float().double()).abs().max()) if len(numbers) else 0.0

@@ -1,4 +1,4 @@
-"""Whether buffers that training writes to may be joined as workers do it: by their mean, and whole numbers by the largest."""
+"""Checks that a model's running buffers can be synchronized by their mean, or for integers by their maximum."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
 HALF = 8  # examples
-FAR = 0.01  # of what the halves differ by
+FAR = 0.01  # the tolerance, relative to the difference between the halves
 
 
 def about_joined_buffers(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
-    """What to say of those that hold something else after a whole batch than what its two halves give: a sum, a maximum, a queue.
+    """Return a warning about buffers whose value after a batch is not the mean of its halves' values, or "".
 
-    BatchNorm's, which the plan always tells of, are left out.
+    Sums, maxima and queues are examples. BatchNorm buffers are skipped, because the plan already mentions them.
     """
     if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
@@ -33,12 +33,10 @@ def about_joined_buffers(
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
-        drawn = after(chosen, seed=1)  # of what depends on random numbers nothing can be told
+        drawn = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
         known = [name for name in names if torch.equal(whole[name], drawn[name])]
         found = [repr(name) for name in known if not is_join(whole[name], one[name], other[name])]
-    except (
-        Exception
-    ):  # of a task's code that does not take this: a step of the run has shown that it takes what it gets there
+    except Exception:
         return ""
     if not found:
         return ""
@@ -51,7 +49,10 @@ def about_joined_buffers(
 def about_repeated_buffers(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
-    """What to say of those that hold something else after a whole batch than after its halves in turn: a counter, spectral_norm's vectors."""
+    """Return a warning about buffers that depend on the number of forward passes, or "".
+
+    Counters and the vectors of spectral_norm are examples.
+    """
     if examples < 2 or not (names := without_batch_norm(model, running)):
         return ""
     chosen = np.linspace(0, examples - 1, 2 * HALF).astype(np.int64)
@@ -59,7 +60,7 @@ def about_repeated_buffers(
     try:
         whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
         found = [repr(name) for name in names if not is_join(whole[name], in_turn[name], in_turn[name])]
-    except Exception:  # of a task's code that does not take batches of this size
+    except Exception:  # the task need not accept batches of this size
         return ""
     if not found:
         return ""

@@ -1,6 +1,7 @@
-"""Whether the gradient of a batch is the mean of its parts' gradients, which is what workers and micro-batches make of theirs.
+"""A check that the gradient of a batch is the mean of its parts' gradients, as workers and micro-batches assume.
 
-The value of a loss does not always show it: one that is divided by its own value, or that is taken at weights which the batch has disturbed.
+The loss value alone can miss this, for example if the loss is divided by its own value or is computed at weights that
+the batch has perturbed.
 """
 
 from __future__ import annotations
@@ -21,18 +22,21 @@ from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task, count_examples
 
-FAR = 0.001  # of what two parts' gradients differ by
-#: The part of a gradient that rounding may change: in float32, or where a part of it is computed in fewer bits.
+FAR = 0.001  # the tolerance, relative to the difference between the parts' gradients
+#: The relative rounding error allowed in a gradient, in float32 and in mixed precision.
 ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
-#: Modules that draw random numbers in training, or go by the whole batch, of which the plan tells by itself.
+#: These modules stay in eval mode, because they are random or use batch statistics. The plan covers them separately.
 OF_TRAINING = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
 
 def about_joined_gradients(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Place]
 ) -> str:
-    """What to say of a loss whose gradient on two parts of a batch does not add up to that on both. ``changed``: attributes that a training step writes to.
-    Nothing where it cannot be told."""
+    """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
+
+    Return "" if they do, or if the test is inconclusive. ``changed`` lists the attributes that a training step writes
+    to.
+    """
     first, second = PARTS[:2]
     if examples < first + second:
         return ""
@@ -43,7 +47,7 @@ def about_joined_gradients(
             told = (adds_up(task, model, batch, parts, changed, training) for training in (True, False))
             if next((each for each in told if each is not None), True):
                 return ""
-    except Exception:  # of a task's code that does not take this: nobody asked it to
+    except Exception:  # the task need not support this probe
         return ""
     return (
         f"the gradient of {type(task).__name__}.loss on a whole batch is not the mean of its parts' gradients, as where the batch moves the weights at which it is taken, centres of "
@@ -60,7 +64,10 @@ def adds_up(
     changed: Sequence[Place],
     training: bool,
 ) -> bool | None:
-    """``parts``: one, another, and both together. None where random numbers are drawn, with which nothing can be told."""
+    """Return whether the gradients of the first two ``parts`` average to that of the third, which is their union.
+
+    Return None if the gradient is random.
+    """
     batches = [batch(part) for part in parts]
     one, other, both = (gradient(task, model, each, changed, training) for each in batches)
     rounding = rounded_by(both, model) * float(both.norm())
@@ -72,7 +79,11 @@ def adds_up(
 
 
 def rounded_by(found: Tensor, model: nn.Module) -> float:
-    """``found``: a gradient. Under autocast many of its numbers fit into 16 bits; GPUs convolve with hardly more."""
+    """Return the relative tolerance for the gradient ``found``.
+
+    It is looser under autocast, which shows as many values that fit in 16 bits, and on GPUs, whose convolutions are
+    about as imprecise.
+    """
     on_gpu = any(p.is_cuda for p in model.parameters())
     numbers = found[found != 0]
     fit = [(numbers.to(kind).double() == numbers).double().mean() for kind in (torch.bfloat16, torch.float16)]
@@ -80,7 +91,7 @@ def rounded_by(found: Tensor, model: nn.Module) -> float:
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Place], training: bool) -> Tensor:
-    """The gradients of all parameters as one flat tensor; large ones are sampled."""
+    """Return the gradients of all parameters as one flat tensor. Large ones are sampled."""
     params = [p for p in model.parameters() if p.requires_grad]
     with buffers_aside(model), as_it_was(params, changed), evaluating(model, gradients=True):
         if training:
@@ -94,7 +105,7 @@ def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Place],
 
 @contextmanager
 def as_it_was(params: Sequence[nn.Parameter], changed: Sequence[Place]) -> Iterator[None]:
-    """What a call of the loss leaves behind is taken back."""
+    """Restore the gradients, the ``requires_grad`` flags and the ``changed`` attributes on exit."""
     before = [(p, p.grad, p.requires_grad) for p in params]
     with kept(changed):
         try:

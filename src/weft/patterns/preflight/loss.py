@@ -1,4 +1,4 @@
-"""What the preflight finds out about a task's loss by trying it on a few examples: is it a mean, and of what; how few examples does it take?"""
+"""Probes of a task's loss on a few examples, to find what it averages over and the smallest batch it accepts."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from weft.patterns.training.rng_state import host_state_kept
 from weft.patterns.training.running_buffers import aside, places
 from weft.task import Task, count_examples
 
-PARTS = (3, 5, 8)  # examples: of different size, so that a wrong weight shows
-FEW = (1, 2, 3)  # of a dataset that has not so many
-FAR = 0.01  # of what two parts' losses differ by: a joined loss is as far from where the weights put it
-BY_CHANCE = 100  # roundings
-MOST_VALUES = 10_000_000  # that are looked at to find rare examples
-#: Where a dataset does not show its targets, examples are made to find rare ones: so many at once, and in all, for so long.
+PARTS = (3, 5, 8)  # part sizes, which differ so that a wrong weight is detected
+FEW = (1, 2, 3)  # part sizes for a very small dataset
+FAR = 0.01  # the tolerance, relative to the difference between two parts' losses
+BY_CHANCE = 100  # the rounding tolerance, in machine epsilons
+MOST_VALUES = 10_000_000  # the most values scanned to find rare examples
+#: Limits on the search for rare examples in a dataset without targets: batch size, total examples and seconds.
 AT_ONCE, MOST_EXAMPLES, LOOKED_S = 32, 1024, 0.5
 SUM_OF_MEANS = "Of a sum of several means, divide each by the number of examples (reduction='sum', and / len(targets))"
 
@@ -38,31 +38,36 @@ SUM_OF_MEANS = "Of a sum of several means, divide each by the number of examples
 def about_weights(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, dataset: Any = None
 ) -> str:
-    """What to say where the loss of some examples together is not the mean of their parts' losses, weighted as ``num_examples`` says, by which the
-    gradients of parts are joined. Nothing where it cannot be told: of a loss that draws random numbers. ``dataset``: which examples are rare, if it shows their
-    targets."""
+    """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
+
+    Gradients are averaged with those weights. The result is "" if the test passes or is inconclusive, as for a random
+    loss. The targets of ``dataset``, if it has any, are used to find rare examples.
+    """
     sizes = PARTS if examples >= sum(PARTS) else FEW
     if examples < sum(sizes):
         return ""
-    chosen = np.linspace(0, examples - 1, sum(sizes)).astype(np.int64)  # neighbours may be alike
+    chosen = np.linspace(0, examples - 1, sum(sizes)).astype(np.int64)  # adjacent examples may be similar
     mixed = np.random.default_rng(0).permutation(chosen)
-    # as they stand, too: of a set that is sorted by length the parts then differ most
+    # Also try the original order, in which the parts of a length-sorted dataset differ most.
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
     try:
-        # without dropout; a norm over the batch then goes by its running statistics
+        # Eval mode disables dropout, and makes BatchNorm use its running statistics.
         with leaving_no_trace(model), evaluating(model, gradients=True):
             losses = Losses(task, model, batch)
             shown = [(tensor, np.arange(len(tensor))) for tensor in shown_by(dataset)] or seen_in(batch, examples)
             pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, shown))
             unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
             return next(filter(None, (losses.verdict(*each) for each in chain(trials, unlike))), "")
-    except Exception:  # of a task that cannot do this in evaluation mode: nobody asked it to
+    except Exception:  # the task's loss need not work in eval mode
         return ""
 
 
 def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
-    """Two parts: examples of rare kinds and of common ones. An example's kind is its class, or how many of its values are the least there is:
-    -100 of tokens that are ignored, False of a mask. ``shown``: a value, or several, of each of these examples."""
+    """Yield a pair of parts, one with rare examples and one with common examples.
+
+    ``shown`` is (values, example indices). Examples are grouped by class, or by how many of their values equal the
+    minimum, such as -100 for ignored tokens or False in a mask.
+    """
     tensor, places = shown
     apart = max(1, -(-tensor.numel() // MOST_VALUES))
     values = tensor[::apart].flatten(1) if tensor.dim() > 1 else tensor[::apart, None]
@@ -75,7 +80,7 @@ def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
 
 
 def seen_in(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
-    """The same as ``shown_by`` of a dataset that shows nothing, from batches that are made of its examples for a while."""
+    """Collect the same values as ``shown_by`` by loading batches for a limited time. Return each with its indices."""
     until, found = time.perf_counter() + LOOKED_S, list[list[torch.Tensor]]()
     chosen = np.linspace(0, examples - 1, min(examples, MOST_EXAMPLES)).astype(np.int64)
     for some in np.array_split(chosen, -(-len(chosen) // AT_ONCE)):
@@ -89,7 +94,7 @@ def seen_in(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.
 
 
 def shown_by(dataset: Any) -> list[torch.Tensor]:
-    """What may tell how much an example weighs: its targets and masks, but not images or long rows of measurements."""
+    """Return the dataset's tensors that may determine an example's weight, such as targets and masks but not images."""
     if isinstance(dataset, Subset):
         return [t[torch.as_tensor(dataset.indices)] for t in shown_by(dataset.dataset)]
     shown = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
@@ -97,12 +102,12 @@ def shown_by(dataset: Any) -> list[torch.Tensor]:
 
 
 def tells_weight(values: torch.Tensor) -> bool:
-    """May one of these tell how much an example weighs? A class, a number, or a row of tokens or of a mask."""
+    """Return True if each example's entry is a scalar, or a row of tokens or mask values."""
     return values.dim() == 1 or (values.dim() > 1 and not values.is_floating_point()) or values.shape[1:].numel() == 1
 
 
 class ClassWeights(TorchFunctionMode):
-    """Notes whether a loss is torch's mean over classes of different weight, which divides by the sum of the weights of a batch's targets."""
+    """A mode that detects a class-weighted mean loss, which torch divides by the total weight of the batch's targets."""
 
     used = False
 
@@ -110,7 +115,7 @@ class ClassWeights(TorchFunctionMode):
         kwargs = kwargs or {}
         if func in (F.cross_entropy, F.nll_loss) and kwargs.get("reduction", "mean") == "mean":
             weight = kwargs.get("weight", args[2] if len(args) > 2 else None)
-            by_number = not args[1].is_floating_point()  # of probabilities torch takes the mean over examples
+            by_number = not args[1].is_floating_point()  # with probability targets, torch averages over examples
             self.used |= weight is not None and by_number and bool((weight != weight[0]).any())
         return func(*args, **kwargs)
 
@@ -125,7 +130,7 @@ def about_classes(who: str) -> str:
 
 @contextmanager
 def leaving_no_trace(model: nn.Module) -> Iterator[None]:
-    """What is written to buffers, and drawn, meanwhile is as if it had not been."""
+    """Restore the model's buffers and the CPU random generators on exit."""
     with buffers_aside(model), host_state_kept(), torch.random.fork_rng(devices=[]):
         yield
 
@@ -142,7 +147,7 @@ class Losses:
         self.classes = ClassWeights()
 
     def of(self, *parts: Indices) -> tuple[float, float]:
-        """(loss, its weight) of these examples together."""
+        """Return (loss, weight) of a batch that contains all ``parts``."""
         batch = self.batch(np.concatenate(parts))
         with self.classes:
             loss = float(self.task.loss(self.model, batch).detach())
@@ -153,7 +158,10 @@ class Losses:
         return loss, count_examples(self.task, batch)
 
     def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
-        """Examples of which the task says that none counts, and others: the loss of the first must add nothing to that of both."""
+        """Yield a part whose examples have weight 0 and a part of others.
+
+        The first must not affect their joint loss.
+        """
         if type(self.task).num_examples is Task.num_examples:
             return
         counts = np.array([count_examples(self.task, self.batch(some[k : k + 1])) > 0 for k in range(len(some))])
@@ -165,11 +173,11 @@ class Losses:
         (a, weight_a), (b, weight_b), (both, _) = self.of(first), self.of(second), self.of(first, second)
         if self.classes.used and type(self.task).num_examples is Task.num_examples:
             return about_classes(who)
-        if not all(map(math.isfinite, (a, b, both))):  # a mean over nothing
+        if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
             return ""
         if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(self.rounding, FAR * abs(a - b)):
             return ""
-        if abs(self.of(first)[0] - a) > self.rounding:  # it draws random numbers
+        if abs(self.of(first)[0] - a) > self.rounding:  # the loss is random
             return ""
         if abs(both - a - b) <= self.rounding and min(abs(a), abs(b)) > self.rounding:
             return (
@@ -199,7 +207,7 @@ class Losses:
     def _weighted_by_something(
         self, second: Indices, third: Indices, first: Indices, b: float, a: float, share: float
     ) -> bool:
-        """Three parts agree on what each weighs; else the loss is no weighted mean."""
+        """Return True if three parts imply consistent weights, which means that the loss is a weighted mean."""
         c, _ = self.of(third)
         with_second, with_first = self.of(second, third)[0], self.of(first, third)[0]
         if min(abs(b - c), abs(a - c)) <= self.rounding / FAR:
@@ -212,7 +220,7 @@ class Losses:
 
 
 def fewest_examples(task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> int:
-    """2 if the model normalises over a batch and cannot by a single example; else 1."""
+    """Return 2 if the model's batch normalization fails on a single example, and otherwise 1."""
     try:
         with leaving_no_trace(model), warnings.catch_warnings(action="ignore"):
             task.loss(model, batch(np.arange(1)))

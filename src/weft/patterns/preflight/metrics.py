@@ -1,4 +1,7 @@
-"""Whether a task's metrics are made of what its evaluate returns, which workers add up: not of what it keeps in the task, and the same however the held-out set is cut."""
+"""Checks that a task's metrics depend only on the sums that ``evaluate`` returns.
+
+They must not depend on state stored in the task, or on how the validation set is split into batches.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +20,18 @@ from weft.patterns.training.batches import Batches
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluated_first, evaluating
 from weft.task import Task, goals_of
 
-FAR = 0.001  # of a metric
-JUDGED = 64  # held-out examples of which metrics are tried
+FAR = 0.001  # the relative tolerance of a metric
+JUDGED = 64  # validation examples used by these checks
 
 
 class Evaluated(NamedTuple):
-    """What the first evaluation of a task has shown."""
+    """The findings from a task's first evaluation."""
 
-    shapes: dict[str, tuple[int, ...]]  # of the sums, by name
-    with_gradients: bool  # the task takes one itself
-    writes: str  # to which parameter it does; empty: to none
-    goals: dict[str, str]  # which way each metric gets better (task.goals_of)
-    keeps: list[str]  # names of the task's attributes that it changes
+    shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
+    with_gradients: bool  # the task computes gradients during evaluation
+    writes: str  # describes a write to a parameter, or is empty
+    goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
+    keeps: list[str]  # the task's attributes that the evaluation changes
 
 
 def trial_evaluation(
@@ -52,7 +55,7 @@ def trial_evaluation(
 
 
 def about_metrics(task: Task, model: nn.Module, batches: Batches, examples: int, found: Evaluated) -> str:
-    """What to say of metrics that workers cannot join from their parts of the held-out set."""
+    """Return a warning about a metric that cannot be combined across workers, or ""."""
     judged = np.arange(min(examples, JUDGED))
     first, second, _ = parts = [batches(part) for part in (*np.array_split(judged, 2), judged)]
     if found.keeps:
@@ -69,8 +72,12 @@ def about_kept_scores(
     gradients: bool,
     kept: Sequence[str],
 ) -> str:
-    """What to say of metrics that change when ``evaluate`` sees another batch, though its sums stay: each worker's are of its own part of the held-out set.
-    Empty: there are none, or it cannot be told. ``first``, ``second``: held-out batches; ``kept``: attributes that evaluate changes."""
+    """Return a warning if a metric changes when ``evaluate`` sees another batch, although the totals are unchanged.
+
+    Such a metric reflects only one worker's part of the validation set. ``first`` and ``second`` are validation
+    batches, and ``kept`` names the attributes that ``evaluate`` changes. The result is "" if there is no such metric or
+    the test fails.
+    """
     try:
         with evaluating(model, gradients):
             totals = Totals(task, shapes)
@@ -78,7 +85,7 @@ def about_kept_scores(
             alone = totals.summary()
             evaluate_batch(task, model, second)
             beside = totals.summary()
-    except Exception:  # of a task's code that does not take this: nobody asked it to
+    except Exception:  # the task need not support this probe
         return ""
     name = next((n for n in alone if not is_same(alone[n], beside.get(n, math.nan))), "")
     if not name:
@@ -92,8 +99,10 @@ def about_kept_scores(
 def about_cut_scores(
     task: Task, model: nn.Module, parts: Sequence[Any], shapes: Mapping[str, tuple[int, ...]], gradients: bool
 ) -> str:
-    """What to say of metrics that are no sums over examples, such as an F1 score of each batch. Of losses ``about_weights`` tells. ``parts``: a held-out batch,
-    another, and both together."""
+    """Return a warning about a metric that is not a sum over examples, such as a per-batch F1 score, or "".
+
+    ``parts`` is two validation batches and their union. The loss is checked separately, by ``about_weights``.
+    """
 
     def summary(*batches: Any) -> dict[str, float]:
         totals = Totals(task, shapes)
@@ -105,7 +114,7 @@ def about_cut_scores(
     try:
         with evaluating(model, gradients):
             cut, whole, again = summary(first, second), summary(both), summary(both)
-    except Exception:  # of a task's code that does not take this: nobody asked it to
+    except Exception:  # the task need not support this probe
         return ""
     name = next(
         (n for n in whole if n != "loss" and whole[n] == again[n] and not is_near(cut.get(n, math.nan), whole[n])), ""

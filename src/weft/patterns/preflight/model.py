@@ -1,4 +1,4 @@
-"""A task's model as the preflight makes it: on its device, its numbers in their types, and refused where no run could train it."""
+"""Construction and validation of a task's model in the preflight."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from weft.task import Task
 def make_model(
     task: Task, data: Data, device: torch.device, dtype: str, saved: Mapping[str, Sequence[int]] | None
 ) -> tuple[nn.Module, Casting, str]:
-    """The task's model on its device, the types of its numbers, and what to say of these. ``saved``: shapes that it must have, by name."""
+    """Return the task's model on ``device``, its casting, and a warning about lost precision or "".
+
+    If given, ``saved`` maps names to the checkpoint shapes that the model must match.
+    """
     name, model = type(task).__name__, task.model()
     if not isinstance(model, nn.Module):
         raise TaskError(f"{name}.model returned {type(model).__name__}: return a torch.nn.Module.")
@@ -45,7 +48,7 @@ def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
 
 
 def about_eval_mode(model: nn.Module, name: str) -> str:
-    """What to say where a Hugging Face model with dropout is to be trained in the mode in which it was loaded."""
+    """Return a warning if a Hugging Face model with dropout would be trained in eval mode, or ""."""
     for module in model.modules():
         if module.training or not hasattr(type(module), "from_pretrained"):
             continue
@@ -81,7 +84,7 @@ def check_lazy(model: nn.Module, name: str) -> None:
 
 
 def choose_casting(task: Task, model: nn.Module, data: Data, asked: str) -> tuple[Casting, str]:
-    """On the first examples of both sets."""
+    """Choose the casting from the first examples of the training and validation sets."""
     train, test = Collated(data.train, task), Collated(data.test, task)
 
     def batches() -> tuple[Any, Any]:

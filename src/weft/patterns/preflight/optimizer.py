@@ -1,4 +1,4 @@
-"""A task's optimizer and schedule: what a pattern has to know of them, and what is wrong with them."""
+"""Inspection and validation of a task's optimizer and scheduler in the preflight."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check_schedule(schedule: Any, name: str) -> None:
 
 
 def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
-    """Which of the metrics in ``goals`` a ReduceLROnPlateau of this ``mode`` watches; empty without a mode."""
+    """Return the metric in ``goals`` that a ReduceLROnPlateau with this ``mode`` monitors, or "" without a mode."""
     if not mode:
         return ""
     name, possible = type(task).__name__, ", ".join(goals)
@@ -65,7 +65,7 @@ def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
 
 
 def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern) -> None:
-    """Refuses what an optimizer would do between steps, and a run does not ask it for. After a first step."""
+    """Reject an optimizer that relies on calls between steps that the run does not make. Call this after one step."""
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
@@ -83,8 +83,11 @@ def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, n
 
 
 def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Mapping[str, Any]) -> None:
-    """Where servers step, workers call neither optimizer() nor schedule(): refuses a loss that needs what these put into the task. ``before``: its attributes
-    until they were called."""
+    """Reject a loss that needs attributes set by ``Task.optimizer`` or ``Task.schedule``.
+
+    When servers run the optimizer, workers call neither method. ``before`` holds the task's attributes from before
+    those calls.
+    """
     own = vars(task)
     made = {name: value for name, value in own.items() if name not in before}
     for name in made:
@@ -98,14 +101,14 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
                 f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, and here servers call these, not workers: set it in __init__() or "
                 "model(), or use --pattern allreduce."
             ) from error
-    except Exception:  # a step of the run has shown that it takes this batch
+    except Exception:  # the trial step has already accepted this batch
         pass
     finally:
         own |= made
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
-    """By the names that torch's optimizers, and most others, have for it."""
+    """Return True if any group has momentum, under the usual option names "momentum" and "betas"."""
     return any(group.get("momentum") or (group.get("betas") or (0,))[0] for group in optimizer.param_groups)
 
 
@@ -117,7 +120,9 @@ def momentum_before(
     total_steps: int,
     sparse: bool,
 ) -> tuple[float, bool] | str:
-    """plain_momentum, if the pattern may take it of the gradients beforehand; or, in words, why not."""
+    """Return ``plain_momentum`` if the pattern may apply momentum before the exchange, and otherwise the reason why
+    not.
+    """
     if sparse:
         return "some gradients are sparse"
     if pattern.resolver.clips_gradients:
@@ -130,8 +135,10 @@ def momentum_before(
 
 
 def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str:
-    """(factor, whether it is a running mean) of the first moment, if it is the same for all parameters and could as well be taken
-    of the gradients beforehand: SGD's, Adam's, AdamW's without more to it. Of any other optimizer, why it could not."""
+    """Return (factor, is a running mean) if the optimizer's momentum can be applied to the gradients in advance.
+
+    This holds for plain SGD, Adam and AdamW with one factor for all parameters. Otherwise, return the reason why not.
+    """
     groups = optimizer.param_groups
     if type(optimizer) is torch.optim.SGD:
         factors = {group["momentum"] for group in groups}
@@ -151,7 +158,10 @@ def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str
 
 
 def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
-    """The task's schedule, if in these steps it touches the momentum: if ``other``, put in its place, does not stay."""
+    """Return the scheduler's class name if it overwrites the momentum.
+
+    ``other`` is the probe value that is set first.
+    """
     for step, optimizer, schedule in scheduled(task, params, total_steps):
         if step == 0:
             set_momentum(optimizer.param_groups, other)
@@ -161,7 +171,7 @@ def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps:
 
 
 def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
-    """After how many updates the rate is at most half of the highest so far; None if in no update but the last."""
+    """Return the first step whose learning rate is at most half of the peak so far, or None if there is none."""
     highest = 0.0
     for step, optimizer, _ in scheduled(task, params, total_steps):
         rate = float(optimizer.param_groups[0]["lr"])
@@ -174,7 +184,10 @@ def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
 def scheduled(
     task: Task, params: Parameters, total_steps: int
 ) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
-    """(step, a fresh optimizer as the schedule sets it for that update, the schedule); nothing unless the task has one that goes by steps."""
+    """Run a fresh scheduler ahead, and yield (step, optimizer, scheduler) as they are before each update.
+
+    Nothing is yielded unless the task has a step-based scheduler.
+    """
     optimizer = task.optimizer(params)
     schedule = task.schedule(optimizer, total_steps)
     if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -182,24 +195,27 @@ def scheduled(
     for step in range(total_steps):
         yield step, optimizer, schedule
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch misses the updates between the schedule's steps
+            warnings.simplefilter("ignore")  # torch warns that optimizer.step() was not called
             schedule.step()
 
 
 class BesideStep:
-    """What an optimizer's step changes beside the parameters: a weight average that a hook keeps in the task, or in the model. Made before the step."""
+    """A check for side effects of an optimizer step, such as a hook that updates a weight average.
+
+    Create it before the step, and call ``check`` afterward.
+    """
 
     def __init__(
         self, task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter]
     ) -> None:
-        """``stepped``: parameters that have a gradient, by name."""
+        """Record the current state. ``stepped`` holds the parameters that have a gradient, by name."""
         self.kind = type(optimizer).__name__
         self.attributes = AttributeState(task, model, optimizer)
         self.others = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if n not in stepped}
         self.before = {n: fingerprint(t) for n, t in self.others.items()}
 
     def check(self, pattern: Pattern) -> None:
-        """Incompatible where workers would not have it, or not alike."""
+        """Raise Incompatible if the step wrote to something that ``pattern`` cannot keep consistent across workers."""
         in_task = (name for name in self.attributes.changed() if name.startswith("self."))
         for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
             if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
@@ -216,7 +232,7 @@ class BesideStep:
 
 
 def about_unsaved(attributes: AttributeState, pattern: Pattern) -> str:
-    """What to say of state that training has changed since ``attributes`` were made, and that a resumed run would begin anew; empty: there is none."""
+    """Return a warning about changed ``attributes`` that a resumed run would reset, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
     if pattern.capabilities.saves_attributes:

@@ -1,6 +1,6 @@
-"""Times a task's step at two batch sizes, to tell the part that more workers would share from the part that each would repeat.
+"""Timing of a step at two batch sizes, to separate its per-example cost from the fixed cost that every worker pays.
 
-How often the task is called depends on sizes and settings alone, never on a clock.
+The number of calls to the task depends only on sizes and settings, never on elapsed time.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from weft.patterns.facts import Facts
 from weft.task import Task
 
 MIN_STEPS = 50  # timing would add noticeably to a shorter run
-LIGHT_BYTES = 32 << 20  # of parameters and a global batch's activations: such a step takes milliseconds
+LIGHT_BYTES = 32 << 20  # with parameters and global batch activations up to this size, a step takes milliseconds
 LIGHT_REPEATS = 3
 FEW = 2  # examples; BatchNorm cannot take fewer
 
@@ -32,7 +32,11 @@ def measure_step_cost(
     config: Config,
     shares: int,
 ) -> StepCost | None:
-    """None where it is not timed. A light model takes a local and a global batch; a heavy one a local batch, once, and a few examples."""
+    """Time a step, or return None if this run is not timed.
+
+    A light model is timed repeatedly on a local and a global batch. A heavy one is timed once on a local batch, and on
+    a few examples.
+    """
     is_short = config.total_steps(facts.train_examples) < MIN_STEPS
     if (
         shares == 1
@@ -56,14 +60,14 @@ def measure_step_cost(
             optimizer.step()
             optimizer_s.append(time.perf_counter() - computed)
             gradient_s[size].append(computed - begin)
-    except Exception:  # a task need not take batches of a size that the run never gives it
+    except Exception:  # the task need not accept batch sizes that the run never produces
         return None
-    # Whatever disturbs a step makes it longer, so the quickest counts.
+    # Noise only makes a step slower, so use the fastest time.
     return fitted({size: min(seconds) for size, seconds in gradient_s.items()}, min(optimizer_s))
 
 
 def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:
-    """The line through the ``seconds`` of two batch sizes. Of one size, all is taken to shrink with the batch."""
+    """Fit a line through the ``seconds`` of two batch sizes. With only one size, assume that there is no fixed cost."""
     few, many = min(seconds), max(seconds)
     example_s = seconds[many] / many
     if few < many:

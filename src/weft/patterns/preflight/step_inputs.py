@@ -1,4 +1,4 @@
-"""What an optimizer's step goes by, beside gradients: what the loss has left in attributes, and random numbers. Workers may have others each."""
+"""Detection of optimizer steps that read attributes set by the loss, whose values may differ between workers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from weft.patterns.training.attributes.attribute_state import AttributeState, ch
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.task import Task
 
-CALLS, LOSS = "calls", "loss"  # what differs from one call of the loss to the next; what differs between two batches
+CALLS, LOSS = "calls", "loss"  # the step depends on the number of loss calls, or on the batch
 
 
 class StepInputs:
-    """Repeats an optimizer's step, after losses of several batches, with the same gradients each time."""
+    """A probe that repeats an optimizer step with the same gradients, after computing the loss on different batches."""
 
     def __init__(
         self,
@@ -29,16 +29,19 @@ class StepInputs:
         stepped: Mapping[str, nn.Parameter],
         attributes: AttributeState,
     ) -> None:
-        """``stepped``: parameters that have a gradient, by name. ``attributes``: made before the first loss."""
+        """Prepare the probe. ``stepped`` holds the parameters with a gradient, and ``attributes`` predates any loss."""
         self.task, self.model, self.optimizer = task, model, optimizer
         self.stepped, self.attributes = stepped, attributes
 
     def read(self, batch: Any, other: Any) -> str:
-        """CALLS, LOSS, or empty: its step goes by neither, or it cannot be told. ``other``: a batch as long as ``batch``."""
+        """Return CALLS or LOSS if the step depends on one of them, or else "".
+
+        ``other`` is a batch of the same size.
+        """
         try:
             with host_state_kept(), torch.random.fork_rng(devices=[]):
                 return self._read(batch, other)
-        except Exception:  # of an optimizer that cannot be set back: nobody asked it to
+        except Exception:  # the optimizer need not support being reset
             return ""
 
     def _read(self, batch: Any, other: Any) -> str:
@@ -48,7 +51,7 @@ class StepInputs:
         state = copy.deepcopy(self.optimizer.state_dict())
 
         def after(loss: Callable[[], Any]) -> list[int]:
-            """The parameters after a step that follows it."""
+            """Call ``loss``, step the optimizer, and return checksums of the parameters."""
             self.attributes.load(remembered)
             self.optimizer.load_state_dict(copy.deepcopy(state))
             self._set(values, grads)
@@ -64,7 +67,7 @@ class StepInputs:
 
         first = after(loss_of(batch))
         if after(loss_of(batch)) != first:
-            return ""  # it goes by something else, too
+            return ""  # the step is not reproducible, so the probe is inconclusive
         if after(loss_of(other)) != first:
             return LOSS
         return CALLS if after(lambda: None) != first else ""
@@ -77,7 +80,7 @@ class StepInputs:
 
 
 def check_read(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
-    """Incompatible where workers would step in different ways, or by what no loss has set. ``changed``: attributes that the loss changes."""
+    """Raise Incompatible if the pattern does not support the dependency ``found``. The loss writes to ``changed``."""
     if not found or found in pattern.capabilities.step_may_read:
         return
     if found == LOSS:

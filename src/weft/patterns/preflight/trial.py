@@ -1,4 +1,4 @@
-"""One step of a task in a temporary process: what it costs, and what is wrong with it, before any worker starts."""
+"""The preflight's entry point, which runs one step of a task in a temporary process and collects the Facts."""
 
 from __future__ import annotations
 
@@ -69,13 +69,19 @@ def preflight(
     saved_model: Mapping[str, Sequence[int]] | None = None,
     shares_gpus: bool = True,
 ) -> Facts:
-    """``known``: the indexes of a run that is resumed; its shards must be as they were. ``per_host``: workers that will share this host.
-    ``saved_model``: shapes in the checkpoint that it goes on from, by name."""
+    """Run one trial step and one evaluation of ``task``, validate both, and return the findings.
+
+    Args:
+        known: The shard indexes of a resumed run. The shards must still match them.
+        per_host: The number of workers that will share this host.
+        saved_model: The tensor shapes in the checkpoint to resume from, by name.
+        shares_gpus: Whether all workers on this host see the same GPUs.
+    """
     name, left, workers = type(task).__name__, memory_left(), pattern.workload.num_local_batches(config.workers)
     device, why_device = choose_device(config, pattern, per_host, shares_gpus)
     seed_everything(key_int(config.seed, "data"))
     data = load_data(task, pattern, config, known or {})
-    samples = [] if data.indexes else samples_of(data.train, data.first)  # an index tells whether files are the same
+    samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
     model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
     about_norm = about_joint_norm(model, name, config.workers, pattern.capabilities.splits_model)
@@ -100,9 +106,7 @@ def preflight(
     batch_of = partial(batch_like_a_workers, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
     buffers = FirstStep(model, name)
-    is_alone = workers == 1 and bool(
-        pattern.capabilities.step_may_read
-    )  # then the optimizer sees what the loss has left
+    is_alone = workers == 1 and bool(pattern.capabilities.step_may_read)
     other = None if is_alone else partial(batch_of, -(-config.batch // workers), from_end=True)
     step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
     test_batches = Batches(data.test, task, device, casting)
@@ -110,7 +114,7 @@ def preflight(
     evaluation = trial_evaluation(task, pattern, model, params, held_out)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, batch, before_optimizer)
-    running = buffers.written()  # of an evaluation too: what it writes is dropped
+    running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
 
     told = [
         rounded,
@@ -121,9 +125,7 @@ def preflight(
         *data.warnings,
     ]
     about_loss, some = "", some_examples(data, batches)
-    if (
-        pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None
-    ):  # clients are weighted by it, too
+    if pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None:
         about_loss = about_weights(task, model, *some, data.train)
         if not (about_loss or step.writes or hooked_parameter(model)):
             about_loss = about_joined_gradients(task, model, *some, step.remembered)
@@ -222,11 +224,11 @@ def preflight(
     if pattern.capabilities.splits_model or getattr(pattern, "compress", None) == AUTO:
         seconds = step_seconds(task, model, batch, optimizer)
         facts = msgspec.structs.replace(facts, step_s=seconds.step_s, optimizer_s=seconds.optimizer_s)
-    if data.first is None:  # what it takes to read a stream, which workers share, cannot be timed here
+    if data.first is None:  # the time to read a stream cannot be measured here
         step_cost = measure_step_cost(task, model, optimizer, batch_of, facts, config, workers)
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
     if step.changes and workers > 1 and other is not None and not about_max_norm(model, name, workers):
-        # last of all, for the task may keep the model that it made
+        # This check comes last, because it creates new models and the task may store them.
         if text := about_written_parameters(task, lambda: place_model(task.model(), device, casting), batch, other()):
             facts.warnings.append(text)
     return facts
@@ -235,7 +237,7 @@ def preflight(
 def learned_before_step(
     pattern: Pattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
-    """The fields of Facts that the pattern finds in the untrained model. Few patterns look there."""
+    """Return the fields of Facts that the pattern derives from the untrained model, if it has such a hook."""
     module = importlib.import_module(pattern.preflight) if pattern.preflight else None
     learn = getattr(module, "learn_before_step", None)
     return {} if learn is None else dict(learn(pattern, task, model, casting, config))
@@ -247,10 +249,13 @@ LOOKED_AT = 100  # batches
 def batch_like_a_workers(
     task: Task, data: Data, batches: Batches, pattern: Pattern, examples: int, from_end: bool = False
 ) -> Any:
-    """The first examples, or the last; the next ones where none of these counts, for their loss may be a mean over nothing."""
+    """Return a batch from the start of the training set, or from its end.
+
+    Batches with weight 0 are skipped, because their loss may be NaN.
+    """
     there = (data.num_train or examples) if data.first is None else len(data.first)
     num = min(there, examples)
-    apart = 1 if pattern.workload.num_clients is None else there // num  # of clients: from all over the set
+    apart = 1 if pattern.workload.num_clients is None else there // num  # for clients, sample across the dataset
     starts = range(0, there - (num - 1) * apart, num)
     for start in (starts[::-1] if from_end else starts)[:LOOKED_AT]:
         places = start + np.arange(num) * apart
@@ -262,14 +267,14 @@ def batch_like_a_workers(
 
 class Seconds(NamedTuple):
     step_s: float
-    optimizer_s: float  # of these
+    optimizer_s: float  # the optimizer's part of step_s
 
 
 MAX_REPEATS, REPEAT_S = 3, 1.0
 
 
 def step_seconds(task: Task, model: nn.Module, batch: Any, optimizer: torch.optim.Optimizer) -> Seconds:
-    """The time of a step after the first, which has done the one-time set-up. The quickest of a few counts, since noise only makes a step longer."""
+    """Return the fastest of a few steps, since noise only adds time. A warm-up step must have run already."""
     found: list[Seconds] = []
     begin = time.perf_counter()
     while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:

@@ -1,4 +1,4 @@
-"""The first step of a task: what it costs, what it writes to, and what is wrong with it."""
+"""The trial step, which measures a task's first update and checks its side effects."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ from weft.task import Task, count_examples
 
 
 class Stepped(NamedTuple):
-    """What the first step of a task has shown."""
+    """The findings from a task's first step. Each string is a phrase for messages, or empty if it does not apply."""
 
     activation_bytes: int
-    sparse: set[str]  # parameters whose gradients are
-    writes: str  # to which parameter the loss does; empty: to none
-    changes: str  # the same of one that it leaves changed, or that nothing else trains (an average, a teacher)
-    reassigns: str  # to which parameter the optimizer's step assigns a new tensor; empty: to none
-    sets: str  # which option of the optimizer the loss sets; empty: none
-    remembered: list[Place]  # plain attributes of the task and its model that it has changed
-    again: list[str]  # names of those that each micro-batch's loss changes once more
-    unsaved: str  # what it has changed and no checkpoint would hold, in words
-    draws: bool  # the optimizer's step draws random numbers
-    freezes: str  # which parameter the loss does; empty: none
+    sparse: set[str]  # parameters with sparse gradients
+    writes: str  # the loss writes to a parameter
+    changes: str  # the loss leaves a parameter changed, or writes to one without a gradient (an average, a teacher)
+    reassigns: str  # the optimizer step assigns a new tensor to a parameter
+    sets: str  # the loss sets an optimizer option
+    remembered: list[Place]  # plain attributes of the task and the model that the step changed
+    again: list[str]  # attributes that the loss changes, and would change again in each micro-batch
+    unsaved: str  # the step changes state that checkpoints omit
+    draws: bool  # the optimizer step samples random numbers
+    freezes: str  # the loss freezes a parameter
 
 
 def trial_step(
@@ -61,16 +61,18 @@ def trial_step(
     missing: Callable[[Any], str],
     other: Callable[[], Any] | None = None,
 ) -> Stepped:
-    """TaskError, or Incompatible, for what could not go on in a run. ``missing``: says where a batch holds NaN. ``other``: makes a batch such as another worker has
-    at the same time."""
+    """Run one update. Raise TaskError or Incompatible for behavior that a run does not support.
+
+    Args:
+        missing: Describes where a batch contains NaN.
+        other: Builds a batch such as another worker would have in the same step.
+    """
     name, before = type(task).__name__, snapshot(params)
     others = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
-    # each client has an optimizer of its own, made anew for each round
+    # Clients get a fresh optimizer in each round, so its attributes are not tracked.
     attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
     parameters, saved, options = ModelParameters(model, params, name), SavedBytes(model), options_of(optimizer)
-    trained = [
-        n for n, p in params.items() if p.requires_grad
-    ]  # optimizer() may have frozen some, as it does on each worker
+    trained = [n for n, p in params.items() if p.requires_grad]
     for p in params.values():
         p.grad = None
     with (
@@ -147,19 +149,19 @@ def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optim
 
 
 def moved(who: str, params: Mapping[str, Tensor], lay: Mapping[str, int]) -> str:
-    """Which parameter does not lie where it did; empty: all do."""
+    """Describe the first parameter whose data pointer differs from ``lay``, or return "" if none does."""
     name = next((n for n, p in params.items() if p.data_ptr() != lay[n]), "")
     return f"{who} assigns a new tensor to parameter {name} (p.data = ...)" if name else ""
 
 
 def by(model: nn.Module, parameter: str) -> str:
-    """What of its module writes to it, where that is known."""
+    """Return a phrase that names max_norm as the cause of a write, if the parameter's module has that option."""
     module = model.get_submodule(parameter.rpartition(".")[0])
     return " (by its max_norm)" if getattr(module, "max_norm", None) is not None else ""
 
 
 class NoGradientWithin(TorchFunctionMode):
-    """Incompatible for a loss that takes a gradient itself (a gradient penalty, forces of an energy)."""
+    """A mode that raises Incompatible if the loss calls ``torch.autograd.grad``, as a gradient penalty does."""
 
     def __init__(self, who: str) -> None:
         super().__init__()
@@ -178,7 +180,10 @@ def snapshot(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, Tensor]]:
 
 
 def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, Tensor]]) -> list[str]:
-    """Those written to in place since: to the same values, too, but for writes through ``.data``, which no version counts."""
+    """Return the names of the tensors written in place since ``before``.
+
+    A write of identical values counts too, unless it went through ``.data``, which bypasses the version counter.
+    """
     return [
         n
         for n, t in tensors.items()

@@ -1,4 +1,4 @@
-"""What the preflight hands to a pattern's own checks (``Pattern.preflight``)."""
+"""The objects that the preflight passes to a pattern's own checks (``Pattern.preflight``)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class TriedTask(NamedTuple):
     model: nn.Module
     optimizer: torch.optim.Optimizer
     schedule: LRScheduler | None
-    batch: Callable[[int], Any]  # makes a training batch of so many examples
-    held_out: Any  # a small batch to evaluate
-    beside: int  # other workers that will compute on this host at the same time
+    batch: Callable[[int], Any]  # builds a training batch of the given size
+    held_out: Any  # a small validation batch
+    beside: int  # the number of other workers that will compute on this host at the same time
     has_sparse_gradients: bool
-    writes: str  # which method of the task writes to a parameter; empty if none does
+    writes: str  # describes a write to a parameter by the task, or is empty

@@ -1,4 +1,4 @@
-"""Whether what a loss writes to parameters depends on its batch, as where a layer is initialised by the first (ActNorm)."""
+"""Detection of batch-dependent writes to parameters, such as ActNorm's initialization from its first batch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from weft.task import Task
 
 
 def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
-    """``one``, ``other``: batches of two workers. Each gets a new model, for a layer may write only once."""
+    """Return a warning if the batches ``one`` and ``other`` leave different parameter values, or "".
+
+    Each batch gets a new model, because a layer may write only once.
+    """
 
     def norms_after(batch: Any) -> dict[str, float]:
         seed_everything(0)
@@ -23,7 +26,7 @@ def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one
 
     try:
         first, second, again = norms_after(one), norms_after(other), norms_after(one)
-    except Exception:  # of a task that is bound to its first model
+    except Exception:  # the task may work only with its first model
         return ""
     if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
         return ""

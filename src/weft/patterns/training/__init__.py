@@ -1,1 +1,1 @@
-"""What all patterns share whose workers train a model: the loop, its data, its exchanges."""
+"""The training loop, data loading and gradient exchange that patterns share."""

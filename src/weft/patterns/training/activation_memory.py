@@ -1,4 +1,4 @@
-"""What a forward pass leaves for backward."""
+"""Measurement of the activation memory that a forward pass saves for backward."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from torch import Tensor, nn
 
 
 class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
-    """Counts what autograd keeps on this worker: the activations, each storage once, parameters left out."""
+    """Hooks that count the bytes saved by autograd.
+
+    Each storage counts once, and parameters and buffers are excluded.
+    """
 
     def __init__(self, model: nn.Module) -> None:
         self.total = 0
@@ -25,7 +28,7 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
 
 
 def unchanged(saved: tuple[Tensor, int]) -> Tensor:
-    """What torch itself checks where nobody counts."""
+    """Unpack a saved tensor and check for in-place changes. Autograd skips that check when hooks are installed."""
     tensor, version = saved
     if version_of(tensor) != version:
         raise RuntimeError(
@@ -39,7 +42,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def own(tensor: Any) -> Tensor:
-    """The plain local tensor: a DTensor's shard on this worker, or the awaited result of an async collective."""
+    """Return the plain local tensor: a DTensor's shard on this worker, or the result of an async collective."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()
     part: Tensor = tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor

@@ -1,6 +1,6 @@
-"""A batch on its way from ``collate`` to the task: it goes to the device, its tensors get their type, and it is noted of how many examples it was made.
+"""Placement of a collated batch: move it to the device, cast its tensors, and record its number of examples.
 
-Containers keep their kind: subclasses of dict, dataclasses, named tuples and simple objects come out as what they were, with other tensors in them.
+Containers keep their type, including dict subclasses, dataclasses, named tuples and simple objects.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from torch.nn.utils.rnn import PackedSequence
 from weft.patterns.facts import Casting
 from weft.task import MADE_OF, OTHERS, examples_of
 
-MOST_PLACES = 8  # of a list: what comes later has the name of the last of these, for a list may be as long as the batch
+MOST_PLACES = 8  # later list items share the last name, because a list may be as long as the batch
 
 
 def dtype_of(casting: Casting) -> torch.dtype:
@@ -26,11 +26,11 @@ def dtype_of(casting: Casting) -> torch.dtype:
 
 
 class Placing:
-    """Called with a batch and the number of its examples."""
+    """A callable that moves and casts a batch, and tags it with its number of examples."""
 
     def __init__(self, device: torch.device, casting: Casting) -> None:
         self.device, self.dtype, self.kept = device, dtype_of(casting), frozenset(casting.inputs)
-        self._newest: Any = None  # of the batches without a tensor
+        self._newest: Any = None  # the latest batch that has no tensors
 
     def __call__(self, batch: Any, examples: int) -> Any:
         placed = self._place(batch, "", (examples, isinstance(batch, Tensor)))
@@ -45,7 +45,7 @@ class Placing:
     def _place(self, value: Any, name: str, made_of: tuple[int, bool]) -> Any:
         if isinstance(value, Tensor):
             placed = self.tensor(value, name)
-            if getattr(placed, MADE_OF, made_of) != made_of:  # the task puts it into several batches
+            if getattr(placed, MADE_OF, made_of) != made_of:  # the task reuses this tensor in several batches
                 placed = placed.detach()
             setattr(placed, MADE_OF, made_of)
             return placed
@@ -62,19 +62,22 @@ class Placing:
         return self._with(value, {k: self._place(v, joined(name, k), made_of) for k, v in held(value).items()})
 
     def _with(self, value: Any, parts: Mapping[Any, Any]) -> Any:
-        """A copy with these parts; what holds none is itself, moved if it can be."""
+        """Return a copy of ``value`` that holds ``parts``.
+
+        Without parts, return ``value``, on the device if it has ``to``.
+        """
         if not parts:
             moves = self.device.type != "cpu" and not isinstance(value, type) and callable(getattr(value, "to", None))
             return value.to(self.device) if moves else value
         made = copy.copy(value)
         if isinstance(value, Mapping):
-            if getattr(value, "__dict__", None) is value:  # its keys are its attributes
+            if getattr(value, "__dict__", None) is value:  # an attribute dict, whose keys are its attributes
                 made.__dict__ = made
             for key, part in parts.items():
                 made[key] = part
         else:
             for key, part in parts.items():
-                object.__setattr__(made, key, part)  # of frozen dataclasses, too
+                object.__setattr__(made, key, part)  # also works on frozen dataclasses
         return made
 
     def _note(self, batch: Any, examples: int) -> None:
@@ -92,7 +95,7 @@ class Placing:
 
 
 def place_in(k: int) -> str:
-    """The name of a list's item."""
+    """Return the name of the list item at index ``k``."""
     return str(min(k, MOST_PLACES - 1))
 
 
@@ -101,7 +104,7 @@ def joined(name: str, key: Any) -> str:
 
 
 def tensors_in(value: Any, name: str = "") -> Iterator[tuple[str, Tensor]]:
-    """With the names of their places."""
+    """Yield (dotted path, tensor) for each tensor in ``value``."""
     if isinstance(value, Tensor):
         yield name, value
     elif isinstance(value, PackedSequence):
@@ -113,7 +116,7 @@ def tensors_in(value: Any, name: str = "") -> Iterator[tuple[str, Tensor]]:
 
 
 def held(value: Any) -> dict[Any, Any]:
-    """What is to be placed in a mapping, a dataclass, or an object whose attributes are tensors."""
+    """Return the items of a mapping, the fields of a dataclass, or the tensor attributes of another object."""
     if isinstance(value, Mapping):
         return dict(value.items())
     if isinstance(value, type | nn.Module):
@@ -124,7 +127,7 @@ def held(value: Any) -> dict[Any, Any]:
 
 
 def place_model(model: nn.Module, device: torch.device | None, casting: Casting) -> nn.Module:
-    """On the device (None: where it is), with its numbers in their type."""
+    """Cast ``model``, move it to ``device`` unless that is None, and prepare it for training."""
     dtype = dtype_of(casting)
     kept = {id(t) for n, t in (*model.named_parameters(), *model.named_buffers()) if n in casting.model}
 
@@ -138,8 +141,10 @@ def place_model(model: nn.Module, device: torch.device | None, casting: Casting)
 
 
 def enter_training(model: nn.Module) -> None:
-    """As a training loop's ``model.train()``, for modules that have a method of their own for it: one may keep its norms in eval mode. What the task has put into
-    eval mode stays there."""
+    """Call ``model.train`` if any module overrides it, for example to keep its norm layers in eval mode.
+
+    Modules that the task put in eval mode stay in eval mode.
+    """
     modes = [(module, module.training) for module in model.modules()]
     if any(type(module).train is not nn.Module.train for module, _ in modes):
         model.train(model.training)

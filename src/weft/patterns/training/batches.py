@@ -1,4 +1,4 @@
-"""From a task's datasets to batches: fetching, placing, grouping; what a task returns is checked here."""
+"""Loading, collating and placing of batches, and validation of a task's datasets and loss."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from weft.task import MADE_OF, Task
 
 
 class Collated:
-    """Examples by index -> a batch as the task makes it."""
+    """A loader that fetches examples by index and collates them as the task specifies."""
 
     def __init__(self, dataset: Any, task: Task) -> None:
         self.dataset = dataset
         self.collate = task.collate or collate
-        #: a batch at once, without an object per record
+        #: Whether a batch can be read at once, without creating an object per record.
         self.whole = isinstance(dataset, Reader) and dataset.shards.transform is None and task.collate is None
         if isinstance(dataset, Reader) and dataset.shards.batch_transform is not None and task.collate is not None:
             raise TaskError(
@@ -41,17 +41,17 @@ class Collated:
 
 
 class Batches(Collated):
-    """The same on the device, its numbers in their type."""
+    """A loader that also moves each batch to the device and casts it."""
 
     def __init__(self, dataset: Any, task: Task, device: torch.device, casting: Casting) -> None:
         super().__init__(dataset, task)
         self.place = Placing(device, casting)
         self.tensors: list[Tensor] | None = None
         if type(dataset) is TensorDataset and task.collate is None:
-            # default_collate of its examples is plain indexing, some 100 us dearer. On a CPU all is placed beforehand
+            # Plain indexing equals default_collate here and saves about 100 us. On a CPU, cast the data once up front.
             place = self.place.tensor if device.type == "cpu" else lambda t, name: t
             self.tensors = [place(t, place_in(k)) for k, t in enumerate(dataset.tensors)]
-        self.newest: Indices | None = None  # examples by number
+        self.newest: Indices | None = None  # the indices of the latest batch
 
     def __call__(self, indices: Indices) -> Any:
         self.newest = indices
@@ -70,7 +70,7 @@ class Batches(Collated):
         return self.place(self.collate(examples), len(examples))
 
     def missing(self, batch: Any) -> str:
-        """Where the newest batch holds NaN, and what to do; "": nowhere."""
+        """Describe where the latest batch contains NaN and how to fix it. Return "" if it has none."""
         found = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
         if (name := next(found, None)) is None:
             return ""
@@ -81,7 +81,7 @@ class Batches(Collated):
 
 
 def collate(examples: list[Any]) -> Any:
-    """torch's, where a task has none of its own. TaskError for examples that do not fit together."""
+    """Call torch's ``default_collate``. Raise TaskError if the examples cannot be stacked."""
     try:
         return default_collate(examples)
     except (RuntimeError, TypeError, KeyError) as error:
@@ -93,7 +93,7 @@ def collate(examples: list[Any]) -> Any:
 
 
 def as_tensors(batch: Any) -> Any:
-    """numpy arrays, wherever they stand in it, as tensors that share their memory; arrays of objects as lists."""
+    """Convert the NumPy arrays in ``batch`` to tensors that share their memory. Object arrays become lists."""
     if isinstance(batch, np.ndarray):
         return batch.tolist() if batch.dtype == object else torch.from_numpy(batch)
     if isinstance(batch, dict):
@@ -125,7 +125,7 @@ Groups = np.ndarray[Any, Any] | None
 
 
 def groups_of(dataset: Any, task: Task, partitioner: Partitioner) -> tuple[Groups, Groups]:
-    """(labels, keys) of the examples, each None unless the partitioner goes by it."""
+    """Return (labels, keys) of the examples. Each is None unless the partitioner needs it."""
     return (
         labels_of(dataset) if partitioner.needs_labels else None,
         keys_of(dataset, task) if partitioner.needs_keys else None,
@@ -144,7 +144,7 @@ def keys_of(dataset: Any, task: Task) -> np.ndarray[Any, Any]:
 
 
 def targets_of(dataset: Any) -> Any:
-    """``dataset.targets``, or the last tensor of a TensorDataset; None: it shows none."""
+    """Return ``dataset.targets`` or the last tensor of a TensorDataset. Return None if there are no targets."""
     targets = getattr(dataset, "targets", None)
     if targets is None and isinstance(dataset, TensorDataset) and len(dataset.tensors) > 1:
         targets = dataset.tensors[-1]
@@ -161,7 +161,7 @@ def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
 
 
 def no_rows(dataset: Any) -> str:
-    """Advice on how to pass the rows of a table whose ``[i]`` is not an example; empty for any other dataset."""
+    """Return advice for a table whose ``[i]`` is not an example, or "" for any other dataset."""
     kind = type(dataset).__name__
     if hasattr(dataset, "iloc"):  # pandas
         if not hasattr(dataset, "columns"):
@@ -181,7 +181,7 @@ def no_rows(dataset: Any) -> str:
 
 
 def check_map_style(dataset: Any, which: str, task: Task) -> int:
-    """Length of a map-style dataset, or a TaskError."""
+    """Return the length of a map-style dataset. Raise TaskError if ``dataset`` is not one, or is empty."""
     who = f"{type(task).__name__}.data"
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         streams = " or an IterableDataset" if which == "training" else ""
@@ -189,7 +189,7 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
             f"{who}: the {which} set is {type(dataset).__name__}; give a map-style dataset (with len() and [i]), "
             f"weft.data.Shards{streams}."
         )
-    if told := no_rows(getattr(dataset, "dataset", dataset)):  # that of a Subset, too
+    if told := no_rows(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
         raise TaskError(f"{who}: the {which} set {told}")
     n = len(dataset)
     if n == 0:

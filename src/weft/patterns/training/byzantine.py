@@ -1,6 +1,7 @@
-"""Workers or clients that lie (`--attack`), to try what bears them.
+"""Simulated Byzantine workers and clients (``--attack``), for testing robust aggregation.
 
-Most lies are told of what a member has computed: whoever receives its tensors puts in their place what it would have sent. One is told of labels: a liar learns false ones.
+Most attacks are simulated by the receiver, which replaces an attacker's tensors with what it would have sent. Label
+flipping instead trains the attacker on wrong labels.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ LABEL_FLIP = "label_flip"
 
 
 class ByzantineWorkers:
-    """The last ``number`` of so many ``members``."""
+    """The attackers of a run, which are the last ``number`` of its ``members`` workers or clients."""
 
     def __init__(self, attack: str, number: int, members: int) -> None:
         self.attack, self.members = attack, frozenset(range(members - number, members))
@@ -36,9 +37,12 @@ class ByzantineWorkers:
     def believed(
         self, given: Mapping[int, Tensor], origin: Tensor | None = None, receiver: int = -1
     ) -> dict[int, Tensor]:
-        """What came, by member, with their lies, and without what holds no numbers: that never passes.
+        """Return the received tensors by sender, with the attack applied and non-finite tensors dropped.
 
-        ``origin``: from where what came has set out, if not from 0; ``receiver``: who lies does not lie to itself.
+        Args:
+            given: The honest tensor of each sender.
+            origin: If given, the attack applies to the differences from this tensor.
+            receiver: The receiving process. An attacker does not corrupt its own copy.
         """
         came = dict(given)
         liars = [member for member in came if member in self.members and member != receiver]
@@ -49,16 +53,16 @@ class ByzantineWorkers:
         return {member: tensor for member, tensor in came.items() if bool(tensor.isfinite().all())}
 
     def taught(self, train: Any, member: int) -> Any:
-        """The training set as this member sees it."""
+        """Return the training set of ``member``, with flipped labels if it is a label-flipping attacker."""
         return with_false_labels(train) if self.attack == LABEL_FLIP and member in self.members else train
 
     def taught_clients(self, train: Any, examples: Sequence[Indices]) -> Any:
-        """The training set of all clients, of whom each has these ``examples``."""
+        """Return the training set with the attackers' labels flipped. ``examples`` holds each client's indices."""
         return with_false_labels(train, torch.cat([torch.from_numpy(examples[client]) for client in self.members]))
 
 
 def with_false_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
-    """The last class in place of the first, and so on. ``only``: of these examples."""
+    """Return a dataset with each label y replaced by max(labels) - y. ``only`` limits this to the given indices."""
     labels = train.tensors[-1] if type(train) is TensorDataset and len(train.tensors) > 1 else None
     if labels is None or labels.dtype != torch.int64 or labels.dim() != 1:
         raise Incompatible(
@@ -73,11 +77,11 @@ def with_false_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
 
 
 def flattened(buffers: Sequence[Tensor]) -> Tensor:
-    """All their numbers in one tensor."""
+    """Concatenate ``buffers`` into one flat tensor."""
     return torch.cat([buffer.detach().view(-1) for buffer in buffers])
 
 
 def fill(buffers: Sequence[Tensor], flat: Tensor) -> None:
-    """The other way."""
+    """Copy ``flat`` back into ``buffers``. This is the inverse of ``flattened``."""
     for buffer, part in zip(buffers, flat.split([buffer.numel() for buffer in buffers]), strict=True):
         buffer.copy_(part.view(buffer.shape))

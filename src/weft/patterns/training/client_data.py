@@ -1,4 +1,4 @@
-"""Whose examples are whose, for a pattern that has clients."""
+"""Assignment of training and validation examples to federated clients."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from weft.errors import DataError, TaskError
 from weft.patterns.training.batches import groups_of, keys_of, labels_of, targets_of
 from weft.task import Task
 
-SHOWN = 5  # clients that a message names
+SHOWN = 5  # the most clients listed in a message
 
 
 def clients_of(train: Any, task: Task, config: Config, number: int, least: int = 1) -> list[Indices]:
-    """The examples of each client that has ``least`` or more, ascending: dealt to ``number``, or, of 0, as the task's ``client_of`` tells, in the order
-    of its keys."""
+    """Return the sorted example indices of each client that has at least ``least`` examples.
+
+    The examples are partitioned among ``number`` clients. If ``number`` is 0, the task's ``client_of`` assigns them,
+    and the clients are ordered by key.
+    """
     return [own for own in all_clients_of(train, task, config, number) if len(own) >= least]
 
 
@@ -38,7 +41,10 @@ def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[
 
 
 def left_out(train: Any, task: Task, config: Config, number: int, least: int) -> str:
-    """What to say of clients that have fewer than ``least`` examples; empty if none has. Raises TaskError if all have."""
+    """Return a warning about clients with fewer than ``least`` examples, or "".
+
+    Raise TaskError if all are too small.
+    """
     sizes = [len(own) for own in all_clients_of(train, task, config, number)]
     small = [client for client, size in enumerate(sizes) if size < least]
     if not small:
@@ -55,9 +61,12 @@ def left_out(train: Any, task: Task, config: Config, number: int, least: int) ->
 def held_out_of(
     train: Any, test: Any, task: Task, config: Config, number: int, owned: Sequence[Indices]
 ) -> list[Indices]:
-    """The held-out examples of each client, ascending: where its own were dealt, these are dealt alike; else as the task's ``held_out_client_of`` tells.
-    Empty: nobody tells."""
-    owner = np.full(len(train), -1)  # of one that is left out
+    """Return the sorted validation indices of each client, or an empty list if they cannot be determined.
+
+    If Weft partitioned the training set, it partitions the validation set in the same way. Otherwise the task's
+    ``held_out_client_of`` assigns the examples.
+    """
+    owner = np.full(len(train), -1)  # -1 marks the examples of excluded clients
     for client, own in enumerate(owned):
         owner[own] = client
     takes_part = owner >= 0
@@ -74,7 +83,7 @@ def held_out_of(
     else:
         client_of = dict(zip(keys_of(train, task).tolist(), owner.tolist(), strict=True))
         keys = np.asarray([tells(k) for k in range(len(test))]).tolist()
-        found = np.asarray([client_of.get(key, -1) for key in keys])  # -1: of one who does not train
+        found = np.asarray([client_of.get(key, -1) for key in keys])  # -1 marks a client that does not train
         for key, client in client_of.items():
             if client >= 0 and client not in found:
                 raise TaskError(

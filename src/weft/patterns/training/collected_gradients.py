@@ -1,4 +1,4 @@
-"""Gradients on their way between autograd, which leaves one at each parameter, and an Update, which holds those that there are by name."""
+"""Conversion between the parameters' ``grad`` attributes and an Update."""
 
 from __future__ import annotations
 
@@ -12,19 +12,22 @@ from weft.patterns.update import Dense, Entry, Rows, Update
 
 
 def collect(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
-    """The gradients, where autograd put them. A parameter without one gets no entry: zeros would make AdamW move it. ``sparse``: those of which rows travel."""
+    """Add the parameters' gradients to ``into`` without copying them. Those named in ``sparse`` become ``Rows``.
+
+    A dense parameter without a gradient gets no entry, because AdamW would still update it if it had zeros.
+    """
     for name, p in params.items():
         if name in sparse:
             into.entries[name] = sparse_rows(name, p)
         elif (grad := p.grad) is not None:
-            if grad.is_sparse:  # of a parameter whose gradients were dense at first
+            if grad.is_sparse:  # this parameter had dense gradients in the preflight
                 grad = p.grad = grad.to_dense()
             into.entries[name] = Dense(grad)
     return into
 
 
 def put_back(update: Update, params: Mapping[str, nn.Parameter]) -> None:
-    """Gives each parameter the gradient that ``update`` has for it, or none."""
+    """Set each parameter's ``grad`` to its entry in ``update``, or to None if it has no entry."""
     for name, p in params.items():
         entry = update.entries.get(name)
         if entry is None:
@@ -37,7 +40,7 @@ def put_back(update: Update, params: Mapping[str, nn.Parameter]) -> None:
 
 
 def coalesced(rows: Rows) -> Tensor:
-    """A coalesced sparse tensor of ``rows``, whose indices must be sorted and unique."""
+    """Return ``rows`` as a coalesced sparse tensor. The indices must be sorted and unique."""
     return torch.sparse_coo_tensor(
         rows.indices[None], rows.values, rows.shape, is_coalesced=True, check_invariants=False
     )

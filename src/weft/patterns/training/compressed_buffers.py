@@ -1,4 +1,4 @@
-"""Flat buffers whose exchange is compressed: large tensors through a codec with feedback, small ones whole."""
+"""Flat buffers with a compressed all-reduce. Large tensors go through a codec, and small ones are sent as they are."""
 
 from __future__ import annotations
 
@@ -37,15 +37,23 @@ def make_buffers(
     steps: int = 0,
     whole: Collection[str] = (),
 ) -> FlatBuffers:
-    """As ``compress`` says: "none", or what weft.codecs.spec.parse reads. ``steps``: of the run, if the codec warms up in them; ``whole``:
-    parameters that are left as they are."""
+    """Create the flat buffers for ``params``, with compression if it is requested and there are several ranks.
+
+    Args:
+        compress: "none", or a codec in the syntax of ``weft.codecs.spec.parse``.
+        steps: The length of the run, if the codec should warm up.
+        whole: The parameters to leave uncompressed.
+    """
     if compress == NONE or link.world == 1:
         return FlatBuffers(params, link)
     return CompressedBuffers(params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole)
 
 
 def take_momentum(replica: WorkerModel) -> Momentum | None:
-    """From the task's optimizer, which then keeps none; None if it has none that can be taken."""
+    """Disable the optimizer's momentum and return it, to be applied before compression.
+
+    Return None if that is not possible.
+    """
     found = replica.ctx.facts.optimizer.momentum
     if found is None:
         return None
@@ -66,7 +74,10 @@ def momentum_of(group: Mapping[str, Any]) -> float:
 
 
 def check_momentum(optimizer: torch.optim.Optimizer) -> None:
-    """What was taken must not come back: both would act. The preflight has stepped the task's schedule, but not all else."""
+    """Raise TaskError if the task re-enabled the optimizer's momentum, which would then be applied twice.
+
+    The preflight checks the scheduler for this, but not the rest of the task.
+    """
     for group in optimizer.param_groups:
         if factor := momentum_of(group):
             raise TaskError(
@@ -76,7 +87,10 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
 
 
 def taken_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
-    """What an optimizer had of it when it was taken, by parameter name, and after how many steps."""
+    """Return the optimizer's momentum buffers by parameter name, and its step count.
+
+    SGD's buffers are removed from it.
+    """
     result: dict[str, Tensor] = {}
     steps = 0
     for name, p in replica.params.items():
@@ -89,8 +103,11 @@ def taken_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, 
 
 
 def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: Sequence[Mapping[str, Any]]) -> Any:
-    """The state of a task's optimizer, had its momentum not been taken: what a CompressedBuffers ``saved``, and each rank of its own,
-    put back. What the codec held back is not in it."""
+    """Return the ``optimizer`` state with the momentum that was applied before compression merged back in.
+
+    ``saved`` is the shared state of a CompressedBuffers, and ``own`` holds each rank's local state. The codec's error
+    feedback is not included.
+    """
     if saved["momentum"] is None:
         return optimizer
     factor, is_mean = saved["momentum"]
@@ -101,7 +118,7 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
     key = "exp_avg" if is_mean else "momentum_buffer"
     states = {name: dict(state) for name, state in optimizer["state"].items()}
     for name, whole in velocity.items():
-        if not is_mean or name in states:  # Adam knows of others only that they never had a gradient
+        if not is_mean or name in states:  # Adam has no state for parameters that never had a gradient
             states.setdefault(name, {})[key] = whole
     groups = [dict(group) for group in optimizer["param_groups"]]
     set_momentum(groups, factor)
@@ -109,7 +126,10 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
 
 
 class CompressedBuffers(FlatBuffers):
-    """``state`` is the same on all ranks after an exchange; ``own_state`` is what each rank holds back for itself."""
+    """Flat buffers whose large tensors are compressed in the all-reduce.
+
+    After an exchange, ``state`` is identical on all ranks. ``own_state`` is each rank's error feedback and momentum.
+    """
 
     def __init__(
         self,
@@ -138,7 +158,7 @@ class CompressedBuffers(FlatBuffers):
                     warmup=spec.warmup(steps),
                 )
             )
-        #: what is not compressed; its momentum is taken after the exchange, where the optimizer would have
+        #: The uncompressed buffers. Their momentum is applied after the exchange, as the optimizer would apply it.
         self.whole = self.buffers[len(self.feedbacks) :]
         self.moments = [RunningMomentum(momentum, flat) for flat in self.whole] if momentum is not None else []
         self.momentum = momentum
@@ -166,14 +186,14 @@ class CompressedBuffers(FlatBuffers):
         return state | {"momentum": taken, "velocity": self._velocity(), "steps": steps}
 
     def _velocity(self) -> dict[str, Tensor]:
-        """The momentum buffers of the uncompressed tensors, by name."""
+        """Return the momentum buffers of the uncompressed tensors, by name."""
         if not self.moments:
             return {}
         flats = [*self.buffers[: len(self.feedbacks)], *(moment.velocity for moment in self.moments)]
         return {name: view for name, view in self.by_name(flats).items() if name not in self.first}
 
     def begin_with(self, velocity: Mapping[str, Tensor], steps: int) -> None:
-        """Go on with the momentum that the optimizer had; each rank takes an equal share of what is compressed."""
+        """Continue from the optimizer's momentum buffers. For compressed tensors, each rank gets an equal fraction."""
         own = self._velocity()
         for feedback in self.feedbacks:
             if isinstance(feedback, MomentumCorrection):
@@ -188,9 +208,12 @@ class CompressedBuffers(FlatBuffers):
         return {f"{k}": feedback.own_state_dict() for k, feedback in enumerate(self.feedbacks)}
 
     def load(self, resume: Resume) -> None:
-        """In another world every rank takes an equal share of what all had held back, so that nothing of it is lost."""
+        """Load a checkpoint.
+
+        If the world size changed, divide the ranks' total error feedback evenly, so none is lost.
+        """
         if not (state := resume.parts[FIRST_PART]["exchange"].get(STATE)):
-            return  # nothing was compressed, or by another codec: nothing waits
+            return  # the checkpoint was saved without this codec, so there is no state to load
         if resume.world == self.link.world:
             own = resume.parts[part_of(self.link.rank)][STATE]
         else:
@@ -198,7 +221,7 @@ class CompressedBuffers(FlatBuffers):
         self.restore(state, own)
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """As ``state`` and ``own_state`` told."""
+        """Load the results of ``state`` and ``own_state``."""
         for k, feedback in enumerate(self.feedbacks):
             feedback.load_state_dict(state[f"{k}"], own[f"{k}"])
         for name, view in self._velocity().items():
@@ -208,7 +231,11 @@ class CompressedBuffers(FlatBuffers):
 
 
 def carry_out(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
-    """What a codec asks for, done by ``link``. ``beside`` travels with the first sum; returns what had no chance to."""
+    """Run the collectives that a codec requests on ``link``.
+
+    The tensors in ``beside`` are added to the first all-reduce. If the codec requests none, they are returned
+    unreduced.
+    """
     asked = next(exchanging)
     while True:
         answer = None
@@ -225,7 +252,7 @@ def carry_out(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[
 
 
 def shared_out(states: Sequence[Any], world: int) -> Any:
-    """The states' sum / world, leaf by leaf."""
+    """Sum nested states tensor by tensor, and divide the result by ``world``."""
     first = states[0]
     if isinstance(first, Mapping):
         return {key: shared_out([state[key] for state in states], world) for key in first}
@@ -233,7 +260,7 @@ def shared_out(states: Sequence[Any], world: int) -> Any:
 
 
 def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
-    """The bytes of each exchange the codec needs, averaged over ``steps``, of which the first ``warmup`` warm up."""
+    """Return the bytes of each of the codec's collectives, averaged over ``steps``, including ``warmup`` steps."""
     final = codec.sums(numel, itemsize)
     if not warmup:
         return final
@@ -242,7 +269,7 @@ def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int)
         codec.warm_up(k / warmup)
         return codec.sums(numel, itemsize)
 
-    # the later, the longer are the pieces: each counts with the mean of its first and its last exchange
+    # Integrate the warm-up with the trapezoidal rule, over intervals that grow geometrically.
     bounds = sorted({*range(min(warmup, 20)), *(round(warmup ** (j / 100)) for j in range(100)), warmup})
     total = [f * (steps - warmup) for f in final]
     for begin, end in pairwise(bounds):
@@ -252,9 +279,10 @@ def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int)
 
 
 def bytes_per_exchange(facts: Facts, spec: Spec, steps: int) -> tuple[list[int], list[int]]:
-    """(bytes of each sum, bytes of each gather) of one exchange; with the first sum travels what is not compressed.
+    """Return (bytes of each all-reduce, bytes of each all-gather) in one exchange.
 
-    ``steps``: of the run, if the codec warms up in them; else 0.
+    The first all-reduce includes the uncompressed tensors. ``steps`` is the length of the run if the codec warms up,
+    and otherwise 0.
     """
     trained = [p for p in facts.params if p.trainable and not p.sparse]
     large = [p for p in trained if is_compressed(p.shape)]

@@ -1,4 +1,4 @@
-"""What ``compress`` does to a plan: bytes, memory, words. Without torch until bytes are asked for."""
+"""The effect of ``compress`` on a plan's traffic, memory and notes. Only the byte counts import torch."""
 
 from __future__ import annotations
 
@@ -36,8 +36,10 @@ class CompressionPlan:
     def bytes_sent(
         self, beside: int, workers: int, bytes_for: Callable[[int, int], int], transport: str, steps: int = 0
     ) -> int:
-        """By one worker in an exchange of all trained tensors, the mean over ``steps``; ``beside`` bytes travel whole with the
-        first sum."""
+        """Return the bytes that one worker sends per exchange, averaged over ``steps``.
+
+        ``beside`` is the number of additional uncompressed bytes in the first all-reduce.
+        """
         from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
 
         sums, gathered = bytes_per_exchange(self.facts, self.spec, steps if self.of_gradients else 0)
@@ -45,14 +47,14 @@ class CompressionPlan:
         return result + sum(all_gather_bytes(transport, n, workers) for n in gathered)
 
     def payload_bytes(self) -> int:
-        """What one worker makes of all its dense trained tensors, after the warm-up."""
+        """Return the compressed size of all dense trainable tensors, after the warm-up."""
         from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
 
         sums, gathered = bytes_per_exchange(self.facts, self.spec, 0)
         return sum(sums) + sum(gathered)
 
     def kept_bytes(self) -> int:
-        """On a worker: what the codec left out and, of gradients, the momentum taken before it."""
+        """Return the bytes that a worker holds for error feedback and for momentum applied before compression."""
         return sum(p.nbytes for p in self.large) * (int(self.spec.choice.biased) + int(self.takes_momentum))
 
     def notes(self, workers: int) -> list[str]:

@@ -1,6 +1,7 @@
-"""Where a worker's training examples come from: which it draws at each step, and what they are.
+"""Feeds, which sample and load a worker's training examples at each step.
 
-The loop knows only ``Feed``. A draw names its examples by number; ``batch`` may be asked for a draw in pieces.
+The training loop uses only the ``Feed`` protocol. ``next`` returns the indices of a local batch, and ``batch`` loads
+all or some of them.
 """
 
 from __future__ import annotations
@@ -24,48 +25,48 @@ from weft.patterns.training.batches import Batches, groups_of
 from weft.patterns.training.rng_state import host_state_kept, seed_everything
 from weft.task import Task, count_examples
 
-SPARE = 2  # examples: BatchNorm cannot normalise by one
-SPARES = 8  # spare batches that a stream offers
+SPARE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
+SPARES = 8  # the most spare batches that a stream offers
 
 
 class Feed(Protocol):
-    """One rank's; all ranks build it alike and call ``next`` in step."""
+    """One rank's source of training batches. All ranks construct it the same way and call ``next`` in lockstep."""
 
     def next(self) -> Draw:
-        """This rank's part of the next global batch. Every rank learns ``total`` without asking the others."""
+        """Return this rank's part of the next global batch. Its ``total`` is known without communication."""
 
     def batch(self, indices: Indices) -> Any:
-        """Examples of the newest draw as a batch on the device."""
+        """Load ``indices``, which must come from the latest ``next``, as a batch on the device."""
 
     def missing(self, batch: Any) -> str:
-        """Where the batch that was made last holds NaN, and what to do; "": nowhere."""
+        """Describe where the latest batch contains NaN and how to fix it. Return "" if it has none."""
 
     def companion(self, index: int) -> int:
-        """Return an example that ``batch`` can load together with ``index``, which is in the newest draw."""
+        """Return an example that ``batch`` can load together with ``index``, which is in the latest local batch."""
 
     def spares(self) -> Iterator[Any]:
-        """Small batches of training examples, for who has none left and must compute with others."""
+        """Yield small filler batches, for a rank that has no examples but must take part in a joint computation."""
 
     def cut(self, shares: Sequence[int]) -> None:
-        """From the next draw on rank r takes ``shares[r]`` of a whole global batch. Not part of ``state_dict``."""
+        """Give rank r ``shares[r]`` examples of each full global batch from now on. This is not saved."""
 
     def state_dict(self) -> dict[str, Any]:
-        """The cursor: small, JSON-able, the same on every rank."""
+        """Return the position in the data. It is small, JSON-serializable and identical on all ranks."""
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on where ``state`` was taken, also in another world. Raises ConfigError if the data is not that of then."""
+        """Resume at ``state``, possibly with another world size. Raise ConfigError if it is for different data."""
 
     def stream_state(self) -> Any:
-        """What a stream itself wants saved beside the cursor, the same on every rank; None if nothing."""
+        """Return the state_dict of a stateful stream, which is identical on all ranks, or None."""
 
     def load_stream_state(self, state: Any) -> None: ...
 
 
 class Indexed:
-    """A feed of examples that can be asked for by number: a sampler says which, ``Batches`` fetches them."""
+    """A feed for datasets with random access. A sampler picks the indices, and ``Batches`` loads them."""
 
     def __init__(self, sampler: Sampler | ShardSampler, batches: Batches) -> None:
-        # bound once: the loop calls these at every step
+        # Bind these once, because the loop calls them at every step.
         self.next, self.batch, self.cut = sampler.next, batches.__call__, sampler.cut
         self.missing, self.companion = batches.missing, sampler.companion
         self.num_examples = len(batches.dataset)
@@ -83,11 +84,11 @@ class Indexed:
 
 
 class Streamed:
-    """A feed from an IterableDataset. Every rank goes through all of it and keeps its part of each global batch, so that
-    which examples are drawn together does not depend on the world.
+    """A feed for an IterableDataset.
 
-    That holds if every rank sees the same sequence. A dataset that draws from torch's, numpy's or Python's global
-    generators does: they are seeded alike on all ranks, by the place in the stream, while it is asked.
+    Every rank reads the whole stream and keeps its part of each global batch, so the global batches do not depend on
+    the world size. This requires all ranks to see the same sequence. To ensure that for random datasets, the global
+    generators of torch, NumPy and Python are seeded from the stream position during each read.
     """
 
     def __init__(
@@ -101,7 +102,7 @@ class Streamed:
             seed,
             batches,
         )
-        #: examples of a pass: its length if it has one; else known after the first pass
+        #: The examples per epoch. For a stream without a length, it is None until the first epoch ends.
         self.num_examples = length_of(dataset)
         self.epoch, self.drawn = 0, 0
         self._bounds: Sequence[int] = range(world + 1)
@@ -180,7 +181,7 @@ class Streamed:
             self._restored = True
 
     def _pull(self, count: int) -> list[Any]:
-        """Up to ``count`` more examples of this epoch."""
+        """Read up to ``count`` more examples of this epoch."""
         if self._iterator is None:
             self._iterator = self._begin()
         return self._ask(self._iterator, self.drawn, count)
@@ -192,7 +193,7 @@ class Streamed:
             seed_everything(key_int(self.seed, "stream", self.epoch))
             iterator = iter(self.dataset)
         if not self._restored:
-            for place in range(0, self.drawn, self.size):  # as they were asked for before
+            for place in range(0, self.drawn, self.size):  # skip ahead with the same reads and seeds as before
                 if len(self._ask(iterator, place, min(self.size, self.drawn - place))) == 0:
                     raise self._shorter(place)
         self._restored = False
@@ -246,7 +247,7 @@ def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tupl
 def length_of(dataset: Any) -> int | None:
     try:
         return len(dataset)
-    except (TypeError, NotImplementedError):  # no __len__, or one that torch's wrappers pass on to a set without
+    except (TypeError, NotImplementedError):  # no __len__, or a torch wrapper around a dataset without one
         return None
 
 
@@ -259,7 +260,7 @@ def is_stateful(dataset: Any) -> bool:
 
 
 def readable(dataset: Any, index: Index | None) -> Any:
-    """A dataset that answers by number; only Shards need be opened for that."""
+    """Return ``dataset`` in a form that supports indexing. Only Shards need to be opened for that."""
     if isinstance(dataset, Shards):
         assert index is not None
         return Reader(dataset, index)
@@ -267,7 +268,7 @@ def readable(dataset: Any, index: Index | None) -> Any:
 
 
 def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
-    """The feed of the task's training set on this rank. ``taught``: the same set with other labels, where this rank learns those."""
+    """Create this rank's training feed. If given, ``taught`` is a relabeled copy of ``train`` to load examples from."""
     config, index = ctx.config, ctx.facts.indexes.get("training")
     place = (
         ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
@@ -280,8 +281,6 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
         return Indexed(ShardSampler(index, *where), batches)
     if isinstance(train, IterableDataset):
         return Streamed(train, *where, batches)
-    partitioner = (
-        parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
-    )  # clients have dealt
+    partitioner = parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
     groups = groups_of(train, ctx.task, partitioner)
     return Indexed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)

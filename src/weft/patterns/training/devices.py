@@ -1,4 +1,4 @@
-"""Where each worker computes: on a GPU of its own, which no other worker has, or on the CPU."""
+"""Device selection. Each worker runs on the CPU or on a GPU that no other worker uses."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.errors import ConfigError
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 
-IN_MAIN_MEMORY = ("shm", "tcp", "inproc", HIERARCHICAL)  # links that do not move what lies on a GPU
+IN_MAIN_MEMORY = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
 
 
 class Choice(NamedTuple):
@@ -23,8 +23,11 @@ class Choice(NamedTuple):
 
 
 def choose_device(config: Config, pattern: Pattern | None = None, workers: int = 1, shared: bool = True) -> Choice:
-    """For ``workers`` on this host. What was asked for is given or refused; ``auto`` takes GPUs where each worker can have one. ``shared``: these workers see
-    the same GPUs; a launcher may show each process its own, which is then the only one that it sees."""
+    """Choose the device type for the ``workers`` workers on this host.
+
+    An explicit request is honored or raises ConfigError. "auto" uses GPUs if every worker can have its own. ``shared``
+    is False if a launcher makes a different GPU visible to each process.
+    """
     is_needed = config.device == "cuda" or config.link == "nccl"
     if config.device == "cpu":
         return Choice(torch.device("cpu"), "asked for")
@@ -51,7 +54,7 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
 
 
 def _why_not(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
-    """Why GPUs that are there are left alone; empty: they are not."""
+    """Explain why "auto" does not use the available GPUs. Return "" if it uses them, or if there are none."""
     if not num:
         return ""
     if pattern is not None and not pattern.capabilities.supports_gpus:
@@ -72,12 +75,12 @@ def _gpus(num: int) -> str:
 
 
 def own_device(facts: Facts, rank: int) -> torch.device:
-    """The device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
+    """Return the device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
     if facts.device != "cuda":
         return torch.device(facts.device)
     place = next((ranks.index(rank) for ranks in facts.hosts if rank in ranks), rank)
     num = torch.cuda.device_count()
-    if place >= num and (not num or facts.gpus >= facts.per_host):  # else each process sees its own
+    if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
         raise ConfigError(
             f"worker {rank} is number {place + 1} on its host, and torch sees {_gpus(num)} there: start as many workers on each host as it has GPUs, "
             "or use --device cpu."
@@ -88,7 +91,7 @@ def own_device(facts: Facts, rank: int) -> torch.device:
 
 
 def identity(rank: int, hosts: Sequence[Sequence[int]]) -> str:
-    """The UUID of the GPU that worker ``rank`` would use, whatever its index in this process; empty if none."""
+    """Return the UUID of the GPU that worker ``rank`` would use, or "" without a GPU."""
     place = next((list(ranks).index(rank) for ranks in hosts if rank in ranks), rank)
     num = torch.cuda.device_count() if torch.cuda.is_available() else 0
     return str(torch.cuda.get_device_properties(place % num).uuid) if num else ""

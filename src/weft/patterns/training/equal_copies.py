@@ -1,4 +1,4 @@
-"""Whether workers that make the same steps still hold the same parameters: if an optimizer's step goes by more than gradients, their copies drift apart."""
+"""Detection of replicas that diverge because the optimizer step depends on more than the gradients."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from weft.errors import TaskError
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import Replica
 
-SAMPLES = 64  # numbers of each parameter that are looked at
-EARLY = 2  # updates: until then nothing is lost if the run ends
-ROUNDINGS = 100  # that may lie between equal copies: processors differ a little
+SAMPLES = 64  # elements sampled from each parameter
+EARLY = 2  # divergence within this many updates is an error, because stopping loses little work
+ROUNDINGS = 100  # the tolerance in machine epsilons, since processors round differently
 
 
 class EqualCopies:
-    """A worker tells the others one number of what it steps, after 1, 2, 4, 8, ... updates: of its optimizer's options, and of its parameters."""
+    """A comparison of the workers' parameters and hyperparameters by checksum, after 1, 2, 4, 8, ... updates."""
 
     def __init__(self, replica: Replica, has_copy: bool = True) -> None:
-        """``has_copy``: this worker steps parameters that others step, too; else they have parts, or one copy in common."""
+        """Set ``has_copy`` to False if parameters are sharded or shared. Then only hyperparameters are compared."""
         self.replica, self.has_copy, self.begun = replica, has_copy, replica.step
-        self.size = 0.0  # of what was added up
+        self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
         self.was_told = False
 
     def is_due(self) -> bool:
@@ -32,7 +32,7 @@ class EqualCopies:
 
     @torch.no_grad()
     def own(self) -> float:
-        """The sum of the options, and of some numbers from all over the model; 0 where nobody compares."""
+        """Return the sum of the hyperparameters and sampled parameter values, or 0 if no check is due."""
         if not self.is_due():
             return 0.0
         options = [float(value) for each in options_of(self.replica.optimizer) for value in numbers_in(each)]
@@ -43,7 +43,7 @@ class EqualCopies:
         return float(numbers.sum())
 
     def compare(self, sums: Sequence[float]) -> None:
-        """``sums``: of each rank. TaskError if they differ early; later a warning."""
+        """Compare the ranks' checksums. A mismatch raises TaskError in the first updates, and warns once after that."""
         rounding = max(torch.finfo(p.dtype).eps for p in self.replica.params.values()) if self.has_copy else 1e-12
         apart = max(sums) - min(sums)
         if not self.is_due() or self.was_told or not math.isfinite(apart) or apart <= ROUNDINGS * rounding * self.size:
@@ -63,7 +63,7 @@ class EqualCopies:
 
 
 def numbers_in(options: Mapping[str, Any]) -> Iterator[float]:
-    """Those among an optimizer's options, such as its rate and betas."""
+    """Yield the numeric values among an optimizer's options, such as the learning rate and betas."""
     for value in options.values():
         for each in value if isinstance(value, tuple | list) else [value]:
             if isinstance(each, int | float) or (isinstance(each, torch.Tensor) and each.numel() == 1):

@@ -1,4 +1,4 @@
-"""Held-out metrics: a task's sums and counts, checked, added up over batches and then over ranks, and summarised."""
+"""Validation metrics: checking a task's sums and counts, adding them over batches and ranks, and summarizing them."""
 
 from __future__ import annotations
 
@@ -19,8 +19,12 @@ from weft.task import Task
 
 @contextmanager
 def evaluating(model: nn.Module, gradients: bool = False, optimizer: Any = None) -> Iterator[None]:
-    """In eval mode, without ``gradients`` unless the task takes some itself; afterwards each module is in the mode in which it was, for a task may keep some in eval mode.
-    ``optimizer``: one that has modes, too (schedule-free ones evaluate at another point than they train at), changes them with the model."""
+    """Put ``model`` in eval mode, and restore each module's own mode on exit.
+
+    Args:
+        gradients: Whether to enable gradients, for a task that computes some during evaluation.
+        optimizer: If it has ``train`` and ``eval`` methods, as schedule-free optimizers do, it is switched as well.
+    """
     modes = [(module, module.training) for module in model.modules()]
     with hiding_meta_device(model):
         model.eval()
@@ -37,15 +41,18 @@ def evaluating(model: nn.Module, gradients: bool = False, optimizer: Any = None)
 
 
 def hiding_meta_device(model: nn.Module) -> AbstractContextManager[Any]:
-    """In a pipeline the parameters of other stages are meta tensors, and a model's own ``train()`` may ask any parameter where the model computes: those of
-    transformers choose their kernels so."""
+    """Return a context in which the model's meta tensors report a real device.
+
+    In a pipeline, the parameters of other stages are meta tensors. A custom ``train()`` may read the device of any
+    parameter, as transformers models do to choose their kernels.
+    """
     if not any(p.is_meta for p in model.parameters()):
         return nullcontext()
     return MetaAsOn(next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu")))
 
 
 class MetaAsOn(TorchFunctionMode):
-    """Meta tensors say that they are on ``device``."""
+    """A mode in which meta tensors report ``device`` as their device."""
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
@@ -60,12 +67,12 @@ def has_modes(optimizer: Any) -> bool:
 
 
 def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> dict[str, tuple[Tensor, float]]:
-    """The task's sums (float64, on the CPU) and counts; the loss is added where it is missing."""
+    """Return the task's sums (float64, on the CPU) and counts for ``batch``. The loss is added if it is missing."""
     return checked_parts(task, batch, task.evaluate(model, batch), lambda: task.loss(model, batch))
 
 
 def evaluated_first(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str, tuple[Tensor, float]], bool]:
-    """The same in the first evaluation of a task, and whether it needs gradients: forces are those of an energy, also when they are evaluated."""
+    """Run the first ``evaluate_batch`` of a task, and also return whether it needed gradients enabled."""
     try:
         with evaluating(model):
             return evaluate_batch(task, model, batch), False
@@ -77,7 +84,7 @@ def evaluated_first(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str,
 
 
 def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> dict[str, tuple[Tensor, float]]:
-    """``parts``: what the task's evaluate returned. ``loss``: of the batch, asked for where they have none."""
+    """Validate and convert ``parts``, the result of ``Task.evaluate``. Call ``loss`` if it has no "loss" entry."""
     who = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
         raise TaskError(
@@ -89,11 +96,11 @@ def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
     checked: dict[str, tuple[Tensor, float]] = {}
     for name, pair in parts.items():
         try:
-            if not isinstance(pair, tuple | list):  # a tensor of two values would unpack as well
+            if not isinstance(pair, tuple | list):  # a tensor with two elements would unpack too
                 raise TypeError(type(pair).__name__)
             total, count = pair
             total = torch.as_tensor(total, dtype=torch.float64, device="cpu").detach()
-            if not count:  # times a mean over nothing, which is not a number
+            if not count:  # the mean of an empty batch is NaN, and so is 0 times that
                 total = total.where(~total.isnan(), 0.0)
             checked[name] = (total, float(count))
         except (TypeError, ValueError, RuntimeError) as error:
@@ -105,7 +112,10 @@ def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
 
 
 class Totals:
-    """What ``evaluate_batch`` returns, added up: sums and counts in one flat vector, so that ranks join in one exchange."""
+    """Running totals of ``evaluate_batch`` results.
+
+    They share one flat vector, so one collective combines all ranks.
+    """
 
     def __init__(self, task: Task, shapes: Mapping[str, tuple[int, ...]]) -> None:
         self.task, self.who = task, type(task).__name__
@@ -131,11 +141,11 @@ class Totals:
             self.counts[name] += count
 
     def join(self, link: Link, device: torch.device) -> None:
-        """Over all ranks, added in rank order: every rank then holds the same totals."""
+        """Sum the totals over all ranks, in rank order, so that every rank gets the same result."""
         self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
 
     def summary(self) -> dict[str, float]:
-        """The task's metrics; its mean loss first, if it leaves the loss out."""
+        """Return the metrics from ``Task.summarise``. If they lack a loss, the mean loss is inserted first."""
         totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
         loss, count = totals["loss"]
         metrics = self.task.summarise(totals)

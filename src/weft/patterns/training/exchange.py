@@ -17,12 +17,12 @@ from weft.patterns.update import Update
 
 
 def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Parameters that need a gradient, each once (tied ones under their first name); those that live on this worker."""
+    """Return this worker's parameters that require gradients. A tied parameter appears once, under its first name."""
     return {n: p for n, p in model.named_parameters() if p.requires_grad and not p.is_meta}
 
 
 class WorkerModel:
-    """What an Exchange knows of a worker's model, whoever runs the loop: Weft (``Replica``), or a user's script."""
+    """The view of a worker's model that an Exchange uses, whether Weft (``Replica``) or a script runs the loop."""
 
     optimizer: torch.optim.Optimizer
     optimizer_state: Callable[[], dict[str, Any]]
@@ -31,18 +31,18 @@ class WorkerModel:
         self.ctx, self.link, self.seed = ctx, ctx.link, ctx.config.seed
         self.attributes: SavedAttributes | None = None
         self.step = 0
-        self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # shares whose gradients will be joined
-        self.joined = 0.0  # examples that these draw in this step, as far as can be known
-        self.drawn = 0.0  # the weight of this worker's share of them
+        self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
+        self.joined = 0.0  # the total number of examples in those batches in this step, as far as it is known
+        self.drawn = 0.0  # the weight of this worker's local batch
         self.epoch_ended = False
         self.report = StepReport()
-        self.applied_s = 0.0  # what the optimizer's last step took
-        self.before_last_backward: Callable[[], None] | None = None  # of a step: from then on its gradients are whole
-        #: Written to for the first time since all workers have last told each other.
+        self.applied_s = 0.0  # the duration of the last optimizer step
+        self.before_last_backward: Callable[[], None] | None = None  # called before a step's final backward pass
+        #: Buffers that this worker wrote to for the first time, and has not yet announced to the others.
         self.late_buffers: Sequence[str] = ()
 
     def hold(self, model: nn.Module, who: str) -> None:
-        """``who``: made it, for messages."""
+        """Attach ``model``. ``who`` names its creator in messages."""
         self.model, self.params = model, trainable(model)
         self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
         running = {b.name for b in self.ctx.facts.running}
@@ -55,57 +55,65 @@ class WorkerModel:
         return list(self.params)
 
     def broken(self) -> list[str]:
-        """Parameters that hold what is no number. All ranks call together, and get the same."""
+        """Return the names of parameters with non-finite values.
+
+        All ranks call this together and get the same result.
+        """
         return [n for n, p in self.params.items() if not torch.isfinite(p).all()]
 
     @property
     def seconds(self) -> float:
-        """This worker's own, from the last exchange to this one: for these the others wait."""
+        """This worker's busy time between the last exchange and this one, for which the other workers may have to wait."""
         return self.applied_s + self.report.data_s + self.report.compute_s
 
     def rebalance(self, seconds: Sequence[float]) -> None:
-        """``seconds`` of each rank for its share of this step's global batch; all ranks call with the same."""
+        """Adjust local batch sizes to each rank's ``seconds`` in this step. All ranks pass the same values."""
 
 
 class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing nothing is local training)
-    """When and what the replicas exchange. ``stop`` is what all members agreed on in the last exchange."""
+    """The hooks through which a pattern synchronizes replicas. The defaults do nothing, which is local training.
+
+    ``stop`` is True if the ranks agreed to stop in the last exchange.
+    """
 
     stop: bool = False
-    #: Ranks that keep state of their own, which they write to a checkpoint beside what rank 0 writes for all.
+    #: The ranks that write local state to a checkpoint, in addition to the common state that rank 0 writes.
     writers: Sequence[int] = ()
 
     def gradients(self, update: Update) -> Update:
-        """Between backward and the optimizer."""
+        """Return the gradients to apply. This is called between backward and the optimizer step."""
         return update
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
-        """What ``update``, as ``gradients`` returned it, holds of the joined gradient: dense, by parameter name, one after the
-        other, on rank 0. All ranks go through it to the end, before they apply the update."""
+        """Yield (name, full dense gradient) on rank 0 for the result of ``gradients``, one parameter at a time.
+
+        All ranks must exhaust the iterator before they apply the update.
+        """
         for name, entry in update.entries.items():
             yield name, dense(entry)
 
     def parameters(self, step: int) -> None:
-        """After ``step`` updates."""
+        """Exchange parameters, if needed. This is called after the optimizer step, when ``step`` updates are done."""
 
     def check_task(self, method: str) -> None:
-        """The task's own code has run: raises if it wrote where other workers read."""
+        """Raise an error if the task's ``method`` has just written to memory that other workers read."""
 
     def flush(self) -> None:
-        """Bring replicas together before evaluating, saving and at the end."""
+        """Synchronize the replicas before an evaluation, before a checkpoint, and at the end."""
 
     def state(self) -> dict[str, Any]:
-        """What all members hold alike, after a flush."""
+        """Return the state that is identical on all ranks after ``flush``."""
         return {}
 
     def own_state(self) -> dict[str, Any]:
-        """What a writer holds for itself."""
+        """Return the local state of a rank in ``writers``."""
         return {}
 
     def close(self) -> None:
-        """At the end, also after an error in the middle of a step: nothing of the exchange goes on."""
+        """Stop any communication in progress. This is called at the end, and also after an error within a step."""
 
     def load(self, resume: Resume) -> None:
-        """Take over from a checkpoint what is not the replica's."""
+        """Load the exchange's state from a checkpoint. The replica loads its own."""
 
 
 class PeriodicExchange(Exchange):

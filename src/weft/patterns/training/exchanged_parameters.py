@@ -1,4 +1,4 @@
-"""Parameters of a model, exchanged for others: the task may have kept the model, and must find in it what it is given."""
+"""In-place replacement of a model's parameters, so that a task that stored the model sees the new ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Replaced = list[tuple[dict[str, nn.Parameter | None], str, nn.Parameter]]
 
 
 def exchange(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
-    """``others``: by the id of the parameter whose place each takes, under all of its names."""
+    """Replace parameters under all their names. ``others`` maps the id of each old parameter to its replacement."""
     replaced: Replaced = []
     for module in model.modules():
         for name, p in module._parameters.items():
@@ -28,14 +28,17 @@ def exchange(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
 
 
 def inherit(parameter: nn.Parameter, attributes: Mapping[str, object]) -> None:
-    """Gives it the attributes of the one whose place it takes: optimizers make groups by them (``p.no_weight_decay = True``)."""
+    """Copy custom ``attributes`` to ``parameter``.
+
+    Tasks use them to build groups, as in ``p.no_weight_decay = True``.
+    """
     for key, value in attributes.items():
         vars(parameter).setdefault(key, value)
 
 
 @contextmanager
 def keeping_attributes(model: nn.Module) -> Iterator[None]:
-    """Parameters that are replaced meanwhile leave their attributes to the new ones of their names."""
+    """Carry custom attributes over to any parameters that are replaced inside this context."""
     before = {name: dict(vars(p)) for name, p in model.named_parameters(remove_duplicate=False)}
     yield
     for name, p in model.named_parameters():
@@ -53,12 +56,12 @@ def exchanged(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Iterator[
 
 
 def trained(model: nn.Module) -> Parameters:
-    """What the task's optimizer is given."""
+    """Return the trainable parameters to pass to ``Task.optimizer``."""
     return Parameters({n: p for n, p in model.named_parameters() if p.requires_grad})
 
 
 def check_follows(task: Task, model: nn.Module) -> None:
-    """TaskError for an optimizer over parameters that the task kept when it made the model: where this is taken apart, others take their place."""
+    """Raise TaskError if ``Task.optimizer`` uses stored parameters, which become stale when the model is split."""
     others = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
     with exchanged(model, others):
         params = trained(model)

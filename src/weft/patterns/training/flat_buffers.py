@@ -15,20 +15,20 @@ from weft.patterns.context import Resume
 
 
 def flat_buffer(link: Link, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Zeros where the transport reduces them fastest: in shared memory, where ranks share a host; else on the device."""
+    """Allocate zeros where the link reduces them fastest: in shared memory if it offers that, or else on ``device``."""
     return link.allocate(numel, dtype) if device.type == "cpu" else torch.zeros(numel, dtype=dtype, device=device)
 
 
 class FlatBuffers:
-    """One flat buffer per dtype with a view for each parameter, so that an exchange is one call and not one per tensor.
+    """One flat buffer per dtype, with a view for each parameter, so that an exchange needs only one call.
 
-    Those named in ``first`` lie in buffers of their own, before the others.
+    The parameters named in ``first`` get separate buffers, which come before the others.
     """
 
     def __init__(self, params: Mapping[str, Tensor], link: Link, first: Collection[str] = ()) -> None:
         self.buffers: list[Tensor] = []
         self.views: dict[str, Tensor] = {}
-        self.places: dict[str, tuple[int, int]] = {}  # which buffer, and where in it
+        self.places: dict[str, tuple[int, int]] = {}  # (buffer index, offset) of each parameter
         self.first = frozenset(first)
         kinds = {n: (n not in self.first, str(p.dtype)) for n, p in params.items()}
         for kind in sorted(set(kinds.values())):
@@ -42,11 +42,11 @@ class FlatBuffers:
                 self.views[name] = flat[offset : offset + p.numel()].view(p.shape)
                 self.places[name] = len(self.buffers) - 1, offset
                 offset += p.numel()
-        self.views = {name: self.views[name] for name in params}  # in their order
-        self.sums = self.buffers  # what is in use after an exchange
+        self.views = {name: self.views[name] for name in params}  # restore the parameter order
+        self.sums = self.buffers  # the tensors that hold the result of an exchange
 
     def by_name(self, flats: Sequence[Tensor]) -> dict[str, Tensor]:
-        """Views of tensors that are laid out as ``buffers`` are."""
+        """Return per-parameter views of ``flats``, which must have the same layout as ``buffers``."""
         result = {}
         for name, view in self.views.items():
             k, start = self.places[name]
@@ -54,34 +54,37 @@ class FlatBuffers:
         return result
 
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
-        """The sum over ranks, of ``beside`` too, in one exchange: the run's ``number``-th."""
+        """Sum the buffers and ``beside`` over all ranks in one call. ``number`` is the index of this exchange."""
         link.all_reduce([*self.buffers, *beside])
 
     def take_back(self, names: Iterable[str]) -> None:
-        """What came for these parameters cannot be used in this step."""
+        """Keep the results for ``names`` for a later exchange, since this step cannot use them.
+
+        Only codecs need this.
+        """
 
     def state(self) -> dict[str, Any]:
-        """What an exchange leaves behind, alike on all ranks."""
+        """Return the state that is identical on all ranks."""
         return {}
 
     def own_state(self) -> dict[str, Any]:
-        """What it leaves behind on this rank."""
+        """Return this rank's local state."""
         return {}
 
     def load(self, resume: Resume) -> None: ...
 
 
 def fills_its_memory(p: Tensor) -> bool:
-    """Its numbers lie by themselves, in order."""
+    """Return True if ``p`` is contiguous and owns its whole storage."""
     return p.is_contiguous() and p.untyped_storage().nbytes() == p.numel() * p.element_size()
 
 
 def all_finite(tensors: Iterable[Tensor]) -> bool:
-    """Whether all are numbers. Their sum tells it, but for finite ones whose sum is not."""
+    """Return True if every element is finite. The sum is checked first, because that is faster."""
     return all(math.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)
 
 
 def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
-    """Those that may as well lie elsewhere: they fill their memory, and share it with no other."""
+    """Return the parameters that can be moved to other storage, because they fill theirs and do not share it."""
     places = Counter(p.untyped_storage().data_ptr() for p in params.values() if p.numel())
     return {n: p for n, p in params.items() if fills_its_memory(p) and places[p.untyped_storage().data_ptr()] <= 1}

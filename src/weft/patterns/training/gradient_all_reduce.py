@@ -1,7 +1,8 @@
-"""The weighted mean of the ranks' gradients in one exchange, and with it what ranks must agree on.
+"""Weighted averaging of gradients across ranks, in a single all-reduce per step.
 
-The exchange carries: the gradients in flat buffers; BatchNorm-like running buffers; and a small float64 tail with a row per rank
-(weight, loss, stop flag, seconds: nobody else writes there, so the sum is a gather) and one presence count per parameter.
+The all-reduce carries the gradients in flat buffers, running buffers such as BatchNorm statistics, and a small float64
+tail. The tail has a usage count per parameter and a row per rank (see ``NUM_COLUMNS``). Each rank writes only its own
+row, so summing the rows gathers them.
 """
 
 from __future__ import annotations
@@ -38,12 +39,15 @@ if TYPE_CHECKING:
 
 
 class RunningBuffers:
-    """Buffers that a training step changes (BatchNorm's statistics): their mean over ranks, weighted; of integers the largest."""
+    """Synchronization of the buffers that a training step changes, such as BatchNorm statistics.
+
+    Floating-point buffers get the weighted mean over ranks, and integer buffers get the maximum.
+    """
 
     def __init__(
         self, replica: WorkerModel, link: Link, elsewhere: Collection[str] = (), only: Collection[str] | None = None
     ) -> None:
-        """``elsewhere``: names of those that another worker computes for this share. ``only``: these, not all."""
+        """Track the replica's running buffers, or ``only`` those. Another worker computes the ones in ``elsewhere``."""
         self.link = link
         joined = {n: b for n, b in replica.running.items() if only is None or n in only}
         self.number = len(joined)
@@ -55,8 +59,8 @@ class RunningBuffers:
         self.staged = [flat_buffer(link, b.numel(), b.dtype, device).view(b.shape) for b in self.floats]
 
     def stage(self, scale: float) -> list[Tensor]:
-        """What to all-reduce together with the rest. ``scale``: this worker's share of the mean."""
-        for buffer in self.elsewhere:  # what stands there is of no step: it must not count
+        """Return the tensors to add to the all-reduce. ``scale`` is this worker's weight in the mean."""
+        for buffer in self.elsewhere:  # these values are stale, so they must not contribute
             if buffer.is_floating_point():
                 buffer.zero_()
             else:
@@ -67,7 +71,7 @@ class RunningBuffers:
         return self.staged
 
     def take(self, correction: float) -> None:
-        """After that all-reduce, by all ranks."""
+        """Copy the reduced values back, and reduce the integer buffers. All ranks call this after the all-reduce."""
         if self.integers:
             if not self.has_examples:  # its values are from an earlier step
                 for buffer in self.integers:
@@ -80,14 +84,17 @@ class RunningBuffers:
 
 
 def learn_late(replica: WorkerModel, link: Link) -> list[str]:
-    """Buffers that some worker was the first to write to since they last told each other: now all join them. All call together."""
+    """Start synchronizing the buffers that any worker has newly written, and return their names.
+
+    All ranks call this.
+    """
     names = sorted({name for told in all_gather_object(link, list(replica.late_buffers)) for name in told})
     join_buffers(replica, names)
     return names
 
 
 def join_buffers(replica: WorkerModel, names: Collection[str]) -> None:
-    """From now on these too; all workers call with the same."""
+    """Add ``names`` to the synchronized buffers. All workers must pass the same names."""
     replica.buffers.follow(names)
     replica.late_buffers = ()
     joined = {*replica.running, *names}
@@ -117,8 +124,8 @@ class GradientAllReduce(Exchange):
         self.compress = compress
         self.took_momentum = False
         self.narrow = compress != NONE and parse(compress).choice.narrow
-        self.equal_copies: EqualCopies | None = None  # if all ranks are to make the same steps
-        self.given: Update | None = None  # own gradients of the last step, if what carries them may overflow
+        self.equal_copies: EqualCopies | None = None  # set if all ranks should make identical updates
+        self.given: Update | None = None  # the last local gradients, kept if the codec's dtype may overflow
         if link.world == 1:
             return
         self.flat = self._make_buffers()
@@ -133,7 +140,7 @@ class GradientAllReduce(Exchange):
         return RunningBuffers(self.replica, self.link, only=only)
 
     def join_late_buffers(self, scale: float, correction: float) -> None:
-        """In this step by themselves, from the next one on together with the others."""
+        """Synchronize newly written buffers in a separate all-reduce. Later steps include them in the main one."""
         late = self._make_running(learn_late(self.replica, self.link))
         if staged := late.stage(scale):
             self.link.all_reduce(staged)
@@ -151,11 +158,11 @@ class GradientAllReduce(Exchange):
         return self._join(update) if self.link.world > 1 else self._alone(update)
 
     def _alone(self, update: Update) -> Update:
-        """The same with nobody to talk to."""
+        """Validate and rescale the gradients of a group that has only one rank."""
         replica = self.replica
         self.stop = replica.ctx.stop_requested()
         if not update.weight and replica.ctx.world > 1:
-            return update  # others of the run have examples that count
+            return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
         multiply(update.tensors(), replica.joined / update.weight)
         return update
@@ -168,7 +175,7 @@ class GradientAllReduce(Exchange):
         self._fill_buffers(update)
         self.tail.zero_()
         stop = float(replica.ctx.stop_requested())
-        is_whole = self.link.world == replica.ctx.world  # else it is told where all meet
+        is_whole = self.link.world == replica.ctx.world  # islands announce new buffers in the global round instead
         late = float(len(replica.late_buffers)) if is_whole else 0.0
         own = (
             update.weight,
@@ -199,13 +206,13 @@ class GradientAllReduce(Exchange):
             replica.rebalance(seconds)
         self.stop = any(stops)
         if not sum(weights) and self.link.world < replica.ctx.world:
-            return Update({}, 0.0, update.version)  # of a small batch this island drew nothing
+            return Update({}, 0.0, update.version)  # this island got no examples from a short batch
         self._check(losses, weights)
         present = self.presence.tolist()
         if not all(present):
             self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
-        correction = replica.joined / sum(weights)  # 1 unless shares or the task's own counts are uneven
-        multiply(self.flat.sums, correction)  # who holds the only copy of a part has none
+        correction = replica.joined / sum(weights)  # 1 unless local batches or the task's counts are uneven
+        multiply(self.flat.sums, correction)  # empty if the exchange keeps no sums on this rank
         self.running.take(correction)
         if any(late_buffers):
             self.join_late_buffers(replica.drawn / replica.joined, correction)
@@ -217,7 +224,7 @@ class GradientAllReduce(Exchange):
         self.flat.all_reduce(self.link, beside, self.replica.step)
 
     def _fill_buffers(self, update: Update) -> None:
-        """A parameter that this rank's examples did not touch adds nothing to the sum."""
+        """Copy the gradients into the flat buffers, with zeros for parameters that this rank did not use."""
         assert self.flat is not None
         source: list[Tensor] = []
         target: list[Tensor] = []
@@ -235,11 +242,11 @@ class GradientAllReduce(Exchange):
             torch._foreach_copy_(target, source)
 
     def _touched(self, update: Update) -> Collection[str]:
-        """Parameters that this worker's examples have used."""
+        """Return the names of the parameters that this worker's examples used."""
         return update.entries
 
     def _to_copy(self, name: str) -> bool:
-        """Its gradient is not yet in the flat buffers."""
+        """Return True if the gradient of ``name`` is not yet in the flat buffers."""
         return True
 
     def _check(self, losses: list[float], weights: list[float]) -> None:
@@ -272,7 +279,10 @@ class GradientAllReduce(Exchange):
             raise zero_weight_error(sum(weights), f"at step {step + 1}")
 
     def _overflowed(self) -> bool:
-        """Every rank's own gradients of the last step were finite. All ranks call."""
+        """Return True if every rank's last local gradients were finite, so the codec overflowed.
+
+        All ranks call this.
+        """
         if self.given is None:
             return False
         strange = torch.tensor(

@@ -1,8 +1,10 @@
-"""The one training loop of every pattern whose workers each hold a whole replica of the model.
+"""The training loop that patterns share.
 
-draw a share of the global batch -> gradients -> Exchange.gradients -> optimizer -> Exchange.parameters -> safe point.
-Patterns differ only in their Exchange. What the loop itself costs is some 30 us a step (bench/step.py holds it to that), so
-here plain code beats pretty code: no object per tensor that need not be, checks that pass by one test.
+Each step runs: sample a local batch -> compute gradients -> ``Exchange.gradients`` -> optimizer step ->
+``Exchange.parameters`` -> yield a safe point. A pattern supplies the replica and the Exchange.
+
+The loop's overhead is about 30 us per step, which bench/step.py checks. Avoid per-tensor objects and expensive checks
+here.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ from weft.patterns.training.replica import (
 )
 from weft.patterns.training.traffic_meter import Meter
 
-WATCHED_STEPS = 3  # whose peak of memory is told: the first makes the optimizer's state, the second meets it
+WATCHED_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
 
 
 def set_up(ctx: Context) -> tuple[Replica, Exchange]:
-    """A worker's model, and when and what it exchanges, as its pattern has them."""
+    """Create the replica and the exchange that the pattern specifies."""
     worker = importlib.import_module(ctx.pattern.worker)
     replica: Replica = worker.make_replica(ctx, ctx.pattern)
     exchange: Exchange = worker.make_exchange(replica, ctx.pattern)
@@ -37,12 +39,12 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
 
 
 def train(ctx: Context) -> Iterator[SafePoint]:
-    """The role of a worker that trains a model."""
+    """Train on one worker. This is the entry point of the worker role."""
     yield from run(ctx, *set_up(ctx))
 
 
 def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoint]:
-    """From where the replica stands to the end of training."""
+    """Train from the replica's current step to the end, and yield a safe point after each update."""
 
     def parts() -> dict[str, Any]:
         exchange.flush()
@@ -60,7 +62,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
     memory, watched = replica.memory, min(ctx.total_steps, replica.step + WATCHED_STEPS)
     with contextlib.closing(exchange):
         ended = replica.step == ctx.total_steps
-        if ended or ctx.scoreboard.is_due(replica.step):  # it broke off after this update, before what follows from it
+        if ended or ctx.scoreboard.is_due(replica.step):  # resumed before this step's evaluation or stop
             yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point)
         meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.carried_aside)
         while replica.step < ctx.total_steps:
@@ -72,7 +74,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             if ctx.watch is not None:
                 ctx.watch(replica, exchange, update)
             replica.apply(update)
-            del update  # or its gradients would live beside the next step's
+            del update  # free these gradients before the next step allocates its own
             exchange.parameters(replica.step)
             ended = replica.step == ctx.total_steps
             if ended or exchange.stop:

@@ -1,4 +1,4 @@
-"""Whether a task trains what its optimizer was given: parameters that are thawed, replaced, or kept beside the model are told."""
+"""Checks that a task trains exactly the parameters its optimizer was given, and warnings about unusual models."""
 
 from __future__ import annotations
 
@@ -17,16 +17,21 @@ NEEDS_GRADIENT = attrgetter("requires_grad")
 
 
 class ModelParameters:
-    """Watches that those which the optimizer holds are the model's, and all that need a gradient."""
+    """A per-step check that no parameter was unfrozen or replaced after the optimizer was created."""
 
     def __init__(self, model: nn.Module, trained: Mapping[str, nn.Parameter], who: str) -> None:
-        """``trained``: by name, what the optimizer was given. ``who``: the task, for messages."""
+        """Watch ``trained``, the optimizer's parameters by name. ``who`` names the task in messages."""
         self.model, self.trained, self.who = model, trained, who
         self.frozen = {n: p for n, p in model.named_parameters() if not p.requires_grad}
         self.unused = 0  # parameters without a gradient in the last step
 
     def check(self, step: int) -> None:
-        """After the backward of ``step``, counted from 1. What is replaced gets no gradient any more: it is looked for when more have none than before."""
+        """Raise TaskError for an unfrozen or replaced parameter. Call this after the backward pass of ``step``
+        (1-based).
+
+        A replaced parameter gets no gradient, so the search for one runs only when more gradients are missing than
+        before.
+        """
         if any(map(NEEDS_GRADIENT, self.frozen.values())):
             name = next(n for n, p in self.frozen.items() if p.requires_grad)
             raise TaskError(
@@ -46,7 +51,10 @@ class ModelParameters:
 
 
 def check_beside(task: Task, model: nn.Module, loss: Tensor) -> None:
-    """TaskError for a parameter that ``loss`` depends on and ``model`` does not hold, unless its module is in eval mode: a fixed one that judges."""
+    """Raise TaskError if ``loss`` depends on a parameter outside ``model``.
+
+    Modules in eval mode are exempt, because they are taken to be fixed, like a teacher model.
+    """
     own = {id(p) for p in model.parameters()}
     for leaf in leaves_of(loss):
         if id(leaf) in own:
@@ -59,7 +67,7 @@ def check_beside(task: Task, model: nn.Module, loss: Tensor) -> None:
         else:
             name = next((key for key, value in vars(task).items() if value is leaf), "")
             if not name:
-                continue  # made in the loss, to take a gradient by it
+                continue  # a temporary that the loss differentiates with respect to
             where = f"tensor self.{name}, which requires a gradient,"
         raise TaskError(
             f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)} that is not in the model: nobody would train or save it. "
@@ -74,7 +82,7 @@ PUT_INTO_MODEL = (
 
 
 def hooked_parameter(model: nn.Module) -> str:
-    """The name of one whose gradient a hook of the task's sees; empty: there is none."""
+    """Return the name of a parameter that has a gradient hook, or "" if there is none."""
     for name, p in model.named_parameters():
         if p._backward_hooks or getattr(p, "_post_accumulate_grad_hooks", None):
             return name
@@ -82,7 +90,7 @@ def hooked_parameter(model: nn.Module) -> str:
 
 
 def about_hooks(model: nn.Module, who: str, workers: int) -> str:
-    """What to say of a hook on gradients where each worker computes them of its part; empty if there is nothing."""
+    """Return a warning if a gradient hook would see only local gradients, or ""."""
     if workers == 1:
         return ""
     hooked = next(
@@ -107,8 +115,11 @@ def about_max_norm(model: nn.Module, who: str, workers: int) -> str:
 
 
 def about_joint_norm(model: nn.Module, who: str, workers: int, splits: bool) -> str:
-    """What to say of a SyncBatchNorm, which finds no process group of torch where each worker has a whole model. Incompatible where the model ``splits``:
-    there it finds one, and takes GPUs only."""
+    """Return a warning if the model has a SyncBatchNorm, which does not synchronize without a torch process group.
+
+    Patterns that split the model (``splits``) do have a process group. SyncBatchNorm then requires GPUs, so this raises
+    Incompatible.
+    """
     name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
     if name is None or workers == 1:
         return ""
@@ -139,7 +150,10 @@ def check_not_compiled(model: nn.Module, who: str) -> None:
 
 @contextmanager
 def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
-    """An error of the task's loss says that the task keeps parameters beside the model: these are neither moved nor cast, which is often its cause."""
+    """Add a note to any RuntimeError if the task has parameters outside the model.
+
+    Those parameters are not moved or cast, which often causes the error.
+    """
     try:
         yield
     except RuntimeError as error:
@@ -154,10 +168,7 @@ def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
 
 
 def whose(parameter: Tensor) -> str:
-    """Name a parameter that the optimizer holds but was not given, with advice in case it belongs to the loss.
-
-    Empty if its module is unknown.
-    """
+    """Describe a parameter that the optimizer holds but was not given. Return "" if its module is unknown."""
     module, name = home_of(parameter)
     if module is None:
         return ""
@@ -165,7 +176,7 @@ def whose(parameter: Tensor) -> str:
 
 
 def home_of(parameter: Tensor) -> tuple[nn.Module | None, str]:
-    """A module that holds it, wherever that is kept, and its name there."""
+    """Search all live modules for ``parameter``, and return its module and its name there."""
     for thing in gc.get_objects():
         if issubclass(type(thing), nn.Module):
             for name, own in thing.__dict__.get("_parameters", {}).items():
@@ -175,7 +186,7 @@ def home_of(parameter: Tensor) -> tuple[nn.Module | None, str]:
 
 
 def leaves_of(result: Tensor) -> Iterator[Tensor]:
-    """Those tensors that a backward from ``result`` gives gradients to."""
+    """Yield the leaf tensors that receive gradients in a backward pass from ``result``."""
     left, seen = [result.grad_fn], set[torch.autograd.graph.Node]()
     while left:
         node = left.pop()

@@ -1,4 +1,4 @@
-"""What a task draws of a model, as a small PNG file in text, which a run keeps among its events for the report."""
+"""Encoding of ``Task.picture`` as a small base64 PNG, which is stored in the event log for the report."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.patterns.context import Context
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 
-LONGEST = 256  # pixels along a side; of a larger picture every second one is left out, or more
+LONGEST = 256  # pixels per side; larger pictures are subsampled
 
 
 def has_picture(task: Task) -> bool:
@@ -22,7 +22,7 @@ def has_picture(task: Task) -> bool:
 
 
 def show(ctx: Context, task: Task, model: nn.Module) -> None:
-    """Tells what the task draws of the model, if it draws, for the report."""
+    """Emit a "picture" event if the task defines ``picture``."""
     if has_picture(task):
         with evaluating(model):
             ctx.tell("picture", png=picture_of(task, model))
@@ -42,7 +42,7 @@ def picture_of(task: Task, model: nn.Module) -> str:
 
 
 def png(pixels: Tensor) -> bytes:
-    """Encode (height, width) grey values or (height, width, 3) colours as a PNG file."""
+    """Encode (height, width) grayscale or (height, width, 3) RGB pixels as a PNG file."""
     height, width = pixels.shape[:2]
     colour = 2 if pixels.dim() == 3 else 0
     rows = b"".join(b"\0" + row.contiguous().numpy().tobytes() for row in pixels)

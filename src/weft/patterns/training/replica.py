@@ -50,17 +50,17 @@ from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters, Task, count_examples
 
 AS_IS: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
-EVAL_SHARE = 4  # evaluation keeps no activations: it takes this many times a training share at once
+EVAL_SHARE = 4  # evaluation batches are this many times larger, because they store no activations
 
 
 class Replica(WorkerModel):
-    """A task's whole model on one worker: its optimizer, schedule, place in the data."""
+    """One worker's copy of a task's model, with its optimizer, scheduler and position in the data."""
 
-    #: All workers take part in each forward and backward, those too that have no example left.
+    #: Whether every worker must run each forward and backward pass, even if it has no examples.
     computes_jointly = False
-    #: Why buffers cannot be joined that a later step than the first is the first to write to; empty: they can.
+    #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
-    #: Groups whose links carry messages while the worker computes: what they take is not the loop's.
+    #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
     carried_aside: Collection[str] = ()
 
     def __init__(
@@ -69,7 +69,7 @@ class Replica(WorkerModel):
         super().__init__(ctx)
         config, task = ctx.config, ctx.task
         self.task, self.chain = task, list(chain)
-        self.accumulate = self.pieces = accumulate  # of a share, which are computed one after the other
+        self.accumulate = self.pieces = accumulate  # micro-batches per local batch
         self.share, self.shares = (
             ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),
             ctx.pattern.workload.num_local_batches(ctx.world),
@@ -84,7 +84,7 @@ class Replica(WorkerModel):
         self.schedule = self._make_schedule()
         if ctx.pattern.capabilities.saves_attributes:
             self.attributes = SavedAttributes(ctx, AttributeState(task, self.model, self.optimizer, self.schedule))
-        #: By the optimizer: an exchange may leave it a part of them.
+        #: The parameters that the optimizer updates. An exchange may narrow this to a subset.
         self.stepped: Mapping[str, nn.Parameter] = self.params
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self.train = train
@@ -93,9 +93,9 @@ class Replica(WorkerModel):
         self.test_batches = Batches(test, task, ctx.device, ctx.facts.casting)
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
-        self.step_seed = key_int(config.seed, "step", self.share) >> 1  # room to add the step
+        self.step_seed = key_int(config.seed, "step", self.share) >> 1  # leave room to add the step
         self.autocast = autocast == "bf16"
-        self.attached = Update()  # the newest own one: its entries are the parameters' gradients
+        self.attached = Update()  # the latest local update, whose entries alias the parameters' gradients
         self.spans = ctx.spans
         seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
@@ -112,7 +112,7 @@ class Replica(WorkerModel):
         return self.task.optimizer(Parameters(self.params))
 
     def _taught(self, train: Any) -> Any:
-        """The training set as this worker learns it, which may be one that lies."""
+        """Return this worker's training set, which has flipped labels if the worker is a label-flipping attacker."""
         return ByzantineWorkers.among_workers(self.ctx.config).taught(train, self.ctx.rank)
 
     def _make_schedule(self) -> Any:
@@ -120,20 +120,20 @@ class Replica(WorkerModel):
 
     def _make_model(self) -> nn.Module:
         model = place_model(self.task.model(), self.ctx.device, self.ctx.facts.casting)
-        self.first_names = first_names(model)  # of the whole
+        self.first_names = first_names(model)  # recorded before the model is split
         return model
 
     def _equalise(self) -> None:
-        """Same seed, same model: unless the task's own code differs between processes."""
+        """Broadcast rank 0's model. The seed is shared, but the task's code may still differ between processes."""
         self.link.broadcast([t.detach() for t in (*self.model.parameters(), *self.model.buffers())])
 
     # -- one step ------------------------------------------------------------------------------------------------
 
     def gradients(self) -> Update:
-        """This worker's share of the global batch: its examples' sum, divided by the joined count.
+        """Compute the gradients of this worker's next local batch.
 
-        The sum of these over ranks is the gradient of the global batch. ``averaged_over`` is 1 where each rank goes its
-        own way: then it is the mean over this rank's own examples.
+        They are the sum over its examples divided by the size of the global batch, so their sum over ranks is the
+        global gradient. If ranks train independently (``averaged_over`` is 1), they are the mean over the local batch.
         """
         begun = time.perf_counter()
         if (spans := self.spans) is not None:
@@ -143,7 +143,7 @@ class Replica(WorkerModel):
         is_alone = self.averaged_over == 1
         self.joined = float(len(draw.indices)) if is_alone else draw.total * (self.averaged_over / self.shares)
         seed_torch(self.step_seed + self.step)
-        self.attached = Update()  # else the last step's gradients live beside this one's
+        self.attached = Update()  # free the previous step's gradients
         for p in self.params.values():
             p.grad = None
         data_s, loss_sum, weight = self._compute(draw)
@@ -157,7 +157,7 @@ class Replica(WorkerModel):
         return update
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
-        """Forward and backward of a share: (seconds of loading, sum of losses, their weight)."""
+        """Run forward and backward on a local batch. Return (loading time in seconds, summed loss, total weight)."""
         spans, data_s, loss_sum, weight = self.spans, 0.0, 0.0, 0.0
         pieces = self._pieces(draw)
         last = max((k for k, indices in enumerate(pieces) if len(indices)), default=0)
@@ -187,8 +187,11 @@ class Replica(WorkerModel):
         return data_s, loss_sum, weight
 
     def weighed(self, indices: Indices) -> tuple[Any, float]:
-        """A batch of these examples, and its weight. If it has none, the loss may be a mean over nothing, which is not a number: who computes with others takes
-        examples that have one."""
+        """Load a batch and return it with its weight.
+
+        The loss of a batch with weight 0 may be NaN. If this worker must compute anyway, it gets a spare batch instead,
+        still with weight 0.
+        """
         least = self.ctx.facts.least_examples
         batch, weight = weighted_batch(self.feed, indices, self.task, least) if len(indices) else (None, 0.0)
         if weight or not self.computes_jointly:
@@ -199,7 +202,7 @@ class Replica(WorkerModel):
         return batch, 0.0
 
     def follow_task(self) -> None:
-        """Its code has trained, and may have replaced what others hold on to."""
+        """Check for parameters and buffers that the task's code replaced or newly wrote during this step."""
         self.parameters.check(self.step + 1)
         if not (late := self.buffers.settle()):
             return
@@ -208,7 +211,7 @@ class Replica(WorkerModel):
         self.late_buffers = [*self.late_buffers, *late]
 
     def _uncounted_loss(self, batch: Any) -> Tensor:
-        """The loss of a spare batch, which must leave no trace: changes to running buffers are discarded."""
+        """Compute the loss of a spare batch, and discard its changes to running buffers."""
         with aside(self.buffers.running_places):
             return self._loss(batch)
 
@@ -222,7 +225,7 @@ class Replica(WorkerModel):
         return evaluate_batch(self.task, self.model, batch)
 
     def apply(self, update: Update) -> None:
-        """Clip and the other transforms, then one step of the task's optimizer and schedule."""
+        """Apply the transforms, such as clipping, and then step the optimizer and the scheduler."""
         begun = time.perf_counter()
         if self.chain:
             update = apply_all(self.chain, update)
@@ -256,8 +259,8 @@ class Replica(WorkerModel):
 
     @host_state_kept()
     def evaluate(self) -> dict[str, float]:
-        """Held-out metrics over all ranks, the same numbers on each."""
-        self.link.barrier()  # what rank 0 saves is safe before a task's evaluation can raise
+        """Return the validation metrics. All ranks call this together and get the same values."""
+        self.link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
         totals = self.evaluated(self.share, self.shares)
         totals.join(self.link, self.ctx.device)
         if not self.ctx.pattern.capabilities.splits_model:
@@ -269,18 +272,18 @@ class Replica(WorkerModel):
             show(self.ctx, self.task, self.model)
 
     def evaluated(self, share: int, shares: int) -> Totals:
-        """The metric totals of part ``share`` of the held-out set, which is split into ``shares`` parts."""
+        """Return the metric totals of part ``share`` of the validation set, which is split into ``shares`` parts."""
         ctx = self.ctx
         size = max(1, EVAL_SHARE * math.ceil(ctx.config.batch / self.shares / self.pieces))
         totals = Totals(self.task, ctx.facts.sums)
-        least = ctx.facts.least_examples  # BatchNorm without running statistics needs them in evaluation, too
+        least = ctx.facts.least_examples  # BatchNorm without running statistics has the same minimum in eval mode
         shares = min(shares, max(1, self.num_test // least))
         mine = own_share(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)
         mine = mine if share < shares else mine[:0]
         longest = math.ceil(self.num_test / shares) if self.computes_jointly else len(mine)
         pieces = np.split(mine, range(size, len(mine) - least + 1, size))
         pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
-        spare = np.arange(min(SPARE, self.num_test))  # to compute with others who have examples left
+        spare = np.arange(min(SPARE, self.num_test))  # filler for a rank that runs out of examples first
         seed_torch(key_int(self.seed, "evaluate"))
         optimizer = self.optimizer if ctx.pattern.capabilities.supports_optimizer_modes else None
         with aside(self.buffers.running_places), evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer):
@@ -293,7 +296,7 @@ class Replica(WorkerModel):
         return totals
 
     def state(self) -> dict[str, Any]:
-        """What a checkpoint holds for all ranks, who call together."""
+        """Return the common state for a checkpoint. All ranks must call this together."""
         own = host_state().to(self.ctx.device)
         return {
             "host_random": [state.cpu() for state in self.link.all_gather(own)],  # by rank
@@ -314,7 +317,7 @@ class Replica(WorkerModel):
         return meta if self.balancer is None else meta | {"balance": self.balancer.state_dict()}
 
     def load(self, state: Mapping[str, Any], meta: Mapping[str, Any]) -> None:
-        """What any pattern saved. Raises CheckpointError, with what differs, if it is of another model."""
+        """Load a checkpoint saved by any pattern. Raise CheckpointError if it is for a different model."""
         check_same_model(state["model"], self.model)
         self._load_model(state["model"])
         self._load_optimizer(state["optimizer"])
@@ -330,7 +333,7 @@ class Replica(WorkerModel):
 
 
 def own_state(replica: Replica) -> dict[str, Any]:
-    """Everything by parameter name, so that another pattern or layout can read it."""
+    """Return the replica's state keyed by parameter name, so that any pattern or layout can load it."""
     return {
         "model": stored_once(replica._model_state(), replica.first_names),
         "optimizer": replica.optimizer_state(),
@@ -342,14 +345,14 @@ def own_state(replica: Replica) -> dict[str, Any]:
 
 
 def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
-    """DataError if the batch that was made last holds NaN, which no learning rate could mend."""
+    """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
     if all_finite(getattr(p, "to_local", p.detach)() for p in replica.params.values()):
         if missing := replica.feed.missing(batch):
             raise DataError(f"the loss is {loss} at step {replica.step + 1}: {missing}")
 
 
 def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | None:
-    """``normalises``: over a batch, as BatchNorm, which needs two examples for it and some more to do it well."""
+    """Create the balancer for ``--balance auto``. With BatchNorm (``normalises``), local batches get a minimum size."""
     if config.balance != "auto":
         return None
     return Balancer(config.batch, shares, max(2, config.batch // shares // 4) if normalises else 1)
@@ -363,8 +366,10 @@ def first_written(buffer: str, step: int, task: Task, why_late: str) -> TaskErro
 
 
 def take_host_state(state: Mapping[str, Any], ctx: Context) -> None:
-    """Python's and numpy's random numbers go on as ``state`` was saved, if the same workers draw as then; else two that draw one share would go on with different
-    ones."""
+    """Restore Python's and NumPy's generators, if the ranks use the same random streams as when ``state`` was saved.
+
+    Otherwise two ranks that share a local batch could resume with different generator states.
+    """
     kept = state.get("host_random", [])
     if kept and state.get("draws", [*range(len(kept))]) == draws(ctx.pattern, ctx.world):
         set_host_state(kept[ctx.rank])
@@ -379,7 +384,7 @@ def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
 
 
 def draws(pattern: Pattern, world: int) -> list[int]:
-    """By rank, whose numbers it draws from Python's and numpy's generators: its share's; for clients each its own."""
+    """Return the Python and NumPy random stream of each rank: its local batch index or, with clients, the rank itself."""
     return [
         rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)
         for rank in range(world)
@@ -387,19 +392,22 @@ def draws(pattern: Pattern, world: int) -> list[int]:
 
 
 def first_names(model: nn.Module) -> dict[str, str]:
-    """By each name of a parameter or buffer, the first of its names."""
+    """Map every parameter and buffer name to the first name of the same tensor."""
     first: dict[int, str] = {}
     everything = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     return {n: first.setdefault(id(t), n) for n, t in everything}
 
 
 def stored_once(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
-    """With one tensor under all names of a parameter, also where each name was gathered by itself."""
+    """Make all names of a tied parameter refer to one tensor, even if each name was gathered separately."""
     return {name: state[first.get(name, name)] for name in state}
 
 
 def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> None:
-    """``saved``: (kind, state) of each transform that had one. One that is new begins anew, but none may go unnoticed."""
+    """Load the ``saved`` (class name, state) pairs into ``chain``.
+
+    Raise CheckpointError if one matches no transform.
+    """
     left = [each for each in saved if each]
     for transform in chain:
         own = next((each for each in left if each[0] == type(transform).__name__), None)
@@ -414,5 +422,5 @@ def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> No
 
 
 def own_share(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """A rank's share of 0..n-1: every ``world``-th, or, where neighbours are read together, one stretch."""
+    """Return a rank's part of range(n): a contiguous block if ``neighbours``, and otherwise every ``world``-th index."""
     return np.arange(n * rank // world, n * (rank + 1) // world) if neighbours else np.arange(rank, n, world)

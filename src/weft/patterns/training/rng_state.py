@@ -1,7 +1,7 @@
-"""Where a worker's random numbers come from.
+"""Seeding and checkpointing of a worker's random number generators.
 
-torch's generators are seeded anew in each step from (seed, "step", rank) and the step: nothing of them is carried along. Python's
-and numpy's, which a dataset may use, would cost 20 us a step to seed: they are seeded once and their states saved.
+Torch's generators are reseeded at each step from the seed, the rank and the step, so their state is never saved.
+Reseeding Python's and NumPy's generators would cost 20 us per step, so they are seeded once and checkpointed.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ def seed_torch(seed: int) -> None:
 
 
 def seed_everything(seed: int) -> None:
-    """torch's, numpy's and Python's global generators."""
+    """Seed the global generators of torch, NumPy and Python."""
     seed_torch(seed)
     np.random.seed(seed % 2**32)
     random.seed(seed)
 
 
 def host_state() -> torch.Tensor:
-    """The state of Python's and numpy's global generators, as a (K,) uint8 tensor."""
+    """Return the state of Python's and NumPy's global generators, as a (K,) uint8 tensor."""
     state = np.random.get_state(legacy=False)
     inner = state["state"]
     parts = (random.getstate(), inner["key"].tobytes(), inner["pos"], state["has_gauss"], state["gauss"])
@@ -48,7 +48,7 @@ def set_host_state(saved: torch.Tensor) -> None:
 
 @contextmanager
 def host_state_kept() -> Iterator[None]:
-    """What happens inside leaves Python's and numpy's generators as they were."""
+    """Restore Python's and NumPy's global generators on exit."""
     python, numpys = random.getstate(), np.random.get_state(legacy=False)
     try:
         yield
@@ -59,23 +59,26 @@ def host_state_kept() -> Iterator[None]:
 
 @contextmanager
 def drawing_for_step(seed: int, step: int, *part: str | int) -> Iterator[None]:
-    """An optimizer that draws random numbers (Langevin dynamics) draws the same inside, in each process that makes this step of ``part`` of the model."""
+    """Seed the generators for an optimizer step that samples random numbers, as in Langevin dynamics.
+
+    Every process that makes this ``step`` on the same ``part`` of the model gets the same numbers.
+    """
     with host_state_kept():
         seed_everything(key_int(seed, "update", step, *part))
         yield
 
 
 def random_state() -> Hashable:
-    """The state of all CPU generators that ``seed_everything`` seeds; it changes when random numbers are drawn."""
+    """Return the state of all global CPU generators, in order to detect whether code samples random numbers."""
     return tuple(bytes(state.numpy()) for state in (host_state(), torch.default_generator.get_state()))
 
 
-#: Which a task may keep for itself.
+#: The generator types that a task may keep as attributes.
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 def generator_state(generator: Any) -> str:
-    """The state of a generator of one of the types in ``GENERATORS``, as JSON."""
+    """Return the state of a generator of one of the types in ``GENERATORS``, as JSON."""
     if isinstance(generator, torch.Generator):
         state: Any = generator.get_state().tolist()
     elif isinstance(generator, np.random.Generator):

@@ -1,4 +1,4 @@
-"""The buffers of a model that training changes (BatchNorm's statistics, a running mean): followed, and kept from where a step must not write."""
+"""Tracking of the model buffers that training changes, such as BatchNorm statistics or a running mean."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Place = tuple[dict[str, Tensor | None], str]
 
 
 def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
-    """Where each stands; one that several modules share at several."""
+    """Return the locations of each named buffer. A buffer that several modules share has several."""
     of = {id(b): n for n, b in model.named_buffers() if n in names}
     found: dict[str, list[Place]] = {n: [] for n in of.values()}
     for module in model.modules():
@@ -29,7 +29,7 @@ def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
 
 @contextmanager
 def aside(buffers: Sequence[Place]) -> Iterator[None]:
-    """What is written to them meanwhile is lost."""
+    """Replace ``buffers`` with copies inside this context, so that writes to them are discarded."""
     kept = [of[name] for of, name in buffers]
     for of, name in buffers:
         of[name] = torch.clone(cast(Tensor, of[name]))
@@ -41,7 +41,7 @@ def aside(buffers: Sequence[Place]) -> Iterator[None]:
 
 
 def saved_buffers(model: nn.Module) -> set[str]:
-    """Names of those that a checkpoint holds. The others are caches, which each worker may have for itself."""
+    """Return the names of the persistent buffers. The others are treated as per-worker caches."""
     found = set()
     for prefix, module in model.named_modules(remove_duplicate=False):
         own = (key for key, buffer in module._buffers.items() if buffer is not None)
@@ -61,13 +61,14 @@ class Held(NamedTuple):
 
 
 class ModelBuffers:
-    """The buffers of a worker's model, each the same tensor from the first step to the last: exchanges, servers and checkpoints hold on to it.
+    """A tracker that keeps each model buffer the same tensor object throughout training.
 
-    A module may assign one anew (``self.mean = new``): then the tensor takes the new values, and its place again.
+    Exchanges, servers and checkpoints hold references to these tensors. If a module reassigns a buffer (``self.mean =
+    new``), the new values are copied into the original tensor, which is then put back.
     """
 
     def __init__(self, model: nn.Module, running: Collection[str], who: str) -> None:
-        """``running``: names of those that the first training step writes to. ``who``: the task, for messages."""
+        """Track the buffers. ``running`` names those that the first step writes, and ``who`` names the task."""
         self.who = who
         saved, named = saved_buffers(model), dict(model.named_buffers())
         held = [Held(n, at, named[n]) for n, at in places(model, named.keys()).items()]
@@ -80,7 +81,7 @@ class ModelBuffers:
         return [place for each in self.running for place in each.places]
 
     def settle(self) -> Sequence[str]:
-        """After a training step. Names of buffers that it was the first to write to, which from now on are ``running``."""
+        """Restore reassigned buffers after a step. Return the names of newly written ones, which become ``running``."""
         for _, at, tensor in self.running:
             for of, key in at:
                 if of.get(key) is not tensor:
@@ -101,11 +102,11 @@ class ModelBuffers:
         return names
 
     def begin(self) -> None:
-        """They are as they shall be when training begins, or goes on."""
+        """Record the current buffer versions as the baseline for detecting writes."""
         self._versions = [each.tensor._version for each in self.still]
 
     def follow(self, names: Collection[str]) -> None:
-        """These are written to by now, here or by other workers."""
+        """Mark ``names`` as running, because this worker or another one has written to them."""
         self.running += [each for each in self.still if each.name in names]
         self.still = [each for each in self.still if each.name not in names]
         self.begin()
@@ -125,7 +126,7 @@ class ModelBuffers:
             check_replacement(self.who, each.name, each.tensor, now[0])
             replaced.append((each, cast(Tensor, now[0])))
         own = {id(each.tensor) for each in held}
-        # modules may exchange their buffers, or assign a part of one to another
+        # Modules may swap their buffers, or assign a view of one to another.
         values = [new.clone() if id(new) in own or new._base is not None else new for _, new in replaced]
         for (each, _), value in zip(replaced, values, strict=True):
             each.tensor.copy_(value)
@@ -134,7 +135,7 @@ class ModelBuffers:
 
 
 def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -> None:
-    """TaskError unless the buffer can take the values of what was assigned in its place."""
+    """Raise TaskError unless the newly assigned tensor ``now`` can be copied into the buffer ``before``."""
     if now is None:
         raise TaskError(
             f"{who} removes buffer {name!r} of the model in training: keep it, for workers and checkpoints hold it."
@@ -153,7 +154,7 @@ def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -
 
 
 class FirstStep:
-    """Watches the buffers of ``model`` in the first steps of a task: which it writes to, and whether workers can join these."""
+    """A tracker that finds the buffers written in the preflight, and checks that workers can synchronize them."""
 
     def __init__(self, model: nn.Module, who: str) -> None:
         self.model, self.who, self.saved = model, who, saved_buffers(model)
@@ -161,7 +162,7 @@ class FirstStep:
         self.values = [(b._version, b.detach().clone()) for _, _, b in self.buffers.running]
 
     def written(self) -> set[str]:
-        """Names of those that were written to until now. What is not saved and changes its shape is a cache, and none of them."""
+        """Return the names of the buffers written so far. Non-persistent ones that changed shape count as caches."""
         if new := sorted(saved_buffers(self.model) - self.saved):
             raise TaskError(
                 f"{self.who} adds buffer {new[0]!r} to the model in its first training step, and workers and checkpoints hold those that model() has made: make it "

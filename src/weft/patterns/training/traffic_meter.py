@@ -9,7 +9,10 @@ from weft.patterns.context import StepReport
 
 
 class Meter:
-    """What a member's links moved and waited in a step. Bytes: since the last step, an evaluation or a save between included."""
+    """A meter of a process's traffic and waiting time per step.
+
+    The byte counts run from the end of the previous step, so they include any evaluation or checkpoint in between.
+    """
 
     def __init__(self, links: Mapping[str, Link], aside: Collection[str] = ()) -> None:
         self.aside = frozenset(aside)

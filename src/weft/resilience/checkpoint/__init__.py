@@ -1,11 +1,11 @@
-"""Checkpoints: per member one safetensors file, over all a JSON manifest with a crc32 of every byte that was written.
+"""Checkpoints: one safetensors file per process, and a JSON manifest with CRC32 checksums of everything written.
 
     RUN/checkpoints/step-00000300/manifest.json            step, world, meta, the state's tree, all checksums
-                                  worker-0.safetensors     the tensors; any safetensors reader opens it
+                                  worker-0.safetensors     the tensors, which any safetensors reader can open
 
-Written under a temporary name, fsynced and renamed (Pillai et al. 2014), so a kill at any moment leaves the previous
-checkpoint whole. torch.load and safetensors return a flipped byte as a number; here it is found and named. Costs one
-pass of crc32 (about 4 GB/s) on top of writing; no contiguous CPU tensor is copied, and nothing is ever unpickled.
+A checkpoint is written under a temporary name, fsynced and renamed (Pillai et al. 2014), so a kill at any moment leaves
+the previous one intact. Unlike torch.load and safetensors, loading detects a flipped byte and names its tensor. This
+costs one CRC32 pass (about 4 GB/s). Contiguous CPU tensors are not copied, and nothing is unpickled.
 """
 
 from weft.resilience.checkpoint.disk import check_writable, writing

@@ -1,4 +1,4 @@
-"""Disks refuse: say what was to be written, how much room there was, and what to do."""
+"""Disk helpers that turn write failures into errors with the size, the free space and a remedy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from weft.errors import CheckpointError, cure_of
 
 
 def check_writable(root: Path, nbytes: int) -> None:
-    """Before a run: can ``root`` be written to, and has it room for ``nbytes``? Raises CheckpointError if not."""
+    """Raise CheckpointError unless ``root`` is writable and has room for ``nbytes``."""
     with writing(root, nbytes):
         root.mkdir(parents=True, exist_ok=True)
         probe = root / f".saving-probe-{secrets.token_hex(4)}"
@@ -26,8 +26,8 @@ def check_writable(root: Path, nbytes: int) -> None:
 
 @contextmanager
 def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
-    """Turns an OSError from writing ``nbytes`` to ``path`` into a CheckpointError."""
-    free = _free_bytes(path)  # now: later our own half-written file has taken it
+    """Convert an OSError from writing ``nbytes`` to ``path`` into a CheckpointError."""
+    free = _free_bytes(path)  # measure it before a partial file uses it up
     try:
         yield
     except OSError as error:
@@ -37,7 +37,7 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
 
 
 def fsync_directory(path: Path) -> None:
-    """Make names made or renamed in ``path`` survive a power cut."""
+    """Make new and renamed entries of the directory ``path`` survive a power failure."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

@@ -1,4 +1,4 @@
-"""How far apart two runs ended: the largest difference of any parameter, also relative to the global norm."""
+"""Comparison of the final parameters of two runs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,13 @@ from weft.resilience.checkpoint.same_model import unlike
 
 @dataclass(frozen=True)
 class Difference:
-    """``max_abs``: the largest absolute difference of two entries; ``name``: of the tensor it is in ("" if all are
-    equal); ``relative_to_norm``: ``max_abs`` over the global L2 norm of all tensors of the first run."""
+    """The largest elementwise difference between two sets of parameters.
+
+    Attributes:
+        max_abs: The absolute difference.
+        name: The tensor in which it occurs, or "" if all tensors are equal.
+        relative_to_norm: ``max_abs`` divided by the global L2 norm of the first set.
+    """
 
     max_abs: float
     name: str
@@ -26,8 +31,8 @@ class Difference:
 def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Difference:
     """Compare two runs' parameters by name, in float64.
 
-    Entries that are equal, or both NaN, differ by 0; where only one is NaN or infinite the difference is infinite.
-    Raises ConfigError if names or shapes differ; dtypes may.
+    Elements that are equal, or both NaN, differ by 0. If only one is NaN or infinite, the difference is infinite.
+    Different names or shapes raise ConfigError, but dtypes may differ.
     """
     if differs := unlike(a, b, "the first run", "the second"):
         raise ConfigError(

@@ -1,7 +1,7 @@
-"""One member's file, in the safetensors format: length of the header, JSON header, the tensors end to end.
+"""Reading and writing of one checkpoint part in the safetensors format: header length, JSON header, tensor data.
 
-Written and read here, not by the safetensors package, so that each tensor goes between its own memory and the file
-without a copy and its crc32 is at hand.
+The safetensors package is not used, so that tensors move between memory and the file without a copy, and are
+checksummed on the way.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from weft.serialization.bounded_json import decode_json
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the manifest says of one file. Plain data: a member can send it to the coordinator."""
+    """The manifest's entry for one file. It is plain data, so a process can send it to the coordinator."""
 
     name: str
-    bytes: int  # of the whole file
+    bytes: int  # the size of the file
     header_bytes: int
     header_crc32: int
-    crc32: dict[str, int]  # by tensor, in the order of the file
-    state: Json  # the tree, {"$tensor": name} where a tensor stands
+    crc32: dict[str, int]  # by tensor, in file order
+    state: Json  # the state's tree, with {"$tensor": name} in place of each tensor
 
     @property
     def file(self) -> str:
@@ -44,8 +44,8 @@ def check_name(name: str) -> None:
 
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:
-    """Write and fsync. Raises CheckpointError if the disk refuses."""
-    # Wide types first: every tensor then starts at a multiple of its item size.
+    """Write and fsync one part. Raise CheckpointError if the write fails."""
+    # Write wide dtypes first, so that every tensor is aligned to its item size.
     tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
     header, crc32 = _header(tensors), {}
     nbytes = len(header) + sum(tensor.nbytes for tensor in tensors.values())
@@ -64,7 +64,7 @@ def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, 
 
 
 def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
-    """The tensors, each in new memory, and what is wrong with the file."""
+    """Return the file's tensors in newly allocated memory, and a list of the problems found."""
     tensors: dict[str, Tensor] = {}
     problems = []
     try:
@@ -90,7 +90,7 @@ def _file(name: str) -> str:
 
 
 def _header(tensors: Mapping[str, Tensor]) -> bytes:
-    """Length (8 bytes, little-endian), JSON, spaces up to a multiple of 8."""
+    """Build the header: its length (8 bytes, little-endian), then JSON padded with spaces to a multiple of 8."""
     table: dict[str, Json] = {"__metadata__": {"format": "pt"}}
     end = 0
     for name, tensor in tensors.items():
@@ -102,8 +102,8 @@ def _header(tensors: Mapping[str, Tensor]) -> bytes:
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
-    """The tensor's memory itself; only what is on a GPU, strided or lazily conjugated is copied."""
+    """Return the tensor's memory. Only GPU, non-contiguous or lazily conjugated tensors are copied."""
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
-    flat = plain.as_strided((plain.numel(),), (1,))  # a lone element may keep a stride of 2, which view() refuses
-    # Not .numpy(): it makes the storage fixed in size for good, and with it the user's own parameter.
+    flat = plain.as_strided((plain.numel(),), (1,))  # a single element may have a stride that view() rejects
+    # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.
     return np.from_dlpack(flat.view(torch.uint8)).data

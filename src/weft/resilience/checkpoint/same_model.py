@@ -1,4 +1,4 @@
-"""Whether a checkpoint is of the model that it is loaded into: by the names and shapes of their tensors."""
+"""A check that a checkpoint matches a model, by the names and shapes of their tensors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from weft.errors import CheckpointError
 
 
 def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
-    """CheckpointError, with what differs, unless ``saved`` is a state_dict of this model."""
+    """Raise a CheckpointError that lists the differences, unless ``saved`` is a state_dict of this model."""
     if differs := unlike(saved, model.state_dict(), "the checkpoint", "the task's model"):
         raise CheckpointError(
             f"the checkpoint is of another model: {differs}. Resume with the task, and its options, that it was made by."
@@ -19,7 +19,10 @@ def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
 
 
 def unlike(a: Mapping[str, Any], b: Mapping[str, Any], first: str, second: str, most: int = 5) -> str:
-    """By which names and shapes ``a`` (called ``first``) and ``b`` differ, ``most`` of them; empty if by none."""
+    """Describe up to ``most`` differences in names and shapes, or return "".
+
+    ``first`` and ``second`` label the inputs.
+    """
     found = [f"{name} (only in {first if name in a else second})" for name in sorted(a.keys() ^ b.keys())]
     for name in (name for name in a if name in b):
         shape, other = (tuple(getattr(each[name], "shape", ())) for each in (a, b))

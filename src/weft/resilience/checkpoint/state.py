@@ -1,7 +1,8 @@
-"""A nested state_dict <-> a JSON tree and a flat dict of tensors. What these two cannot say is refused, not pickled.
+"""Conversion between a nested state_dict and a JSON tree with a flat dict of tensors.
 
-A dict with plain text keys is a JSON object; whatever JSON lacks is an object whose first key starts with "$":
-{"$tensor": name}, {"$tuple": [...]}, {"$dict": [[key, value], ...]}, {"$float": "inf"}.
+Unsupported values are rejected, never pickled. A dict with plain string keys becomes a JSON object. Types that JSON
+lacks become an object whose first key starts with "$": {"$tensor": name}, {"$tuple": [...]}, {"$dict": [[key, value],
+...]}, {"$float": "inf"}.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from torch import Tensor
 
 from weft.errors import CheckpointError
 
-#: Tensors, str, int, float, bool and None in dicts (keys str or int), lists and tuples: what the state_dict() of a
-#: model, an optimizer or a schedule gives.
+#: Tensors, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples. This covers the
+#: state_dict() of models, optimizers and schedulers.
 State: TypeAlias = Any
 Json: TypeAlias = Any
 Path: TypeAlias = tuple[object, ...]
 
-#: safetensors' names; what is not here is refused.
+#: The supported dtypes, with their safetensors names.
 NAME_OF = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -48,8 +49,10 @@ _TAG_OF = {kind: tag for tag, kind in _MAPPINGS.items()}
 
 
 def encode(part: str, state: State) -> tuple[Json, dict[str, Tensor]]:
-    """The tree of ``state`` and its tensors by name, not copied. Raises CheckpointError naming the path of a value
-    that cannot be saved; ``part`` is for that message."""
+    """Return the JSON tree of ``state`` and its tensors by name, without copying them.
+
+    An unsupported value raises a CheckpointError that names ``part`` and the path of the value.
+    """
     encoder = _Encoder(part)
     try:
         return encoder.encode(state, ()), encoder.tensors
@@ -65,7 +68,7 @@ def encode_meta(meta: Mapping[str, Json]) -> Json:
 
 
 def decode(node: Json, tensors: dict[str, Tensor]) -> State:
-    """What ``encode`` was given. ``tensors`` come contiguous and are replaced by those of the strides they had."""
+    """Reverse ``encode``. Entries of ``tensors`` that were not contiguous are replaced, to restore their strides."""
     if isinstance(node, list):
         return [decode(child, tensors) for child in node]
     if not isinstance(node, dict):
@@ -114,7 +117,7 @@ class _Encoder:
             return int(value)
         if isinstance(value, float):
             return float(value) if math.isfinite(value) else {"$float": repr(float(value))}
-        # Containers and tensors by exact type: a subclass would come back as something else.
+        # Match containers and tensors by exact type, because a subclass would not survive the round trip.
         kind = type(value)
         if kind is list:
             return [self.encode(child, (*path, i)) for i, child in enumerate(value)]
@@ -142,7 +145,7 @@ class _Encoder:
                 raise self._refusal(f"under a key of type {type(key).__qualname__}, not str or int", (*path, key))
             pairs.append([self.encode(key, path), self.encode(child, (*path, key))])
         tree = {_TAG_OF[type(value)]: pairs}
-        if hasattr(value, "_metadata"):  # Module.state_dict() keeps versions there; without them modules convert anew
+        if hasattr(value, "_metadata"):  # Module.state_dict() stores module versions here, which loading needs
             tree["metadata"] = self.encode(value._metadata, (*path, "_metadata"))
         return tree
 
@@ -158,25 +161,26 @@ class _Encoder:
             value.is_conj(),
             value.is_neg(),
         )
-        # The same view of the same memory (tied weights) is stored once and comes back as one tensor.
+        # Identical views of the same memory (tied weights) are stored once and load as one tensor.
         name = self._name_of_view.get(view) if value.numel() else None
         if name is None:
             name = self._name_of_view[view] = self._new_name(path)
             self.tensors[name] = value
         node: Json = {"$tensor": name}
-        # Dense in another order, as channels_last: kept, since kernels (and their rounding) depend on it.
+        # Keep memory formats such as channels_last, because kernels and their rounding depend on them.
         if not value.is_contiguous() and torch.empty_like(value, device="meta").stride() == value.stride():
             node["stride"] = list(value.stride())
         return node
 
     def _sparse(self, value: Tensor, path: Path) -> Json:
-        # .indices() and .values() would refuse an uncoalesced tensor
+        # .indices() and .values() raise an error on an uncoalesced tensor.
         body = [self._dense(value._indices(), (*path, "indices")), self._dense(value._values(), (*path, "values"))]
         return {"$sparse_coo": body, "shape": list(value.shape), "coalesced": value.is_coalesced()}
 
     def _new_name(self, path: Path) -> str:
         name, n = _dotted(path), 1
-        while name in self.tensors or name == "__metadata__":  # {"a.b": x, "a": {"b": y}}; safetensors' own key
+        # {"a.b": x, "a": {"b": y}} would collide, and safetensors reserves "__metadata__".
+        while name in self.tensors or name == "__metadata__":
             n += 1
             name = f"{_dotted(path)}~{n}"
         return name

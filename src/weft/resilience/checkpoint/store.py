@@ -1,4 +1,4 @@
-"""A folder of checkpoints: write one, read one, find the newest that is good, keep the last k."""
+"""A folder of checkpoints: saving, loading, finding the newest valid one, and pruning old ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MANIFEST = "manifest.json"
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """``world``: members of the run; ``meta``: what was given to ``commit``."""
+    """The index of a checkpoint. ``world`` is the run's world size, and ``meta`` is the value passed to ``commit``."""
 
     step: int
     world: int
@@ -44,7 +44,7 @@ class Saved:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A verified checkpoint. Its tensors are new, on the CPU, and belong to the caller."""
+    """A verified checkpoint. Its tensors are on the CPU and are owned by the caller."""
 
     path: Path
     step: int
@@ -68,10 +68,13 @@ def save(
 ) -> Saved:
     """Write a checkpoint with one file per part under ``root``, then delete old ones (see ``commit``).
 
-    ``meta``: what else a resumed run needs: data cursor, config fingerprint, choices made. Raises CheckpointError,
-    with nothing written, if ``parts`` or ``meta`` hold a value that ``State`` does not allow; and, with the older
-    checkpoints untouched and the temporary files removed, if the disk refuses.
+    ``meta`` holds whatever else a resumed run needs, such as the data position and earlier choices.
 
+    Raises:
+        CheckpointError: If ``parts`` or ``meta`` contains an unsupported value, or if writing fails. Older checkpoints
+            are untouched, and temporary files are removed.
+
+    Example:
         save(run / "checkpoints", {"worker-0": {"model": model.state_dict()}}, step=300, world=1, meta={"epoch": 2})
     """
     start = time.perf_counter()
@@ -88,10 +91,10 @@ def save(
 
 
 def begin(root: Path, step: int) -> Path:
-    """Make the temporary directory of a new checkpoint, and remove those that killed writers left behind.
+    """Create the staging directory of a new checkpoint, and remove those that killed writers left behind.
 
-    With several members: the coordinator calls ``begin`` and tells the others the path; each calls ``write_part`` and
-    sends its Part back; the coordinator calls ``commit``. One checkpoint of a root at a time.
+    With several processes, the coordinator calls ``begin`` and shares the path. Each process calls ``write_part`` and
+    sends its Part back, and the coordinator calls ``commit``. Only one checkpoint per root may be in progress.
     """
     with writing(root):
         root.mkdir(parents=True, exist_ok=True)
@@ -105,13 +108,13 @@ def begin(root: Path, step: int) -> Path:
 
 
 def _is_being_written(staging: Path) -> bool:
-    """By another process of this machine: it may be frozen, and another has followed it."""
+    """Return True if another live local process owns ``staging``. It may be frozen and already replaced."""
     pid = staging.name.split("-")[2]
     return pid.isdecimal() and int(pid) != os.getpid() and psutil.pid_exists(int(pid))
 
 
 def write_part(staging: Path, name: str, state: State) -> Part:
-    """Write ``state`` durably to ``staging/NAME.safetensors``. Raises CheckpointError as ``save`` does."""
+    """Write ``state`` durably to ``staging/NAME.safetensors``. Raise CheckpointError as ``save`` does."""
     check_name(name)
     return write_tensors(staging, name, *encode(name, state))
 
@@ -126,11 +129,14 @@ def commit(
     keep: int = 3,
     spare: Collection[int] = (),
 ) -> Saved:
-    """Write the manifest, make the checkpoint visible in one rename, then delete old ones; ``seconds`` are this call's.
+    """Write the manifest, publish the checkpoint with one rename, and delete old checkpoints.
 
-    The new one stays, and so do the newest intact ones of ``keep - 1`` other steps (manifest and file sizes are looked
-    at, not every byte), and of all later steps: who saves late, woken from a freeze, takes nothing from who has followed it. What is older goes. A
-    damaged one goes only then, so that its owner can look at it. Those of the steps in ``spare`` stay however old they are.
+    Besides the new one, the newest intact checkpoints of ``keep - 1`` other steps are kept. Intact means that the
+    manifest and the file sizes are valid. The steps in ``spare`` are always kept. So are intact later steps, so that a
+    writer that wakes from a freeze cannot delete its successor's work. A damaged checkpoint is deleted only when it is
+    too old, so that the user can inspect it.
+
+    The ``seconds`` of the result cover only this call.
     """
     start = time.perf_counter()
     _check([part.name for part in parts], meta, keep)
@@ -163,7 +169,7 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
 
 
 def _free_name(root: Path, step: int) -> Path:
-    """A step saved again gets a new name: to replace a directory takes two renames, and a kill may fall between."""
+    """Return an unused path for ``step``. Replacing a directory takes two renames, so it would not be atomic."""
     times = max((times for found, times, _ in _named(root) if found == step), default=0)
     return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
 
@@ -182,7 +188,10 @@ def _prune(root: Path, newest: Path, keep: int, spare: Collection[int]) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Out of sight in one rename: half a deletion must not look like damage. What resists, ``begin`` tries again."""
+    """Rename a checkpoint and then delete it, so that a partial deletion does not look like damage.
+
+    ``begin`` removes any leftovers.
+    """
     aside = path.with_name(f".removing-{path.name}-{secrets.token_hex(4)}")
     os.rename(path, aside)
     shutil.rmtree(aside, ignore_errors=True)
@@ -192,10 +201,11 @@ def _remove(path: Path) -> None:
 
 
 def load(path: Path, only: Collection[str] | None = None) -> Checkpoint:
-    """Read and verify every byte; with ``only``, of the parts that have these names.
+    """Load and verify a checkpoint, or ``only`` the named parts.
 
-    Raises DamagedCheckpoint, naming file and tensor; or CheckpointError where there is no checkpoint, or one of another
-    format version.
+    Raises:
+        DamagedCheckpoint: If verification fails. The message names the file and the tensor.
+        CheckpointError: If ``path`` is not a checkpoint, or has another format version.
     """
     checkpoint, problems = _read(path, only)
     if problems:
@@ -205,7 +215,7 @@ def load(path: Path, only: Collection[str] | None = None) -> Checkpoint:
 
 
 def verify(path: Path) -> list[str]:
-    """What is wrong with the checkpoint at ``path``, a phrase each; empty if every byte is as it was saved."""
+    """Return the problems of the checkpoint at ``path``. The list is empty if the checkpoint is intact."""
     try:
         return _read(path)[1]
     except CheckpointError as error:
@@ -213,7 +223,7 @@ def verify(path: Path) -> list[str]:
 
 
 def newest_good(root: Path, only: Collection[str] | None = None) -> tuple[Checkpoint | None, list[str]]:
-    """The newest checkpoint that verifies (None if there is none), and why each newer one was skipped. ``only``: see ``load``."""
+    """Load the newest valid checkpoint, if any, and also return why each newer one was skipped."""
     skipped: list[str] = []
     for path in reversed(list_checkpoints(root)):
         try:
@@ -224,17 +234,17 @@ def newest_good(root: Path, only: Collection[str] | None = None) -> tuple[Checkp
 
 
 def list_checkpoints(root: Path) -> list[Path]:
-    """Finished checkpoints under ``root``, good or not, oldest first."""
+    """Return the committed checkpoints under ``root``, oldest first, without verifying them."""
     return [path for _, _, path in sorted(_named(root))]
 
 
 def step_of(path: Path) -> int:
-    """By its name alone."""
+    """Return the step in a checkpoint's name."""
     return _number(path)[0]
 
 
 def read_manifest(path: Path) -> Manifest:
-    """The manifest alone, verified: quick, and says nothing of the tensors. Raises as ``load`` does."""
+    """Read and verify only the manifest, which is fast. Raise the same errors as ``load``."""
     try:
         data = (path / MANIFEST).read_bytes()
     except (FileNotFoundError, NotADirectoryError):
@@ -272,7 +282,7 @@ def _read(path: Path, only: Collection[str] | None = None) -> tuple[Checkpoint, 
 
 
 def _wrong_files(path: Path, manifest: Manifest) -> list[str]:
-    """Files missing, foreign, or of the wrong length."""
+    """List the files that are missing, unexpected or of the wrong size."""
     expected = {part.file: part.bytes for part in manifest.parts}
     found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
     del found[MANIFEST]
@@ -310,16 +320,16 @@ def _named(root: Path) -> Iterator[tuple[int, int, Path]]:
 
 
 def _number(path: Path) -> tuple[int, int]:
-    """(step, 1 if it is the first save of that step, 2 if the second, ...)."""
+    """Return (step, n), where the checkpoint is the n-th save of that step."""
     match = _NAME.fullmatch(path.name)
     assert match
     return int(match[1]), int(match[2] or 1)
 
 
-# The manifest's first line vouches for the rest of it. Its crc32 starts from the version and so covers that as well.
+# The manifest's first line holds the CRC32 of the rest. The CRC is seeded with the version, so it covers that too.
 _SEAL = re.compile(rb'\{"weft_checkpoint": (\d{1,9}), "crc32": "[0-9a-f]{8}",\n')
 
 
 def _seal(body: bytes, version: int = VERSION) -> bytes:
-    """A JSON object less its opening brace -> the sealed object. ``_seal`` of an altered body gives another head."""
+    """Prefix ``body``, a JSON object without its opening brace, with the line that holds the version and checksum."""
     return b'{"weft_checkpoint": %d, "crc32": "%08x",\n' % (version, zlib.crc32(body, version)) + body

@@ -1,1 +1,1 @@
-"""What a task, its model and its optimizer remember in plain Python attributes, and in extra state: found, saved, put back."""
+"""Checkpointing of state that a task, model or optimizer keeps in plain attributes or in a module's extra state."""

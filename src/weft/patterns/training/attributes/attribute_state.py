@@ -1,6 +1,7 @@
-"""What a task, its model, its optimizer and their hooks remember in plain Python attributes, where no state_dict has it: counters, a weight average, slow weights.
+"""Tracking of training state that no state_dict covers, such as counters, weight averages or slow weights.
 
-It is found by comparing these objects with what the task's code makes of them at first: a run that is resumed makes them again, and takes back what had changed.
+The plain attributes of the task, the model, the optimizer and their hooks are compared with a snapshot taken after
+construction. A resumed run constructs the objects again and then applies the saved changes.
 """
 
 from __future__ import annotations
@@ -41,18 +42,19 @@ PLAIN = (type(None), bool, int, float, str)
 ARRAYS = (np.ndarray, np.generic)
 #: The only standard-library types that are searched for a task's state.
 LOOKED_THROUGH = (*CONTAINERS.values(), *GENERATORS, defaultdict, partial, FunctionType, MethodType, SimpleNamespace)
-MOST_ITEMS = 1000  # of a container that is looked through: a longer one holds data, unless it is of plain values
+MOST_ITEMS = 1000  # a longer container is treated as data and skipped, unless it holds plain values
 MOST_OBJECTS, DEPTH = 100_000, 60
-#: Bytes. Of larger numbers SAMPLES are looked at: data that a task keeps may be as large as the memory, or lie in a file.
+#: Tensors and arrays above LARGE bytes are checksummed from SAMPLES elements, because a task's data may fill the memory
+#: or be memory-mapped.
 LARGE, SAMPLES = 1 << 24, 4096
 FROZEN = "frozen parameters"
 
-# kinds of a Mark
+# Special values of ``Mark``'s kind
 SAVED, NO_STATE, UNSEEN, STATE_DICT = "saved", "no state", "not looked through", "state_dict"
 
 
 class Mark(NamedTuple):
-    """How a value stands: two of them are equal if it has not changed between."""
+    """A snapshot of a value. Two snapshots are equal if the value did not change between them."""
 
     kind: Any
     content: Hashable = None
@@ -61,7 +63,7 @@ class Mark(NamedTuple):
 
 class Place(NamedTuple):
     path: str
-    holder: Any  # in whose ``parts_of``
+    holder: Any  # the object whose ``parts_of`` contains the value
     key: Any
 
     @property
@@ -70,11 +72,11 @@ class Place(NamedTuple):
 
 
 class NotSaved(Exception):
-    """What no checkpoint can hold, or no resumed run make again; without text: it need not be told."""
+    """Raised for a value that cannot be saved or restored. An empty message means that no warning is needed."""
 
 
 class AttributeState:
-    """Made when the task's model and optimizer are, before they take anything from a checkpoint."""
+    """A tracker of changed attributes. Create it after the model and optimizer, but before loading a checkpoint."""
 
     def __init__(
         self,
@@ -85,13 +87,13 @@ class AttributeState:
     ) -> None:
         buffers = saved_buffers(model)
         self.params = dict(model.named_parameters())
-        #: Saved by themselves.
+        #: These tensors are checkpointed separately.
         self.tensors = self.params | {n: b for n, b in model.named_buffers() if n in buffers}
         self.own = {id(t): n for n, t in self.tensors.items()}
         self.device = next((p.device for p in model.parameters()), torch.device("cpu"))
         self.optimizer, self.schedule = optimizer, schedule
         optimizers = [] if optimizer is None else [optimizer, *inner_optimizers(optimizer)]
-        #: Where it is looked for, by names for messages and checkpoints.
+        #: The objects to search, under the names used in messages and checkpoints.
         self.roots: dict[str, Any] = {"self": task}
         self.roots |= {f"model.{name}" if name else "model": module for name, module in model.named_modules()}
         self.roots |= {type(each).__name__ + f" {k}" * (k > 0): each for k, each in enumerate(optimizers)}
@@ -107,16 +109,16 @@ class AttributeState:
         return marks | {FROZEN: Mark(tuple, frozen)}
 
     def changed(self) -> list[str]:
-        """Names of what is not as it was."""
+        """Return the paths of the attributes that have changed."""
         return [each.path for each in self.places()]
 
     def places(self) -> list[Place]:
-        """The places whose values have changed since the beginning."""
+        """Return the locations of the values that have changed since construction."""
         own = {name: Place(name, self.roots, name) for name in self.begun}
         return [each for name, now in self._marks().items() for each in differing(self.begun[name], now, own[name])]
 
     def beside_step(self) -> list[str]:
-        """Names of tensors that the optimizer and its hooks keep, changed by now or not."""
+        """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""
         marks = self._marks()
         roots = (
             n for n, each in self.roots.items() if isinstance(each, torch.optim.Optimizer) or n.startswith("hook ")
@@ -126,7 +128,7 @@ class AttributeState:
     # -- saving
 
     def state(self) -> tuple[dict[str, Any], list[str]]:
-        """(for ``load``, names of what cannot be saved)."""
+        """Return the changes in the format of ``load``, and the names of the values that cannot be saved."""
         found: dict[str, Any] = {}
         lost: list[str] = []
         for name, now in self._marks().items():
@@ -138,14 +140,14 @@ class AttributeState:
                 continue
             root = self.roots[name]
             parts, before, marks = parts_of(root), was.parts or {}, now.parts or {}
-            if now.kind == STATE_DICT:  # asked as a whole
+            if now.kind == STATE_DICT:  # its state_dict is saved as a whole
                 parts, before, marks = {None: root}, {None: was}, {None: now}
             changes = []
             for key, mark in marks.items():
                 path = name if key is None else f"{name}.{key}"
                 try:
                     change = self._change(parts[key], before.get(key), mark, path)
-                    encode(path, change)  # what it cannot hold would end the run when it is saved
+                    encode(path, change)  # find unsupported values now, before they can fail the save
                 except CheckpointError as error:
                     lost.append(error.message)
                 except NotSaved as error:
@@ -157,7 +159,7 @@ class AttributeState:
         return found, lost
 
     def _change(self, value: Any, was: Mark | None, now: Mark, path: str) -> Any:
-        """From which ``_changed`` makes the value, given what it is at first; None: it stays that."""
+        """Encode the change from ``was`` to ``now`` for ``_changed``. Return None if there is nothing to save."""
         if was == now or now.kind == NO_STATE:
             return None
         if now.kind == UNSEEN:
@@ -196,7 +198,7 @@ class AttributeState:
         return ["parts", type(value).__name__, changes, gone]
 
     def _named(self, key: Any, path: str) -> list[Any]:
-        """A key of a dict: parameters, and their ids, are others in each process."""
+        """Encode a dict key. Parameters and their ids differ between processes, so they are stored by name."""
         if id(key) in self.own:
             return ["own", self.own[id(key)]]
         if type(key) is int and key in self.own:
@@ -209,7 +211,7 @@ class AttributeState:
 
     @torch.no_grad()
     def load(self, saved: Mapping[str, Any]) -> None:
-        """What training had changed is so again, as far as the task still makes it."""
+        """Apply the saved changes. Changes to objects that the task no longer creates are skipped."""
         for name in saved.get(FROZEN, ()):
             self.params[name].requires_grad_(False)
         for name, changes in saved.items():
@@ -223,7 +225,7 @@ class AttributeState:
             put(holder, key, value)
 
     def _changed(self, value: Any, change: Any) -> Any:
-        """Itself, where it can be changed in place: others may hold it too."""
+        """Return ``value`` with ``change`` applied, in place if possible, because other objects may reference it."""
         kind, told, *more = change
         if kind == "own":
             return self.tensors[told]
@@ -278,7 +280,7 @@ class AttributeState:
 
 
 def about_lost(names: Sequence[str]) -> str:
-    """The plan's warning about state that no checkpoint can hold."""
+    """Return a warning about state that no checkpoint can hold."""
     return (
         f"training changes {some_of(names)}, which no checkpoint can hold: a resumed run begins it anew. Make it where the task makes its model or "
         "optimizer, and give its class state_dict() and load_state_dict()"
@@ -286,7 +288,7 @@ def about_lost(names: Sequence[str]) -> str:
 
 
 def about_left_out(names: Sequence[str], pattern: str) -> str:
-    """The warning about state that this pattern's checkpoints omit, although other patterns save it."""
+    """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
         f"training changes {some_of(names)}, which under pattern {pattern!r} no checkpoint holds: a resumed run begins it anew. Keep what belongs to a "
         "parameter in optimizer.state[parameter], and what the model remembers in a buffer (register_buffer); or use --pattern allreduce, whose checkpoints "
@@ -295,7 +297,7 @@ def about_left_out(names: Sequence[str], pattern: str) -> str:
 
 
 def about_begun_anew(names: Sequence[str]) -> str:
-    """Where a run goes on from a checkpoint of a pattern that does not save it, or of an older version."""
+    """Return a warning about state that is missing from the checkpoint of another pattern or an older version."""
     return f"training changes {some_of(names)}, which the checkpoint that this run was resumed from does not hold: it began anew"
 
 
@@ -304,14 +306,17 @@ def some_of(names: Sequence[str]) -> str:
 
 
 class Look:
-    """Through all that the roots hold, once at each object."""
+    """A traversal that takes a snapshot of everything reachable from the roots, and visits each object once."""
 
     def __init__(self, state: AttributeState) -> None:
         self.state = state
         self.seen = {id(thing): thing for thing in (*state.roots.values(), state.schedule)}
 
     def at_root(self, thing: Any) -> Mark:
-        """The mark of a root object. A module's or optimizer's state_dict is saved separately, so it is not read."""
+        """Take a snapshot of a root object.
+
+        The state_dict of a module or optimizer is saved separately and not read.
+        """
         is_asked = has_state_dict(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
         return self._asked(thing) if is_asked else Mark(type(thing), None, self._parts(thing, 0))
 
@@ -324,7 +329,7 @@ class Look:
         if isinstance(value, Tensor):
             if id(value) in self.state.own:
                 return Mark(SAVED, self.state.own[id(value)])
-            # what a backward goes through belongs to one step
+            # A tensor in an autograd graph belongs to a single step.
             passes = value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized
             return Mark(NO_STATE) if passes else Mark(Tensor, fingerprint(value))
         if isinstance(value, ARRAYS):
@@ -333,7 +338,7 @@ class Look:
             return Mark(kind, (value.shape, value.dtype.str, zlib.crc32(np.ascontiguousarray(sampled(value)).data)))
         try:
             return self._at_object(value, depth)
-        except Exception:  # of foreign code: a library's object may refuse to be looked at
+        except Exception:  # third-party objects may raise when they are inspected
             return Mark(UNSEEN)
 
     def _at_object(self, value: Any, depth: int) -> Mark:
@@ -345,9 +350,7 @@ class Look:
         self.seen[id(value)] = value
         if isinstance(value, GENERATORS):
             return Mark(kind, generator_state(value))
-        if has_state_dict(value) and not isinstance(
-            value, nn.Module
-        ):  # a module's leaves out what is in its attributes
+        if has_state_dict(value) and not isinstance(value, nn.Module):
             return self._asked(value)
         return Mark(kind, None, self._parts(value, depth))
 
@@ -362,7 +365,7 @@ class Look:
 
 
 def marked(state: Any) -> Any:
-    """A state_dict with fingerprints in the place of tensors."""
+    """Return ``state`` with each tensor replaced by its fingerprint."""
     if isinstance(state, Tensor):
         return fingerprint(state)
     if isinstance(state, Mapping):
@@ -371,7 +374,7 @@ def marked(state: Any) -> Any:
 
 
 def differing(was: Mark | None, now: Mark, at: Place) -> Iterator[Place]:
-    """The innermost places in ``at`` that hold something else."""
+    """Yield the innermost locations under ``at`` whose values have changed."""
     if was == now or now.kind == NO_STATE:
         return
     if now.parts and (was is None or was.parts is not None):
@@ -398,7 +401,7 @@ def has_state_dict(value: Any) -> bool:
 
 
 def has_no_state(value: Any) -> bool:
-    """Types, datasets, and what belongs to Python, to torch or to this package."""
+    """Return True for classes, datasets, and internal objects of Python, torch or Weft, which are not searched."""
     if isinstance(value, type | Dataset):
         return True
     home = (value if isinstance(value, FunctionType) else type(value)).__module__ or ""
@@ -422,19 +425,19 @@ def holds_numbers(mark: Mark) -> bool:
 
 
 def fingerprint(tensor: Tensor) -> Hashable:
-    """Another after a change. Of a large tensor also its version, which each write in place raises."""
+    """Return a value that changes with the tensor. Large tensors are only sampled, so their version is included."""
     whole = tensor.detach() if tensor.layout is torch.strided else tensor.detach().to_dense()
     version = tensor._version if whole.nbytes > LARGE and not tensor.is_inference() else 0
     return tuple(tensor.shape), str(tensor.dtype), version, checksum(whole)
 
 
 def checksum(tensor: Tensor) -> int:
-    """A CRC of the tensor's values; for a large tensor, of a sample of them."""
+    """Return a CRC of the tensor's values, or of a sample of them if the tensor is large."""
     return zlib.crc32(as_bytes(sampled(tensor.detach()).cpu().contiguous()))
 
 
 def sampled(numbers: Any) -> Any:
-    """An evenly strided sample of a large tensor or array; a small one is returned whole."""
+    """Return an evenly strided sample of a large tensor or array. A small one is returned unchanged."""
     if numbers.nbytes <= LARGE:
         return numbers
     left, steps = SAMPLES, []

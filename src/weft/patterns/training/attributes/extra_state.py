@@ -1,4 +1,4 @@
-"""What modules give by ``get_extra_state``: objects of any kind, which a state_dict holds beside parameters and buffers."""
+"""Support for ``Module.get_extra_state``, which puts arbitrary objects into a state_dict."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from torch.nn.modules.module import _EXTRA_STATE_KEY_SUFFIX
 
 
 def with_extra_state(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
-    """By their name in a state_dict."""
+    """Yield (state_dict key, module) for each module that has extra state."""
     for name, module in model.named_modules():
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             yield f"{name}.{_EXTRA_STATE_KEY_SUFFIX}" if name else _EXTRA_STATE_KEY_SUFFIX, module
 
 
 def tensors_of(model: nn.Module) -> dict[str, Any]:
-    """The model's state_dict without extra state."""
+    """Return the model's state_dict without extra state."""
     extra = {name for name, _ in with_extra_state(model)}
     return {name: value for name, value in model.state_dict().items() if name not in extra}
 
 
 def load_extra_state(model: nn.Module, state: Mapping[str, Any]) -> None:
-    """``state``: a state_dict."""
+    """Load only the extra state from the state_dict ``state``."""
     for name, module in with_extra_state(model):
         if name in state:
             module.set_extra_state(state[name])

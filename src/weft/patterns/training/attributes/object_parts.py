@@ -1,4 +1,4 @@
-"""What a Python object holds, each part by a key with which another can be put in its place: attributes, items, what a function has in its closure."""
+"""Uniform read and write access, by key, to an object's attributes, items or closure variables."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 SEQUENCES: tuple[type, ...] = (list, tuple, deque, set, frozenset)
 MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
-#: Containers that can be made again, by the name of their type.
+#: The container types that can be rebuilt, by name.
 CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (*SEQUENCES, *MAPPINGS)}
 #: The optimizer attributes to skip: they are saved separately, or are internal to torch.
 OF_OPTIMIZERS = frozenset(
@@ -37,7 +37,7 @@ def parts_of(thing: Any) -> Mapping[Any, Any]:
     own |= {name: getattr(thing, name) for name in _slots_of(thing) if hasattr(thing, name)}
     if isinstance(thing, torch.optim.Optimizer):
         own = {key: part for key, part in own.items() if key not in OF_OPTIMIZERS}
-    if isinstance(thing, nn.Module | torch.optim.Optimizer):  # its hooks are numbered through the whole process
+    if isinstance(thing, nn.Module | torch.optim.Optimizer):  # hook IDs come from a process-wide counter
         own = {key: part for key, part in own.items() if "_hooks" not in key}
     return own
 
@@ -59,7 +59,7 @@ def remove(holder: Any, key: Any) -> None:
 
 
 def hooks_of(thing: nn.Module | torch.optim.Optimizer | Tensor) -> Iterator[Any]:
-    """Functions that it calls."""
+    """Yield the hooks registered on a module, optimizer or tensor."""
     names = ("_backward_hooks", "_post_accumulate_grad_hooks") if isinstance(thing, Tensor) else vars(thing)
     for name in names:
         if name.endswith("_hooks") and isinstance(hooks := getattr(thing, name, None), Mapping):
@@ -70,7 +70,7 @@ def _closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
             yield name, cell.cell_contents
-        except ValueError:  # it is empty still
+        except ValueError:  # the cell is still empty
             continue
 
 

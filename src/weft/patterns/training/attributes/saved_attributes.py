@@ -1,4 +1,4 @@
-"""What a worker's checkpoints hold of the plain attributes that a task changes, and what its user is told of the rest."""
+"""Saving and loading of a worker's changed attributes, with warnings about those that cannot be saved."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from weft.config import FIRST_PART, part_of
 from weft.patterns.context import Context, Resume
 from weft.patterns.training.attributes.attribute_state import AttributeState, about_begun_anew, about_lost
 
-ATTRIBUTES = "attributes"  # their name in a checkpoint
+ATTRIBUTES = "attributes"  # the checkpoint key
 
 
 class SavedAttributes:
     def __init__(self, ctx: Context, attributes: AttributeState) -> None:
         self.ctx, self.attributes = ctx, attributes
-        self.told = set[str]()  # those of which the user has heard that they cannot be saved
-        self.begins_anew = False  # the checkpoint that the run goes on from holds none
+        self.told = set[str]()  # unsavable attributes that were already reported
+        self.begins_anew = False  # the checkpoint being resumed has no attributes
 
     def load(self, resume: Resume) -> None:
-        """Those of this worker, where it has saved its own; else those of the first."""
+        """Load this worker's attributes if it saved its own, and otherwise those of rank 0."""
         own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
         saved = own.get(ATTRIBUTES, resume.parts[FIRST_PART].get(ATTRIBUTES))
         self.begins_anew = saved is None

@@ -1,1 +1,1 @@
-"""What patterns need of a task's optimizer and schedule: their state by name, which can step parts, and an outer one."""
+"""Helpers for a task's optimizer and scheduler, and the options of the outer optimizer."""

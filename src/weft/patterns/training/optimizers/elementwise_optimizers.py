@@ -1,4 +1,4 @@
-"""Optimizers that may be given a part of a parameter, for they treat each number by itself."""
+"""Optimizers that update each element independently, and can therefore step a shard of a parameter."""
 
 from __future__ import annotations
 
@@ -10,31 +10,35 @@ from typing import Any
 from torch import Tensor, optim
 from torch.optim import optimizer as torchs
 
-#: At every step, in all their ways (loop, foreach, fused); tests/patterns/allreduce/test_shared_optimizer.py holds them to it, to the bit.
-#: Trying out a few steps of an unknown optimizer would prove nothing: some begin to mix numbers (Shampoo, LAMB) or to
-#: quantise them in blocks (8-bit Adam) only later, or in large tensors. So it is exactly these, and no subclass.
+#: tests/patterns/allreduce/test_shared_optimizer.py checks bitwise that these are elementwise in all implementations
+#: (loop, foreach, fused). Other optimizers, including subclasses, are never assumed to be. A short trial would prove
+#: nothing, because some mix elements (Shampoo, LAMB) or quantize blocks (8-bit Adam) only in later steps or in large
+#: tensors.
 ELEMENTWISE: tuple[type[optim.Optimizer], ...] = (
     *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax),
     *(optim.RMSprop, optim.Adagrad, optim.Adadelta, optim.ASGD, optim.Rprop),
 )
-#: What these keep once for a parameter. All else that they keep is as large as the parameter.
+#: The state keys that hold one scalar per parameter. All other state has the parameter's shape.
 PER_PARAMETER = frozenset({"step", "mu_product", "mu", "eta"})
 
 
 def is_large(key: str, value: Any) -> bool:
-    """Whether what they keep under ``key`` is as large as the parameter."""
+    """Return True if the optimizer state under ``key`` has the parameter's shape."""
     return isinstance(value, Tensor) and key not in PER_PARAMETER
 
 
 def has_hooks(optimizer: optim.Optimizer) -> bool:
-    """Whether the optimizer has its own step pre- or post-hooks, or a ``step`` that replaces its class's."""
+    """Return True if the optimizer has its own step hooks, or if ``step`` was replaced on the instance."""
     replaced = "step" in vars(optimizer) and inspect.unwrap(optimizer.step) is not inspect.unwrap(type(optimizer).step)
     return replaced or bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
 
 def plain_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
-    """Its ``step``, to be called under no_grad. Of torch's own, if there are no hooks by now, without what torch puts around it (a profiler's label, a break in
-    dynamo's graph), which for a small model takes twice as long as the step."""
+    """Return the optimizer's ``step``, which must be called under no_grad.
+
+    For a built-in optimizer that has no hooks yet, this bypasses torch's wrappers (a profiler label and a dynamo graph
+    break). On a small model, they take twice as long as the step itself.
+    """
     if type(optimizer) not in ELEMENTWISE or optimizer.defaults["differentiable"]:
         return optimizer.step
     if has_hooks(optimizer) or torchs._global_optimizer_pre_hooks or torchs._global_optimizer_post_hooks:

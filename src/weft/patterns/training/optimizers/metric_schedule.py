@@ -1,4 +1,4 @@
-"""A learning-rate schedule that goes by a held-out metric (ReduceLROnPlateau), in the place of one that goes by steps."""
+"""Support for ReduceLROnPlateau, which is stepped by a validation metric and not after every update."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from weft.task import Task
 
 
 class MetricSchedule:
-    """Steps the task's schedule once for each evaluation, also where one is made again after a failure."""
+    """A wrapper that steps the scheduler once per evaluation, even if the evaluation is repeated after a failure."""
 
     def __init__(self, schedule: ReduceLROnPlateau, metric: str) -> None:
         self.schedule, self.metric = schedule, metric
         self.evaluated_at = 0
 
     def step(self) -> None:
-        """An update changes nothing."""
+        """Do nothing, because only evaluations advance this scheduler."""
 
     def state_dict(self) -> dict[str, Any]:
         rates = [group["lr"] for group in self.schedule.optimizer.param_groups]
@@ -40,13 +40,16 @@ class MetricSchedule:
 
 
 def make_schedule(task: Task, optimizer: torch.optim.Optimizer, total_steps: int, metric: str) -> Any:
-    """The task's, to be stepped after every update; None if it has none. ``metric``: Facts.schedule_metric."""
+    """Return the task's scheduler, to be stepped after every update, or None.
+
+    ``metric`` is ``Facts.schedule_metric``.
+    """
     schedule = task.schedule(optimizer, total_steps)
     return MetricSchedule(schedule, metric) if isinstance(schedule, ReduceLROnPlateau) else schedule
 
 
 def follow_scores(schedule: Any, scores: Scores) -> None:
-    """Give the newest evaluation to a schedule that watches a metric."""
+    """Pass the latest evaluation to a scheduler that monitors a metric."""
     if isinstance(schedule, MetricSchedule) and scores.step > schedule.evaluated_at:
         value = scores.metrics.get(schedule.metric)
         schedule.schedule.step(math.nan if value is None else value)

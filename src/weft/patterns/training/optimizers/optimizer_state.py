@@ -1,4 +1,4 @@
-"""Optimizer state by parameter name, so that another layout, or a model with its parameters in another order, can read it."""
+"""Optimizer state keyed by parameter name, so that it loads under another layout or parameter order."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[st
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    """The hyperparameters of each parameter group."""
+    """Return the hyperparameters of each parameter group."""
     return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
 
 
 def told_beside(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """What an optimizer's state_dict has beside state and groups: (what a checkpoint can hold, why not the rest)."""
+    """Return an optimizer state_dict's custom entries that can be saved, and an error message for each that cannot."""
     saved, lost = {}, []
     for key in state.keys() - {"state", "param_groups"}:
         try:
@@ -48,12 +48,12 @@ def told_beside(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     return saved, lost
 
 
-#: Begins the keys of what an optimizer keeps that stands in another one, by its number there.
+#: The key prefix for the state of a nested optimizer. The optimizer's index follows it.
 INNER = "inner optimizer "
 
 
 def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
-    """Those that it holds, by itself or in a list or dict: it lets them step."""
+    """Return the optimizers that ``optimizer`` wraps, as attributes or inside a list, tuple or dict attribute."""
     found: list[torch.optim.Optimizer] = []
     for value in vars(optimizer).values():
         many = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
@@ -62,7 +62,7 @@ def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optim
 
 
 def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The mean of several workers' states, tensor by tensor; what is no floating-point tensor is the first one's."""
+    """Average the workers' optimizer states. Values that are not floating-point tensors come from the first worker."""
     joined = dict(states[0])
     joined["state"] = {
         name: {key: _mean([s["state"][name][key] for s in states if name in s["state"]]) for key in first}
@@ -81,7 +81,7 @@ def _mean(values: Sequence[Any]) -> Any:
 def load_optimizer_state_by_name(
     optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
 ) -> None:
-    """Parameters may stand in another order than they were saved in, but not in other groups."""
+    """Load ``state`` into ``optimizer``. The order of the parameters may have changed, but not their groups."""
     names = {id(p): n for n, p in params.items()}
     own = [[names[id(p)] for p in group["params"]] for group in optimizer.param_groups]
     saved = [list(group["params"]) for group in state["param_groups"]]
@@ -96,20 +96,20 @@ def load_optimizer_state_by_name(
             "resume with the task it was made by."
         )
     position = {n: k for k, n in enumerate(n for members in own for n in members)}
-    groups = [  # torch goes by the order
+    groups = [  # torch matches parameters by position
         dict(group) | {"params": [position[n] for n in members]}
         for group, members in zip(state["param_groups"], own, strict=True)
     ]
     outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in state["state"].items()}
     inner = inner_optimizers(optimizer)
-    shared = [  # torch makes new groups, and an optimizer in another one may step by the old
+    shared = [  # loading creates new group dicts, but a nested optimizer may share the old ones
         (each, k, number)
         for each in inner
         for k, group in enumerate(each.param_groups)
         for number, own_group in enumerate(optimizer.param_groups)
         if group is own_group
     ]
-    optimizer.load_state_dict(  # what it has beside these, and the checkpoint of another pattern has not, begins anew
+    optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values
         optimizer.state_dict()
         | dict(state)
         | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}, "param_groups": groups}
@@ -127,7 +127,7 @@ def _load_inner(
     names: Mapping[int, str],
     saved: Mapping[str, Mapping[str, Any]],
 ) -> None:
-    """What it kept for itself; or the very state that the outer one shows as its own."""
+    """Load a nested optimizer's state. Where it saved none, it shares the state of the outer optimizer."""
     for p in (p for group in inner.param_groups for p in group["params"] if id(p) in names):
         own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
         if own:
@@ -136,18 +136,18 @@ def _load_inner(
             inner.state[p] = outer.state[p]
 
 
-# -- state of a parameter, told to other ranks
+# -- describing a parameter's state to other ranks
 
 LARGE = "as large as the parameter"
 
 
 def described(state: Mapping[str, Any]) -> dict[str, Any]:
-    """In plain data: what is kept once, and which keys hold something large."""
+    """Return ``state`` as plain data, with a placeholder for each tensor that has the parameter's shape."""
     return {key: LARGE if is_large(key, value) else plain(value) for key, value in state.items()}
 
 
 def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
-    """In plain data: what is kept once, and of each tensor its shape and dtype."""
+    """Return ``state`` as plain data, with the shape and dtype in place of each non-scalar tensor."""
     return {
         key: {"shape": list(value.shape), "dtype": dtype_name(value)}
         if isinstance(value, torch.Tensor) and (value.dim() or key not in PER_PARAMETER)
@@ -165,7 +165,7 @@ TOLD = torch.Tensor | int | float | str | None
 
 
 def check_state(optimizer: torch.optim.Optimizer) -> None:
-    """Incompatible where it keeps more than tensors and plain values."""
+    """Raise Incompatible if the optimizer's state contains anything but tensors and plain values."""
     for state in optimizer.state.values():
         for key, value in state.items():
             if not isinstance(value, TOLD):
@@ -176,7 +176,7 @@ def check_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def plain(value: Any) -> Any:
-    if not isinstance(value, TOLD):  # it was not there after the first step, which check_state saw
+    if not isinstance(value, TOLD):  # it was added after the first step, which ``check_state`` inspected
         raise Incompatible(
             f"an optimizer keeps a {type(value).__name__} for a parameter: a layout that takes the model apart saves only tensors and plain values."
         )
@@ -184,5 +184,5 @@ def plain(value: Any) -> Any:
 
 
 def scalar(kind: Any) -> Any:
-    """Undoes ``plain``."""
+    """Reverse ``plain``."""
     return torch.tensor(kind[0], dtype=getattr(torch, kind[1])) if isinstance(kind, list) else kind

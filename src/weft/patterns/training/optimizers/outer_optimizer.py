@@ -1,4 +1,4 @@
-"""The option `outer`: what is done with how far workers have moved on average, when they have trained apart. Without torch."""
+"""The ``outer`` option, which applies the workers' mean parameter delta. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,22 @@ from weft.errors import ConfigError
 
 @dataclass(frozen=True)
 class Outer:
-    """SGD on the mean delta of a period. A name, or a name and what differs: ``-o outer=diloco -o outer.lr=0.5``."""
+    """The outer optimizer of local SGD, which runs SGD on the workers' mean parameter delta in each round.
+
+    On the command line, name a preset ("average", "slowmo" or "diloco") and override any of its fields: ``-o
+    outer=diloco -o outer.lr=0.5``.
+
+    Args:
+        lr: The outer learning rate. 1 without momentum is plain averaging.
+        momentum: The momentum of the mean deltas, at least 0 and below 1.
+        nesterov: Whether to use Nesterov momentum.
+
+    Raises:
+        ConfigError: If a value is out of range, or if ``nesterov`` is set without momentum.
+
+    Example:
+        weft.LocalSGD(outer=weft.Outer(lr=0.7, momentum=0.9, nesterov=True))
+    """
 
     presets: ClassVar[Mapping[str, Outer]]
 
