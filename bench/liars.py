@@ -45,7 +45,7 @@ def accuracy(rule: str, attack: str, liars: int, seed: int = 0) -> float:
                 "accuracy"
             ]
         except weft.MemberFailed as error:
-            if "the loss is" not in error.cause:
+            if "the loss is" not in error.cause.lower():
                 raise
             return 0.0
 

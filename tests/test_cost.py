@@ -59,8 +59,9 @@ def test_picks_are_where_the_choice_changes(world: int, speed: LinkSpeed) -> Non
 
 
 def test_words_for_the_plan() -> None:
-    assert picks_in_words(4, "tree") == "tree (asked for)"
-    assert picks_in_words(4).endswith("assumed: not measured)")
+    assert picks_in_words(4, "tree") == "tree (requested)"
+    assert picks_in_words(4).endswith("assumed, not measured)")
     words = picks_in_words(8, speed=LAN)
-    assert words.startswith("auto: direct, from ")
-    assert words.endswith("halving (1000 us, 12.5 MB/s, measured)")
+    assert words.startswith("auto: direct, ")
+    assert words.partition(" (")[0].rpartition(", ")[2].startswith("halving from ")
+    assert words.endswith("bytes (1000 us, 12.5 MB/s, measured)")

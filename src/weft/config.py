@@ -54,7 +54,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     transport: str
     latency_s: float = 0.0
     bytes_per_s: float = 0.0  # 0 if no measurement was needed
-    compress: str = ""
+    compress: str = ""  # the codec that `--compress auto` selected, or "" without that option
     why: str = ""
     neighbours: dict[str, LinkSpeed] = {}  # between pipeline stages, by channel name
     pipeline: Settled | None = None
@@ -88,6 +88,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     keep: int = 3
     keep_best: str = ""  # a validation metric
     stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
+    # None restarts killed processes whose role allows it, within the limits of failure_policy.RestartBudget.
     restarts: int | None = None
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
@@ -209,11 +210,11 @@ class RunFolder:
     def open(cls, path: str | Path) -> RunFolder:
         folder = cls(Path(path))
         if not (folder.path / CONFIG).is_file():
-            exists = f"holds no {CONFIG}" if folder.path.is_dir() else "is a file"
+            exists = f"has no {CONFIG}" if folder.path.is_dir() else "is a file"
             what = exists if folder.path.exists() else "does not exist"
             near = _runs_near(folder.path)
-            cure = f"Did you mean {str(near)!r}?" if near else "Runs write theirs to runs/ by default."
-            raise RunFolderError(f"{str(path)!r} is not the folder of a run: it {what}. {cure}")
+            cure = f"Did you mean {str(near)!r}?" if near else "Runs are stored in runs/ by default."
+            raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {cure}")
         return folder
 
     @staticmethod
@@ -224,7 +225,8 @@ class RunFolder:
     def taken(path: Path, whose: str = "") -> RunFolderError:
         whose = f", {whose}" if whose else ""
         return RunFolderError(
-            f"{str(path)!r} holds a run already{whose}: choose another --run-dir, or `{weft_command('resume', path)}`."
+            f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or use "
+            f"`{weft_command('resume', path)}`."
         )
 
     @classmethod
@@ -234,14 +236,14 @@ class RunFolder:
         if (path / CONFIG).exists():
             raise cls.taken(path)
         if path.is_file():
-            raise RunFolderError(f"{str(path)!r} is a file, and a run needs a folder: choose another --run-dir.")
+            raise RunFolderError(f"{str(path)!r} is a file, but a run needs a folder. Choose another --run-dir.")
         try:
             folder.stood = frozenset(os.listdir(path)) if path.exists() else frozenset()
             for each in (folder.path, folder.checkpoints, folder.logs):
                 each.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise RunFolderError(
-                f"cannot make the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
+                f"Cannot create the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
             ) from error
         return folder
 
@@ -260,11 +262,12 @@ class RunFolder:
         try:
             text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
             if is_too_deep(text):
-                raise RunFolderError(f"cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
+                raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
             write_whole(self.path / name, text + b"\n")
         except OSError as error:
             raise RunFolderError(
-                f"cannot write {name} in {str(self.path)!r}: {error.strerror}. Free the disk or choose another --run-dir."
+                f"Cannot write {name} in {str(self.path)!r}: {error.strerror}. Free disk space or choose another "
+                "--run-dir."
             ) from error
 
     def write_config(self, config: Config) -> None:
@@ -275,7 +278,7 @@ class RunFolder:
             return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
-                f"{str(self.path / CONFIG)!r} is damaged or of another version of Weft: {error}"
+                f"{str(self.path / CONFIG)!r} is damaged or was written by another version of Weft: {error}"
             ) from error
 
     def origin(self) -> Origin:
@@ -286,7 +289,7 @@ class RunFolder:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:
             raise RunFolderError(
-                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to go on without what it tells."
+                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to continue without that information."
             ) from error
 
     def result(self) -> dict[str, Any] | None:
@@ -316,16 +319,16 @@ class RunFolder:
         try:
             file = (self.path / LOCK).open("a+")
         except OSError as error:
-            raise RunFolderError(
-                f"cannot write in {str(self.path)!r}: {error.strerror}. {cure_of(error) or 'Choose another run folder'}."
-            ) from error
+            cure = cure_of(error) or "Choose another run folder"
+            raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {cure}.") from error
         with file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 file.seek(0)
                 raise RunFolderError(
-                    f"the run in {str(self.path)!r} is still going (process {file.read().strip()}): wait for it, or stop it first."
+                    f"The run in {str(self.path)!r} is still active (process {file.read().strip()}). Wait for it to "
+                    "finish, or stop it first."
                 ) from None
             file.seek(0)
             file.truncate()

@@ -23,6 +23,7 @@ SAME_MEMORY = ("shm", "inproc")  # these do not use a network
 HIERARCHICAL = "hierarchical"  # shared memory within each host, and TCP between hosts
 MESSAGE_S = 50e-6  # A rank's overhead for each additional concurrent message (LogP's o; Culler et al. 1993).
 ADD_BYTES_PER_S = 8e9
+# "direct" and "tree" buffer incoming data before adding it, so "auto" picks them only up to this size.
 MAX_COPIED_BYTES = 4 << 20
 
 
@@ -77,7 +78,7 @@ def all_reduce_seconds(algorithm: str, nbytes: int, world: int, speed: LinkSpeed
             return 2 * (world - 1) * alpha + (world - 1) / world * (2 * beta + gamma)
         case "halving":
             return 2 * doublings * alpha + (size - 1) / size * (2 * beta + gamma) + fold
-    raise ValueError(f"algorithm {algorithm!r} is not known, possible: {', '.join(COLLECTIVES)}")
+    raise ValueError(f"Unknown algorithm {algorithm!r}. Use one of: {', '.join(COLLECTIVES)}.")
 
 
 @lru_cache(maxsize=4096)
@@ -90,7 +91,7 @@ def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Choice:
     able = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
     seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in able}
     first, *others = sorted(able, key=lambda a: seconds[a])
-    return Choice(first, f"{_ms(seconds[first])} by formula; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}")
+    return Choice(first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}")
 
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:
@@ -113,12 +114,15 @@ def picks(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
 
 
 def picks_in_words(world: int, collective: str = AUTO, speed: LinkSpeed | None = None) -> str:
-    """Describe the choices for the plan, as in "auto: direct, ring from 24,577 bytes (100 us, 2,000 MB/s, measured)"."""
+    """Describe the all-reduce algorithms for the plan.
+
+    An example is "auto: direct, ring from 24,577 bytes (100 us, 2,000 MB/s, measured)".
+    """
     if collective != AUTO:
-        return f"{collective} (asked for)"
+        return f"{collective} (requested)"
     (_, smallest), *larger = picks(world, speed)
-    by_size = "".join(f", from {start:,} bytes {algorithm}" for start, algorithm in larger)
-    of, how = (UNMEASURED, "assumed: not measured") if speed is None else (speed, "measured")
+    by_size = "".join(f", {algorithm} from {start:,} bytes" for start, algorithm in larger)
+    of, how = (UNMEASURED, "assumed, not measured") if speed is None else (speed, "measured")
     numbers = f"{1e6 * of.latency_s:.4g} us, {of.bytes_per_s / 1e6:,.4g} MB/s"
     return f"auto: {smallest}{by_size} ({numbers}, {how})"
 

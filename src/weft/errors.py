@@ -75,8 +75,8 @@ class UnknownName(ConfigError):
         names = sorted(choices)
         near = difflib.get_close_matches(value, names, n=1) or difflib.get_close_matches(value.lower(), names, n=1)
         ask = f" Did you mean {near[0]!r}?" if near else ""
-        have = f" Possible: {', '.join(shown or names)}." if names else ""
-        return cls(f"unknown {what} {value!r}.{ask}{have}{' ' + hint if hint else ''}")
+        have = f" Choose from: {', '.join(shown or names)}." if names else ""
+        return cls(f"Unknown {what} {value!r}.{ask}{have}{' ' + hint if hint else ''}")
 
 
 class UnknownArgument(ConfigError, TypeError):
@@ -173,15 +173,17 @@ class Paused(Interrupted):
     pass
 
 
-_NO_ROOM = "Free space, keep fewer checkpoints, or put the run folder on a larger disk"
+_NO_ROOM = "Free disk space, keep fewer checkpoints, or put the run folder on a larger disk"
 _NO_RIGHT = "Make it writable, or choose another run folder"
 _CURES = {
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), _NO_ROOM),
     **dict.fromkeys((errno.EROFS, errno.EACCES, errno.EPERM), _NO_RIGHT),
-    **dict.fromkeys((errno.ENOTDIR, errno.EEXIST, errno.EISDIR), "Something is in the way: choose another path"),
+    **dict.fromkeys(
+        (errno.ENOTDIR, errno.EEXIST, errno.EISDIR), "Another file or folder is in the way, so choose another path"
+    ),
     errno.ENOENT: "Check the path",
-    errno.EIO: "The disk may be damaged: look into it, or choose another run folder",
-    errno.EMFILE: "Allow more open files (ulimit -n)",
+    errno.EIO: "Check the disk for damage, or choose another run folder",
+    errno.EMFILE: "Raise the limit on open files (ulimit -n)",
 }
 
 

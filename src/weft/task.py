@@ -329,7 +329,7 @@ def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
     """
     own = dict(task.metric_goals)
     if wrong := next((name for name, goal in own.items() if goal not in ("min", "max")), ""):
-        raise TaskError(f"{type(task).__name__}.metric_goals[{wrong!r}] is {own[wrong]!r}: write 'min' or 'max'.")
+        raise TaskError(f"{type(task).__name__}.metric_goals[{wrong!r}] is {own[wrong]!r}. Use 'min' or 'max'.")
     names, known = list(metrics), own | {name: goal for name, goal in KNOWN_GOALS.items() if name not in own}
     return {name: goal for name, goal in known.items() if name in names} | {n: "" for n in names if n not in known}
 
@@ -390,7 +390,8 @@ def count_examples(task: Task, batch: Any) -> float:
         return float(counted)
     except (TypeError, ValueError, RuntimeError) as error:  # torch raises these for a tensor with several elements
         raise TaskError(
-            f"{type(task).__name__}.num_examples returned {counted!r}: return one number, over how many the loss of this batch is the mean."
+            f"{type(task).__name__}.num_examples returned {counted!r}. Return one number, the count of items over "
+            "which the loss of this batch is averaged."
         ) from error
 
 
@@ -404,6 +405,6 @@ def first_length(batch: Any) -> int:
     if isinstance(batch, Sized):
         return len(batch)
     raise TaskError(
-        f"cannot see how many examples a batch of type {type(batch).__name__} holds: "
-        "define num_examples(self, batch) on the task, e.g. return len(batch.x)"
+        f"Cannot count the examples in a batch of type {type(batch).__name__}. Define num_examples(self, batch) on "
+        "the task, for example with `return len(batch.x)`."
     )

@@ -72,7 +72,7 @@ def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
 
 
 def test_an_unknown_metric_is_no_unknown_name_of_a_pattern() -> None:
-    with pytest.raises(UnknownName, match="unknown pattern 'gosip'"):
+    with pytest.raises(UnknownName, match="Unknown pattern 'gosip'"):
         parse_entries("gosip", 2)
 
 

@@ -179,7 +179,7 @@ def test_what_fails_under_every_pattern_is_told_once(tmp_path: Path) -> None:
         weft.compare(
             Tires(), "allreduce,localsgd:every=2", workers=1, steps=20, watcher=Hears(), run_dir=tmp_path / "all"
         )
-    assert "the loss is" in told[0]
+    assert "The loss is" in told[0]
     assert told[1:] == ["it failed in the same way"]
 
 

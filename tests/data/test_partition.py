@@ -339,7 +339,7 @@ def test_parse(text: str, want: Partitioner) -> None:
     ("text", "error", "says"),
     [
         ("dirichlt", UnknownName, "Did you mean 'dirichlet'"),
-        ("", UnknownName, "Possible: by-key"),
+        ("", UnknownName, "Choose from: by-key"),
         ("dirichlet:beta=1", UnknownName, "alpha, min_size"),
         ("dirichlet:x", ConfigError, "alpha='x'"),
         ("dirichlet:", ConfigError, "alpha=''"),

@@ -112,7 +112,7 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             ["'contiguous'", "own shard", "--partition shuffle"],
         ),
         ({"workers": 250, "batch": 250}, DataError, ["250 workers", "211"]),
-        ({"batch": 500}, ConfigError, ["batch 500", "211"]),
+        ({"batch": 500}, ConfigError, ["Batch size 500", "211"]),
     ],
 )
 def test_is_refused_in_words(settings: dict[str, Any], kind: type[WeftError], words: list[str]) -> None:
@@ -149,7 +149,7 @@ def test_nccl_without_a_gpu_is_refused_before_a_worker_starts(
         main()
     assert ended.value.code == 2
     said = capsys.readouterr().err
-    assert "link=nccl, but torch sees no GPU here: use --link gloo or shm." in said
+    assert "link=nccl, but torch sees no GPU here. Use --link gloo or shm." in said
     assert "Traceback" not in said
     assert os.listdir(".") in ([], ["runs"])
     assert not Path("runs").exists() or os.listdir("runs") == []
@@ -190,23 +190,23 @@ SOME = TensorDataset(torch.zeros(30, 6), torch.zeros(30, 1))
             ({"loss": lambda m, b: m(b[0]).squeeze(1)}, ["shape (24,)", "scalar", ".mean()"]),
             ({"loss": constant(1.0)}, ["float", "not a tensor"]),
             ({"loss": lambda m, b: mean_loss(m, b) * float("nan")}, ["nan", "first batch"]),
-            ({"loss": lambda m, b: mean_loss(m, b).detach()}, ["needs no gradient", "detach()"]),
-            ({"loss": lambda m, b: torch.ones(3, requires_grad=True).sum()}, ["reaches no parameter"]),
+            ({"loss": lambda m, b: mean_loss(m, b).detach()}, ["does not require gradients", "detach()"]),
+            ({"loss": lambda m, b: torch.ones(3, requires_grad=True).sum()}, ["does not depend on any parameter"]),
             ({"loss": lambda m, b: torch.tensor(1)}, ["int64", "floating-point"]),
             ({"model": lambda: nn.ReLU()}, ["no parameters"]),
             (
                 {"model": lambda: nn.ParameterList([torch.ones(1, dtype=torch.complex64)])},
-                ["parameter of complex numbers", "view_as_complex"],
+                ["complex parameter", "view_as_complex"],
             ),
-            ({"model": complex_buffer}, ["buffer 'turn'", "complex128", "complex64"]),
+            ({"model": complex_buffer}, ["Buffer 'turn'", "complex128", "complex64"]),
             ({"model": constant(3)}, ["int", "torch.nn.Module"]),
             ({"model": lambda: nn.Linear(6, 1).requires_grad_(False)}, ["only frozen"]),
             ({"data": constant((EMPTY, SOME))}, ["training set has no examples"]),
-            ({"data": constant((SOME, EMPTY))}, ["held-out set has no examples"]),
+            ({"data": constant((SOME, EMPTY))}, ["validation set has no examples"]),
             ({"data": constant(SOME)}, ["two datasets"]),
             (
                 {"data": constant(([(torch.zeros(k % 2 + 1),) for k in range(30)], SOME))},
-                ["cannot be joined into a batch", "equal size", "def collate"],
+                ["cannot be collated into a batch", "equal size", "def collate"],
             ),
             ({"data": constant((iter([1]), SOME))}, ["map-style"]),
             ({"optimizer": constant(None)}, ["NoneType", "torch optimizer"]),
@@ -256,10 +256,11 @@ def test_a_gradient_that_is_nan_though_the_loss_is_not_is_told_from_a_loss() -> 
             return loss + nothing.sqrt() if self.calls == 6 else loss
 
     with pytest.raises(
-        MemberFailed, match=r"loss is nan at step \d, for parameters were no numbers before it .* a gradient of step \d"
+        MemberFailed,
+        match=r"loss is nan at step \d, because parameters were already non-finite .* A gradient of step \d",
     ) as caught:
         weft.run(Root(), workers=2, cluster="inprocess", steps=9)
-    found = re.search(r"at step (\d), for .* of step (\d) was", str(caught.value))
+    found = re.search(r"at step (\d), because .* of step (\d) was", str(caught.value))
     assert found is not None
     assert int(found[1]) == int(found[2]) + 1
 
@@ -310,8 +311,8 @@ def test_unknown_option_of_the_command_line() -> None:
     rest_full(
         [
             (["run", "digits", "--steps", "0", "--cluster", "inprocess", "--json"], "ConfigError", "steps=0"),
-            (["resume", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
-            (["export", "nowhere", "--json"], "RunFolderError", "'nowhere' is not the folder of a run"),
+            (["resume", "nowhere", "--json"], "RunFolderError", "'nowhere' is not a run folder"),
+            (["export", "nowhere", "--json"], "RunFolderError", "'nowhere' is not a run folder"),
         ]
     ),
 )
@@ -355,7 +356,7 @@ def test_who_finds_a_run_going_takes_nothing_of_it(tmp_path: Path) -> None:
     """Both found no run there; the other one has the lock."""
     with RunFolder.create(tmp_path / "run").locked():
         before = sorted(os.listdir(tmp_path / "run"))
-        with pytest.raises(RunFolderError, match="still going"):
+        with pytest.raises(RunFolderError, match="still active"):
             run(run_dir=tmp_path / "run")
         assert sorted(os.listdir(tmp_path / "run")) == before == [".lock", "checkpoints", "logs"]
 
@@ -378,7 +379,7 @@ def tensors_of(run_dir: Path, step: int) -> Path:
 
 def test_a_folder_that_is_no_run(tmp_path: Path) -> None:
     for path in (tmp_path / "missing", tmp_path):
-        with pytest.raises(RunFolderError, match="is not the folder of a run"):
+        with pytest.raises(RunFolderError, match="is not a run folder"):
             weft.resume(path)
 
 
@@ -403,7 +404,7 @@ def test_a_live_task_is_asked_for_again(tmp_path: Path) -> None:
 def test_a_folder_that_holds_a_run_is_not_overwritten(tmp_path: Path) -> None:
     run(steps=2, run_dir=tmp_path / "run")
     before = (tmp_path / "run" / "result.json").read_bytes()
-    with pytest.raises(RunFolderError, match="holds a run already"):
+    with pytest.raises(RunFolderError, match="already contains a run"):
         run(steps=2, run_dir=tmp_path / "run")
     assert (tmp_path / "run" / "result.json").read_bytes() == before
 
@@ -448,13 +449,13 @@ def test_a_damaged_config_is_named(tmp_path: Path, failed_run: Path) -> None:
 
 
 def test_a_run_folder_that_cannot_be_made() -> None:
-    with pytest.raises(RunFolderError, match="cannot make the run folder '/proc/weft'"):
+    with pytest.raises(RunFolderError, match="Cannot create the run folder '/proc/weft'"):
         run(run_dir="/proc/weft", steps=2)
 
 
 def test_a_run_folder_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "afile").write_text("mine")
-    with pytest.raises(RunFolderError, match="afile' is a file, and a run needs a folder: choose another --run-dir"):
+    with pytest.raises(RunFolderError, match="afile' is a file, but a run needs a folder. Choose another --run-dir"):
         run(run_dir=tmp_path / "afile", steps=2)
     assert (tmp_path / "afile").read_text() == "mine"
 
@@ -566,7 +567,7 @@ def test_missing_values_are_told_where_the_loss_is_nan(tmp_path: Path, kind: str
     """And not that the learning rate was too high."""
     rows = [f"{'' if k == 30 else k},{k / 8},,1" for k in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["age,price,never,clicked", *rows]))
-    where = "in its part '0'" if kind == "tensors" else "t.csv, record 31, has no value in column 'age'"
+    where = "in '0'" if kind == "tensors" else "t.csv, record 31, has no value in column 'age'"
     with pytest.raises(WeftError, match=r"loss is nan .*" + where) as caught:
         run(Ages(tmp_path, kind), pattern=pattern, workers=2, batch=4, epochs=1)
     assert "learning rate" not in str(caught.value)

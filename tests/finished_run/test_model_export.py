@@ -133,10 +133,10 @@ def test_nothing_is_overwritten_unasked(tmp_path: Path, finished: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "kind", "says"),
     [
-        ({"to": "safetensor"}, UnknownName, "unknown format 'safetensor'. Did you mean 'safetensors'"),
+        ({"to": "safetensor"}, UnknownName, "Unknown format 'safetensor'. Did you mean 'safetensors'"),
         ({"output": "."}, ConfigError, "is a folder"),
-        ({"output": "dangling/m.safetensors"}, CheckpointError, "cannot write dangling/m.safetensors"),
-        ({"output": "file/m.safetensors"}, CheckpointError, "cannot write file/m.safetensors"),
+        ({"output": "dangling/m.safetensors"}, CheckpointError, "Cannot write dangling/m.safetensors"),
+        ({"output": "file/m.safetensors"}, CheckpointError, "Cannot write file/m.safetensors"),
     ],
 )
 def test_what_cannot_be_is_refused(

@@ -275,7 +275,7 @@ def test_what_is_better(tmp_path: Path, values: tuple[float, ...], options: str,
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
-        ({"keep_best": "auc"}, "Possible: loss, score"),
+        ({"keep_best": "auc"}, "Choose from: loss, score"),
         ({"stop_early": "score"}, "score:max or score:min"),
         ({"keep_best": "loss:patience=2"}, "rmse:min"),
         *(
@@ -300,7 +300,7 @@ def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> No
     weft.run(Named(1, 0, 0, 0, 2), steps=5, cluster="inprocess", check_equivalence=2, run_dir=tmp_path / "run")
     state = checkpoint.load(tmp_path / "run/checkpoints/step-00000005").parts[FIRST_PART]
     assert state["optimizer"]["param_groups"][0]["lr"] == 0.05 / 8
-    for Named.schedule_metric, words in (("loss", "mode='min'"), ("auc", "Possible: loss, score")):
+    for Named.schedule_metric, words in (("loss", "mode='min'"), ("auc", "Choose from: loss, score")):
         with pytest.raises(weft.TaskError, match=words):
             weft.run(Named(1), cluster="inprocess", run_dir=tmp_path / "refused")
 

@@ -105,14 +105,14 @@ def test_momentum_is_applied_once_whatever_the_schedule(
     got = train(tmp_path, Cycled(schedule), 2, pattern=pattern, batch=24, steps=STEPS)
     assert distance(got, truth) <= EQUAL
     plan = (tmp_path / "run" / "plan.json").read_text()
-    assert ("momentum of 0.9 is taken before" in plan) == taken
-    assert ("sets it during the run" in plan) != taken
+    assert ("momentum of 0.9 is applied before" in plan) == taken
+    assert ("changes the momentum during the run" in plan) != taken
 
 
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 def test_a_momentum_that_comes_back_all_the_same_ends_the_run(tmp_path: Path) -> None:
-    with pytest.raises(MemberFailed, match="AdamW is taken before the codec, and the task set it to 0.9 again"):
+    with pytest.raises(MemberFailed, match="AdamW is applied before compression, but the task set it to 0.9 again"):
         train(tmp_path, Cycled("late", "adamw"), 2, pattern=AllReduce(compress=ALL_SENT), batch=24, steps=STEPS)
 
 
@@ -124,7 +124,7 @@ def test_clipping_bounds_the_gradient_and_not_the_momentum(tmp_path: Path, compr
     pattern = AllReduce(compress=compress, clip_norm=0.05)
     got = train(tmp_path, Regression(), 2, pattern=pattern, batch=24, steps=STEPS)
     assert distance(got, truth) <= EQUAL
-    noted = "clip_norm bounds gradients" in (tmp_path / "run" / "plan.json").read_text()
+    noted = "clip_norm would clip the momentum" in (tmp_path / "run" / "plan.json").read_text()
     assert noted == (compress != "topk:1:full")
 
 
@@ -223,7 +223,7 @@ def test_the_size_of_gradients_does_not_matter(tmp_path: Path, compress: str) ->
 @pytest.mark.full
 @pytest.mark.usefixtures("everything_is_large")
 @pytest.mark.parametrize(
-    ("strange", "says"), [(False, "compress=fp16 overflows beyond 65504: use bf16 or int8"), (True, "Look for sqrt")]
+    ("strange", "says"), [(False, "compress=fp16 overflows above 65504. Use bf16 or int8"), (True, "Look for sqrt")]
 )
 def test_an_overflow_on_the_wire_is_told_from_one_in_the_task(tmp_path: Path, strange: bool, says: str) -> None:
     with pytest.raises(MemberFailed, match=says):
@@ -294,7 +294,7 @@ def test_the_plan_says_where_there_is_nothing_to_compress(tmp_path: Path) -> Non
     weft.run(Regression(), AllReduce(compress="int8"), "inprocess", workers=2, steps=2, run_dir=tmp_path / "small")
     assert "no tensor of this model is large enough" in (tmp_path / "small" / "plan.json").read_text()
     weft.run("digits-mlp", AllReduce(compress="int8"), "inprocess", workers=1, steps=2, run_dir=tmp_path / "alone")
-    assert "nothing is compressed" in (tmp_path / "alone" / "plan.json").read_text()
+    assert "a single worker sends nothing" in (tmp_path / "alone" / "plan.json").read_text()
 
 
 @pytest.mark.full
@@ -311,7 +311,7 @@ def test_the_plan_says_where_nothing_is_saved(compress: str, saves: bool, patter
     task, made = DigitsMLP(), pattern(compress=compress)
     config = Config(task=TaskRef("none"), pattern=made.name, workers=2, batch=24, steps=40)
     notes = made.notes(preflight(task, made, config), config)
-    assert any("leave it out, or ask for less" in note for note in notes) != saves
+    assert any("Remove it, or compress more strongly" in note for note in notes) != saves
 
 
 # -- refusals
@@ -331,13 +331,19 @@ DGC = {"compress": "dgc:0.1"}
 @pytest.mark.parametrize(
     ("task", "pattern", "options", "kind", "says"),
     [
-        (By(optim.SGD), "allreduce", DGC, Incompatible, "SGD has none that could be: it is 0"),
+        (By(optim.SGD), "allreduce", DGC, Incompatible, "not possible with SGD: its momentum is 0"),
         (By(optim.SGD, momentum=0.9, nesterov=True), "allreduce", DGC, Incompatible, "its nesterov, dampening or"),
-        (By(optim.Adam, weight_decay=0.1), "allreduce", DGC, Incompatible, "its weight_decay goes into the momentum"),
-        (By(optim.RMSprop), "allreduce", DGC, Incompatible, "RMSprop has none that could be: it is none of"),
+        (By(optim.Adam, weight_decay=0.1), "allreduce", DGC, Incompatible, "its weight_decay enters the momentum"),
+        (By(optim.RMSprop), "allreduce", DGC, Incompatible, "not possible with RMSprop: it is not torch's"),
         (Odd(), "allreduce", DGC, Incompatible, "some gradients are sparse"),
-        (Cycled("one cycle", "adamw"), "allreduce", DGC, Incompatible, "OneCycleLR sets it during the run"),
-        (Regression(), "allreduce", DGC | {"clip_norm": 1.0}, Incompatible, "clip_norm bounds gradients"),
+        (
+            Cycled("one cycle", "adamw"),
+            "allreduce",
+            DGC,
+            Incompatible,
+            "OneCycleLR changes the momentum during the run",
+        ),
+        (Regression(), "allreduce", DGC | {"clip_norm": 1.0}, Incompatible, "clip_norm would clip the momentum"),
         (Regression(), "localsgd", {"compress": "dgc:0.1"}, Incompatible, "an averaging round exchanges parameters"),
         (
             Regression(),

@@ -733,7 +733,7 @@ def test_without_a_word_there_are_some_clients(
 @pytest.mark.parametrize(
     ("options", "settings", "error", "says"),
     [
-        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be cut into 500 clients: give -o"),
+        ({"clients": 500, "rounds": 2}, {}, weft.WeftError, "211 examples cannot be split among 500 clients. Use -o"),
         ({"clients": 5, "rounds": 2}, {"steps": 4}, ConfigError, "both say how long"),
         ({"clients": 5, "rounds": 2}, {"epochs": 1.0}, ConfigError, "both say how long"),
         ({"clients": 5, "rounds": 2, "normalise": True}, {"task": Regression("adamw")}, Incompatible, "known of SGD"),
@@ -746,7 +746,7 @@ def test_without_a_word_there_are_some_clients(
         ({"clients": 5, "rounds": 2, "stack": "on"}, {"task": Augmented("plain")}, Incompatible, "no TensorDataset"),
         ({"clients": 2, "rounds": 2}, {"workers": 3}, ConfigError, "use 2 workers at most"),
         ({"rounds": 2, "personal": Personal("tune")}, {"task": Owned("plain")}, TaskError, "def held_out_client_of"),
-        ({"rounds": 2}, {"task": Forgotten("plain")}, TaskError, "gives client 'site 4' no held-out example"),
+        ({"rounds": 2}, {"task": Forgotten("plain")}, TaskError, "assigns no validation example to client 'site 4'"),
         ({"clients": 9, "sample": 4, "rounds": 2, "combine": Combine("krum", f=1)}, {}, ConfigError, "needs 5 clients"),
         ({"clients": 2, "rounds": 2, "personal": Personal("norms")}, {}, Incompatible, "the model has none"),
         ({"clients": 9, "rounds": 2, "combine": "krum", "stragglers": 0.6}, {}, ConfigError, "some 3 will be left"),

@@ -114,7 +114,7 @@ def test_who_has_damaged_state_another_model_or_other_data_is_refused(tmp_path: 
         (OtherModel, Incompatible, "another model than the run's: 0.weight is float32"),
         (Frozen, Incompatible, "0.weight is absent or frozen here"),
         (Rectified, Incompatible, "module '1' is ReLU here, and Tanh in the run"),
-        (OtherData, DataError, "gives other examples"),
+        (OtherData, DataError, "returns different examples"),
     ]
     with run_that_lacks_one(tmp_path, "") as (_, address):
         for task, kind, cause in refused:

@@ -216,7 +216,7 @@ def test_the_command_joins_and_leaves_when_it_is_asked_to(tmp_path: Path, helper
     ("other", "kind", "cause"),
     [
         (OtherModel, CommError, "has another model than the servers"),
-        (OtherData, DataError, "gives other examples in the process of rank 2 than in that of rank 0"),
+        (OtherData, DataError, "returns different examples on rank 2 than on rank 0"),
     ],
 )
 def test_who_brings_another_task_is_refused_and_ends_nothing(

@@ -376,13 +376,13 @@ def test_bytes_fall_by_the_period(tmp_path: Path) -> None:
         ({"every": "2", "island": "2"}, "island=2 does not divide the 3 workers"),
         ({"every": "2", "island": "0"}, "island=0 is not possible"),
         ({"every": "2", "outer": "dilco"}, "Did you mean 'diloco'"),
-        ({"every": "2", "outer": {"lr": "0"}}, "outer.lr=0.0 is not possible"),
-        ({"every": "2", "outer": {"momentum": "1"}}, "outer.momentum=1.0 is not possible"),
+        ({"every": "2", "outer": {"lr": "0"}}, "outer.lr=0.0 is invalid"),
+        ({"every": "2", "outer": {"momentum": "1"}}, "outer.momentum=1.0 is invalid"),
         ({"every": "2", "outer": {"nesterov": "true"}}, "outer.momentum is 0"),
         ({"every": "2", "outer": {"kind": "diloco", "rate": "1"}}, "rate"),
-        ({"every": "2", "within": "rumour"}, "unknown pattern 'rumour'"),
-        ({"every": "2", "within": {"clip_norm": "-1"}}, "clip_norm=-1.0 is not possible"),
-        ({"every": "2", "within": {"accumulate": "99"}}, "accumulate=99 cannot cut"),
+        ({"every": "2", "within": "rumour"}, "Unknown pattern 'rumour'"),
+        ({"every": "2", "within": {"clip_norm": "-1"}}, "clip_norm=-1.0 is invalid"),
+        ({"every": "2", "within": {"accumulate": "99"}}, "accumulate=99 is too large"),
     ],
 )
 def test_bad_options_are_refused_before_any_worker_starts(tmp_path: Path, options: dict[str, Any], says: str) -> None:

@@ -189,6 +189,6 @@ class SplitsAnew(Regression):
 @pytest.mark.unit
 @pytest.mark.parametrize("pattern", rest_full([AllReduce(), ParameterServer()]), ids=str)
 def test_data_that_differ_between_workers_are_refused(tmp_path: Path, pattern: Pattern) -> None:
-    with pytest.raises(WeftError, match="SplitsAnew.data gives other examples in the process of rank [12]") as caught:
+    with pytest.raises(WeftError, match="SplitsAnew.data returns different examples on rank [12]") as caught:
         weft.run(SplitsAnew(), pattern, run_dir=tmp_path / "run", **SETTINGS)
     assert isinstance(caught.value, DataError) or "DataError" in str(caught.value)

@@ -281,7 +281,7 @@ def test_the_loss_may_be_left_out_of_the_metrics(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"schedule": "fast"}, "unknown schedule 'fast'"),
+        ({"schedule": "fast"}, "Unknown schedule 'fast'"),
         ({"schedule": "1f1b", "stages_per_worker": 2}, "1f1b takes 1 stage on each rank, not 2"),
         ({"microbatches": -1}, "microbatches=-1 is not possible"),
         ({"accumulate": 2}, "use -o microbatches=2"),

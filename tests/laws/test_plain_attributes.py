@@ -223,9 +223,9 @@ def looked_at(task: weft.Task, pattern: Pattern) -> Facts:
     ("task", "pattern", "told"),
     [
         (Slow(Lookahead), AllReduce(), ""),
-        (MadeLate(), AllReduce(), r"made.average \(of type Average.*begins it anew.*state_dict"),
-        (Slow(Lookahead), Sharded(), r"Lookahead.count.*'sharded' no checkpoint holds.*optimizer.state\["),
-        (Counting(), ParameterServer(), r"self.calls.*'ps' no checkpoint holds"),
+        (MadeLate(), AllReduce(), r"made.average \(an instance of Average.*resets it.*state_dict"),
+        (Slow(Lookahead), Sharded(), r"Lookahead.count.*'sharded' does not save.*optimizer.state\["),
+        (Counting(), ParameterServer(), r"self.calls.*'ps' does not save"),
         (Plain(), Sharded(), ""),
     ],
 )
@@ -239,7 +239,7 @@ def test_what_only_a_later_step_makes_is_told_when_it_is_saved_and_after_a_resum
         train(tmp_path, MadeLate(step=3), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
     weft.resume(tmp_path, task=MadeLate(step=3))
     told = [event.values["text"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "warning"]
-    assert len([text for text in told if "begins it anew" in text]) == 2
+    assert len([text for text in told if "a resumed run resets it" in text]) == 2
 
 
 def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,7 +250,7 @@ def test_a_checkpoint_without_it_is_told(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.undo()
     weft.resume(tmp_path, task=Counting())
     told = [event.values["text"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "warning"]
-    assert [text for text in told if "self.calls" in text and "it began anew" in text]
+    assert [text for text in told if "self.calls" in text and "was reset" in text]
 
 
 @pytest.mark.unit

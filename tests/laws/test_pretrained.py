@@ -109,7 +109,7 @@ def test_only_what_is_not_frozen_is_trained_and_sent(model: str, train: str, pat
     if pattern == "tensor" and train == "lora":
         notes = "\n".join(json.loads((tmp_path / "plan.json").read_text())["notes"])
         assert re.search(
-            "it is a Conv1D" if model == "gpt2" else r"cut by rows: \S*(attention|attn)\S*base_layer", notes
+            "it is a Conv1D" if model == "gpt2" else r"Row-parallel: \S*(attention|attn)\S*base_layer", notes
         )
 
 

@@ -178,9 +178,9 @@ def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) 
 @pytest.mark.parametrize(
     ("name", "case", "cause"),
     [
-        *((name, "buffers later", "first that writes to buffer") for name in ("gossip", "ps", "federated")),
+        *((name, "buffers later", "first to write to buffer") for name in ("gossip", "ps", "federated")),
         *((name, "average", "weight average") for name in ("localsgd", "gossip", "ps", "federated")),
-        pytest.param("pipeline", "buffers later", "first that writes to buffer", marks=pytest.mark.multiprocess),
+        pytest.param("pipeline", "buffers later", "first to write to buffer", marks=pytest.mark.multiprocess),
         pytest.param("pipeline", "frozen later", "freezes parameter", marks=pytest.mark.multiprocess),
         pytest.param("sharded", "thawed", "freezes parameter", marks=pytest.mark.multiprocess),
     ],
@@ -262,13 +262,13 @@ class Grows(Task):
 @pytest.mark.parametrize(
     ("task", "cause"),
     [
-        (Beside(), "'weight' of Linear.*not in the model.*Put it into the model"),
-        (Beside(given=True), "'weight' of Linear.*Put it into the model"),
+        (Beside(), "'weight' of Linear.*not in the model.*Add it to the model"),
+        (Beside(given=True), "'weight' of Linear.*Add it to the model"),
         (
             Thaws(Drawn(since=NEVER, frozen=(0, 3))),
-            "step 4 thaws parameter '1.weight'.*Leave requires_grad=True in model",
+            "Step 4 unfreezes parameter '1.weight'.*Leave requires_grad=True in model",
         ),
-        (Replaces(), "step 3 replaces parameter '3.weight'"),
+        (Replaces(), "Step 3 replaces or removes parameter '3.weight'"),
         (Grows(Drawn(since=NEVER)), "changes the shape of buffer '0.mean'.*final shape"),
     ],
 )

@@ -192,7 +192,7 @@ def test_a_disk_that_is_full_at_a_checkpoint_ends_the_run_and_loses_none(disk: P
     pattern = ParameterServer(servers=2, replicas=2)
     with pytest.raises(MemberFailed) as caught:
         train(disk, task, 2, pattern, observer=FillAfter(disk, 4), **LOCAL)
-    for words in (f"cannot write {disk}/run/checkpoints", "No space left", "Free space", "resume"):
+    for words in (f"Cannot write {disk}/run/checkpoints", "No space left", "Free disk space", "resume"):
         assert words in caught.value.message
     assert saved_steps(disk / "run") == [4]
     (disk / "ballast").write_bytes(b"")

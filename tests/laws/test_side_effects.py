@@ -44,7 +44,7 @@ class Spectral(Regression):
     ],
 )
 def test_buffers_that_each_micro_batch_moves_are_told(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match="weight_u.*each micro-batch"):
+    with pytest.warns(UserWarning, match="weight_u.*once per micro-batch"):
         off(Spectral(), pattern, tmp_path, **options)
 
 
@@ -94,7 +94,7 @@ class Centred(Regression):
 
 @pytest.mark.unit
 def test_a_parameter_that_the_first_batch_sets_is_told(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"'2\.mean' by the examples"), pytest.raises(MemberFailed):
+    with pytest.warns(UserWarning, match=r"'2\.mean' from the examples"), pytest.raises(MemberFailed):
         off(Centred(), "allreduce", tmp_path)
 
 

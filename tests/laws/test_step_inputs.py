@@ -102,10 +102,10 @@ def test_a_rate_by_the_number_of_calls_is_that_of_one_process(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("rate", "pattern", "cause"),
     [
-        ("loss", AllReduce(), "goes by what Task.loss leaves in self.last.*its own part of the batch"),
-        ("loss", ParameterServer(), "goes by what Task.loss leaves"),
-        ("calls", ParameterServer(), "not counted once a step"),
-        ("clock", AllReduce(), "after step 1 the workers' models differ"),
+        ("loss", AllReduce(), "depends on what Task.loss stores in self.last.*its own local batch"),
+        ("loss", ParameterServer(), "depends on what Task.loss stores"),
+        ("calls", ParameterServer(), "exactly once per step"),
+        ("clock", AllReduce(), "After step 1, the workers' models differ"),
     ],
 )
 def test_a_step_that_workers_would_make_in_different_ways_is_refused(

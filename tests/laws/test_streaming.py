@@ -305,13 +305,18 @@ def refused(kind: type[Exception], *words: str, task: weft.Task, tmp_path: Path,
     [
         (Counting(90), {"epochs": 2}, ConfigError, ["Counting has no length", "--steps", "__len__"]),
         (Counting(0), {"steps": 2}, DataError, ["Counting yields no examples"]),
-        (Counting(8), {"steps": 2}, ConfigError, ["batch 10", "8 examples", "--batch 8"]),
+        (Counting(8), {"steps": 2}, ConfigError, ["Batch size 10", "8 examples", "--batch 8"]),
         (Counting(2), {"steps": 2, "workers": 4}, DataError, ["4 workers", "2 training examples"]),
-        (Counting(5, 90), {"epochs": 2}, DataError, ["ended after 5", "says 90", "each worker must see them all"]),
+        (
+            Counting(5, 90),
+            {"epochs": 2},
+            DataError,
+            ["ended after 5", "__len__ is 90", "every worker must see all of them"],
+        ),
         (Counting(90), {"steps": 2, "partition": "random"}, Incompatible, ["'random'", "a stream", "--partition"]),
         (Counting(85, 90), {"epochs": 2}, MemberFailed, ["Counting ended after 85", "90 were expected"]),
-        (Counting(100, 90), {"epochs": 2}, MemberFailed, ["Counting gave more than 90", "__len__"]),
-        (Counting(100, 95), {"epochs": 2}, MemberFailed, ["Counting gave more than 95", "__len__"]),
+        (Counting(100, 90), {"epochs": 2}, MemberFailed, ["Counting yielded more than 90", "__len__"]),
+        (Counting(100, 95), {"epochs": 2}, MemberFailed, ["Counting yielded more than 95", "__len__"]),
     ],
 )
 def test_streams_that_cannot_be(
@@ -338,7 +343,9 @@ class Growing(Counting):
 
 
 def test_a_stream_that_gives_more_in_its_second_pass(tmp_path: Path) -> None:
-    refused(MemberFailed, "Growing gave more than", "in epoch 2", task=Given(Growing(100)), tmp_path=tmp_path, steps=40)
+    refused(
+        MemberFailed, "Growing yielded more than", "in epoch 2", task=Given(Growing(100)), tmp_path=tmp_path, steps=40
+    )
 
 
 def test_a_held_out_set_may_not_be_a_stream(tmp_path: Path) -> None:
@@ -362,7 +369,7 @@ def test_shards_that_cannot_be(tmp_path: Path) -> None:
         refused(kind, *words, task=task, tmp_path=tmp_path, **settings)
 
     no(DataError, "3 workers", "2 shards", "split=2", task=Given(shards([20, 20])), workers=3)
-    no(ConfigError, "batch 50", "40 examples", task=Given(shards([20, 20])), batch=50)
+    no(ConfigError, "Batch size 50", "40 examples", task=Given(shards([20, 20])), batch=50)
     no(Incompatible, "'by-key'", "shards", task=Given(shards([20, 20])), partition="by-key")
     no(DataError, "holds no records", task=Given(shards([0])))
     both = Given(shards([20], batch_transform=torch.tensor), collate=torch.stack)
@@ -411,4 +418,4 @@ def test_the_plan_tells_unequal_shares(tmp_path: Path) -> None:
     assert plans[0].members[0].memory["data"] == sum(f.stat().st_size for f in (tmp_path / "data").iterdir())
     assert any("2 shard(s)" in note for note in plans[0].notes)
     assert (plans[1].train_examples, plans[1].epochs) == (None, None)
-    assert any("a resume goes through it again" in note for note in plans[1].notes)
+    assert any("A resumed run replays it" in note for note in plans[1].notes)

@@ -209,5 +209,5 @@ def test_a_count_that_is_no_number_is_told(tmp_path: Path) -> None:
         def num_examples(self, batch: Any) -> Any:
             return torch.tensor([2, 3])
 
-    with pytest.raises(TaskError, match=r"Both.num_examples returned tensor\(\[2, 3\]\): return one number"):
+    with pytest.raises(TaskError, match=r"Both.num_examples returned tensor\(\[2, 3\]\)\. Return one number"):
         weft.run(Both(), cluster="inprocess", steps=1, batch=EXAMPLES, run_dir=tmp_path / "run")

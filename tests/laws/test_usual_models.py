@@ -106,7 +106,7 @@ def test_equals_one_process(task: weft.Task, pattern: str, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("task", "pattern", "words"),
     [
-        (Smooth(), weft.Sharded(), "takes a gradient itself"),
+        (Smooth(), weft.Sharded(), "computes gradients itself"),
         (Hooked(), weft.Tensor(), "has a hook on its gradient"),
         (Hooked(), weft.Pipeline(), "has a hook on its gradient"),
         pytest.param(Compiled(), weft.Sharded(), "torch.compile", marks=pytest.mark.full),

@@ -213,9 +213,9 @@ def test_float32_and_bf16_have_tolerances_of_their_own(tmp_path: Path) -> None:
     ("task", "name", "why"),
     rest_full(
         [
-            (Summed(), "", "is a sum over the examples, not their mean: "),
-            (Scaling(), "2.weight", "on a whole batch is not the mean of its parts' gradients"),
-            (Uncounted(), "", "is a mean, but not over examples: "),
+            (Summed(), "", "is a sum over the examples, not their mean. "),
+            (Scaling(), "2.weight", "on a full batch is not the mean of its parts' gradients"),
+            (Uncounted(), "", "is a mean, but not over examples. "),
             (Normed(), "", "BatchNorm normalises each worker's share"),
             (Drawing(), "", "the task may use random numbers"),
         ],
@@ -415,7 +415,7 @@ def test_faults_wait_for_the_run_and_a_resume_does_not_compare_again(tmp_path: P
             (
                 {"pattern": AllReduce(compress="topk:0.1")},
                 Incompatible,
-                "compress=topk:0.1 changes what a step is given",
+                "compress=topk:0.1 changes the gradients",
             ),
             (
                 {"pattern": LocalSGD(every=2)},

@@ -93,7 +93,7 @@ def test_data_is_refused_where_a_task_has_no_such_option_or_is_given_twice(tmp_p
     (tmp_path / "mine.txt").touch()
     done = weft_command("run", "digits", "--data", "mine.txt", "--cluster", "inprocess", cwd=tmp_path)
     assert done.returncode == 2
-    assert "unknown option of task 'digits': 'data'" in " ".join(done.stderr.split())
+    assert "Unknown option of task 'digits': 'data'" in " ".join(done.stderr.split())
     done = weft_command("run", "text", "--data", "mine.txt", "-t", "data=other.txt", cwd=tmp_path)
     assert done.returncode == 2
     assert "'data' is given twice" in " ".join(done.stderr.split())

@@ -257,7 +257,7 @@ def test_neighbours_are_those_of_the_largest_cosine() -> None:
     got = task.neighbours(model, "parser", 4)
     assert [word for word, _ in got] == [words[i] for i in best]
     assert [c for _, c in got] == pytest.approx(cosines[best].tolist(), abs=1e-6)
-    with pytest.raises(UnknownName, match=r"unknown word 'parsr'. Did you mean 'parser'\? Possible: .* in all\)"):
+    with pytest.raises(UnknownName, match=r"Unknown word 'parsr'. Did you mean 'parser'\? Choose from: .* in all\)"):
         task.neighbours(model, "parsr")
 
 

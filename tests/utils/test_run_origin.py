@@ -72,9 +72,9 @@ def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypat
     assert find(None, first, command) == (old.with_name(f"{old.name}-2"), False), "the same command a second time"
     assert find(None, again, {"seed": "2"}) == (old.with_name(f"{old.name}-2"), False)
     assert find(old, again, command) == (old, True)
-    with pytest.raises(RunFolderError, match=r"holds a run already, which another command .*\(seed 1, here 2\)"):
+    with pytest.raises(RunFolderError, match=r"already contains a run, which another command .*\(seed 1, here 2\)"):
         find(old, again, {"seed": "2"})
-    with pytest.raises(RunFolderError, match=r"holds a run already: choose"):
+    with pytest.raises(RunFolderError, match=r"already contains a run\. Choose"):
         find(old, first, command)
     with folder.locked():
         assert find(None, again, command)[1] is False, "another of the job's processes is at it"

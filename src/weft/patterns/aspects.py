@@ -84,7 +84,8 @@ class Capabilities:
     supports_optimizer_modes: bool = False
     #: What an optimizer step may write besides its parameters: "task", "model" attributes, or "frozen" parameters.
     step_may_write: tuple[str, ...] = ()
-    #: Which writes of ``Task.loss`` may affect the step: those equal in all "calls", or also the batch-dependent "loss".
+    #: Which values stored by ``Task.loss`` the optimizer step may read: those that depend on the number of "calls", or
+    #: also those that depend on the batch ("loss").
     step_may_read: tuple[str, ...] = ()
     #: Checkpoints include the plain attributes of the task, the model and the optimizer.
     saves_attributes: bool = False

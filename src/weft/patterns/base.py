@@ -75,8 +75,8 @@ class Role:
 def fate_of(role: Role) -> str:
     """Describe what happens to the run when a process of this role dies."""
     if role.spared and (role.count > 1 or role.returns):
-        return "the others go on"
-    return f"all go back to the last checkpoint{'' if role.returns else ', if --restarts allows it'}"
+        return "the others continue"
+    return f"all restart from the last checkpoint{'' if role.returns else ', if --restarts allows it'}"
 
 
 def numbered(roles: Iterable[Role]) -> list[tuple[int, Role]]:
@@ -128,8 +128,8 @@ class Pattern(ABC):
         """Raise ConfigError if the pattern cannot train this task. It is called before any worker starts."""
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        """Explain why the first ``steps`` updates differ from those of a single process, or return "" if they do not."""
-        return f"{self.name} does not promise the updates of a single process"
+        """Explain why the first ``steps`` updates differ from those of a single process, or return ""."""
+        return f"{self.name} does not guarantee the same updates as a single process"
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         """Return remarks for the plan, such as how this model's buffers are treated."""

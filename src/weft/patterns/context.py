@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 class ElasticContext:
     """What a role needs if processes may leave or join during the run, as under ``ps`` and ``gossip``."""
 
-    #: For messages to single processes. ``Context.link`` is then a ``SoloLink``, unless the pattern has peer collectives.
+    #: For messages to single processes. ``Context.link`` is then a ``SoloLink``, unless the pattern has peer
+    #: collectives.
     endpoint: Endpoint | None = None
     #: Creates the link of a group of peers that continue together.
     form_link: Callable[[PeerGroup], Link] | None = None
@@ -64,6 +65,7 @@ class Context:
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
     data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
     spans: Spans | None = None  # set if the run is traced
+    # Called as watch(replica, exchange, update) with each step's reduced gradients, before they are applied.
     watch: Callable[[Any, Any, Update], None] | None = None
 
     def report_quorum(self, present: int) -> None:
@@ -72,7 +74,10 @@ class Context:
         if self.config.max_workers:
             self.tell("quorum", present=present, needed=needed)
         if present < needed:
-            self.tell("warning", text=f"{present} of at least {needed} workers are present: waiting for others to join")
+            self.tell(
+                "warning",
+                text=(f"Only {present} of the required {needed} workers are present. Waiting for others to join."),
+            )
 
 
 @dataclass(frozen=True)

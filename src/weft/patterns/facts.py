@@ -55,7 +55,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     activation_bytes: int  # per worker and local batch
     left: dict[str, str] = {}  # large modules that stay unsharded, with the reason
     parted: list[str] = []  # blocks with a sharded output, after which a pipeline cannot be split
-    spread: list[str] = []
+    spread: list[str] = []  # row-parallel modules whose output is sharded along the sequence dimension (-2)
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
     joined: list[str] = []  # blocks after which the sequence is gathered again
 
@@ -65,20 +65,21 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
         for name, style in self.styles.items():
             by_style.setdefault(style, []).append(name)
         words = {
-            "column": "cut by columns",
-            "row": "cut by rows",
-            "embedding": "embeddings cut by rows",
-            "head": "head cut by classes",
+            "column": "Column-parallel",
+            "row": "Row-parallel",
+            "embedding": "Embeddings split by rows",
+            "head": "Head split by classes",
         }
-        result = [f"{words[style]}: {summed_up(names)}" for style, names in by_style.items()]
+        result = [f"{words[style]}: {summed_up(names)}." for style, names in by_style.items()]
         if self.spread:
             result.append(
-                f"cut by the sequence, from row to column: what {summed_up(self.spread)} make; whole again after {summed_up(self.joined)}"
+                f"Sequence-parallel between row and column layers: the outputs of {summed_up(self.spread)}, gathered "
+                f"again after {summed_up(self.joined)}."
             )
         reasons: dict[str, list[str]] = {}
         for name, why in self.left.items():
             reasons.setdefault(why, []).append(name)
-        return result + [f"whole on every worker: {summed_up(names)} ({why})" for why, names in reasons.items()]
+        return result + [f"Replicated on every worker: {summed_up(names)} ({why})." for why, names in reasons.items()]
 
 
 class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +139,7 @@ class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_elementwise: bool = False  # known to update each element independently
     is_random: bool = False  # its step samples random numbers
     has_momentum: bool = False  # it steps by a running sum or mean of gradients, like SGD with momentum and Adam
-    #: Its first moment, if that can be applied before the exchange instead (see ``preflight.optimizer.momentum_before``).
+    #: (factor, is a running mean), if momentum can be applied before the exchange (see ``momentum_before``).
     momentum: tuple[float, bool] | None = None
     why_no_momentum: str = ""
     #: The update after which the learning rate is at most half of its peak. None if it never is.
@@ -158,7 +159,7 @@ class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
 
 class AllReduceFacts(msgspec.Struct, frozen=True, kw_only=True):
     #: Why the workers of a host cannot share one optimizer step. It is empty if they can.
-    why_not_shared_step: str = "not looked at"
+    why_not_shared_step: str = "not checked"
 
 
 class FederatedFacts(msgspec.Struct, frozen=True, kw_only=True):

@@ -63,7 +63,7 @@ class Transform(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state:
-            raise ValueError(f"{type(self).__name__} keeps no state, but the checkpoint holds {sorted(state)}")
+            raise ValueError(f"{type(self).__name__} is stateless, but the checkpoint contains {sorted(state)}.")
 
 
 EPSILON = 1e-6

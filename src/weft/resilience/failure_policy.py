@@ -55,7 +55,7 @@ class Failure:
         if self.signal:
             hint = " (often: out of memory)" if self.signal_name == "SIGKILL" else ""
             return f"killed by {self.signal_name}{hint}"
-        return f"ended with exit status {self.code}"
+        return f"exited with status {self.code}"
 
 
 class FailureRecord:
@@ -94,7 +94,7 @@ class RestartBudget:
     """
 
     MOST, WITHIN_S = 5, 60.0
-    TOO_OFTEN = f"was lost {MOST + 1} times within {WITHIN_S:g} s, or got no further each time"
+    TOO_OFTEN = f"was lost {MOST + 1} times within {WITHIN_S:g} s, or without making progress"
 
     def __init__(self) -> None:
         self._when: dict[int, list[tuple[float, object]]] = {}
@@ -152,7 +152,7 @@ def decide(failure: Failure, may_restart: bool) -> Decision:
     kind = getattr(errors, failure.kind, None)
     deterministic = isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
     if deterministic:
-        return Decision(False, f"{failure.kind} would come again")
+        return Decision(False, f"{failure.kind} would occur again")
     if not may_restart:
         return Decision(False, "")
     return Decision(True, f"{failure.role} {failure.member}: {failure.cause}")

@@ -18,8 +18,11 @@ from weft.errors import ConfigError
 KEEP_BEST, STOP_EARLY = "--keep-best", "--stop-early"
 SCORES = "scores"  # the key in a checkpoint's meta
 FORMS = {
-    KEEP_BEST: "write a metric, such as accuracy or loss, or one with the direction that is better: rmse:min",
-    STOP_EARLY: "write METRIC[:min|:max][:patience=N][:min_delta=X] with N of 1 or more and X of 0 or more, such as accuracy:patience=5",
+    KEEP_BEST: "Use a metric, such as accuracy or loss, optionally with its direction, such as rmse:min",
+    STOP_EARLY: (
+        "Use METRIC[:min|:max][:patience=N][:min_delta=X] with N of 1 or more and X of 0 or more, such as "
+        "accuracy:patience=5"
+    ),
 }
 
 
@@ -88,7 +91,7 @@ def parse_criterion(flag: str, text: str) -> Criterion | None:
     """Parse the value of ``flag``. Return None for an empty string, and raise ConfigError for an invalid one."""
     if text == "":
         return None
-    wrong = ConfigError(f"{flag} {text!r} is not possible: {FORMS[flag]}.")
+    wrong = ConfigError(f"{flag} {text!r} is invalid. {FORMS[flag]}.")
     if not isinstance(text, str):
         raise wrong
     metric, *parts = (part.strip() for part in text.split(":"))
@@ -118,11 +121,11 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
         if criterion is None:
             return None
         if (metric := criterion.metric) not in goals:
-            raise ConfigError(f"{flag}: the task does not measure {metric!r}. Possible: {', '.join(goals)}.")
+            raise ConfigError(f"{flag}: the task does not measure {metric!r}. Choose from: {', '.join(goals)}.")
         if not (direction := criterion.direction or said.get(metric) or goals[metric]):
             raise ConfigError(
-                f"{flag} {metric}: is more better, or less? Write {metric}:max or {metric}:min; a task says it once for all with "
-                f"metric_goals = {{{metric!r}: 'max'}}."
+                f"{flag} {metric}: it is unknown whether higher or lower is better. Use {metric}:max or {metric}:min, "
+                f"or declare it in the task with metric_goals = {{{metric!r}: 'max'}}."
             )
         return replace(criterion, direction=direction)
 

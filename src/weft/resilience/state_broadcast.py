@@ -32,8 +32,8 @@ def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict
         return state
     if (found := checksum([tree, kinds], flat)) != sent:
         raise DamagedCheckpoint(
-            f"the state that this peer was given is damaged: its checksum is {found:08x}, and was {sent:08x} when it was sent. "
-            "Join again; if that fails too, check this machine's memory and network."
+            f"The state that this peer received is damaged: its checksum is {found:08x}, but was {sent:08x} when it "
+            "was sent. Join again. If that fails too, check this machine's memory and network."
         )
     return cast(dict[str, Any], decode(tree, flat))
 

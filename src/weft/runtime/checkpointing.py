@@ -28,8 +28,8 @@ def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
     """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
     if "pattern_options" not in meta:
         raise CheckpointError(
-            f"checkpoint {path} is of an older Weft, whose checkpoints do not name the options of their pattern: resume with the version "
-            "of Weft that saved it."
+            f"Checkpoint {path} is from an older version of Weft and does not record its pattern's options. Resume "
+            "with the version of Weft that saved it."
         )
     return registry.build(meta["pattern"], meta["pattern_options"])
 
@@ -107,7 +107,7 @@ def save_jointly(
     try:
         reply["parts"] = [msgspec.to_builtins(checkpoint.write_part(Path(staging), n, s)) for n, s in parts.items()]
     except CheckpointError as error:
-        reply["error"] = f"worker {link.rank}: {error.message}"
+        reply["error"] = f"Worker {link.rank}: {error.message}"
     replies = all_gather_object(link, reply)
     try:
         if wrong := [r["error"] for r in replies if r["error"]]:

@@ -73,7 +73,9 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
     try:
         return decode_json(path.read_bytes(), dict[str, Index])
     except (msgspec.MsgspecError, OSError) as error:
-        raise RunFolderError(f"{path} cannot be read: {error}. Remove it: the data is then counted again.") from error
+        raise RunFolderError(
+            f"{path} cannot be read: {error}. Remove it, and the data will be indexed again."
+        ) from error
 
 
 def complete(config: Config, task: Task) -> tuple[Config, str]:

@@ -118,7 +118,7 @@ def keep_score(
         elif board.keep is not None and is_last:
             reporter.send(
                 "warning",
-                text=f"no checkpoint is the best: no evaluation that counted gave a finite {board.keep.metric}",
+                text=f"There is no best checkpoint, because no monitored evaluation gave a finite {board.keep.metric}.",
             )
         if why_end:
             reporter.send("ended_early", reason=why_end)

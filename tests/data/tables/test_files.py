@@ -391,7 +391,7 @@ def test_what_nobody_uses_cannot_fail(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"old.csv, line 2: .* is not UTF-8.*encoding=cp1252 reads 'Málaga'"):
         records["place"]
     assert read(tmp_path / "old.csv", encoding="cp1252")["place"].tolist() == [row[3] for row in ROWS]
-    with pytest.raises(UnknownName, match="unknown column 'lode'. Did you mean 'load'"):
+    with pytest.raises(UnknownName, match="Unknown column 'lode'. Did you mean 'load'"):
         records["lode"]
 
 

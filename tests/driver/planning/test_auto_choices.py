@@ -158,7 +158,7 @@ def test_the_table_has_a_row_for_each_link_and_codec() -> None:
         (None, {}, 1, {}, "one worker has no link to measure"),
         (None, {"size": "2"}, 2, {}, "no task: write weft probe TASK"),
         (None, {}, 2, {"link": "shm"}, "use --link inproc"),
-        (None, {}, 2, {"link": "tpc"}, "unknown link 'tpc'"),
+        (None, {}, 2, {"link": "tpc"}, "Unknown link 'tpc'"),
     ],
 )
 def test_what_cannot_be_probed_is_refused(

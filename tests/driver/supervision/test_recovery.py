@@ -188,7 +188,7 @@ def test_ctrl_c_saves_and_says_how_to_resume(tmp_path: Path) -> None:
     launcher = start(run_dir)
     everyone = psutil.Process(launcher.pid).children(recursive=True)
     try:
-        with pytest.raises(weft.WeftError, match=rf"is still going \(process {launcher.pid}\)"):
+        with pytest.raises(weft.WeftError, match=rf"is still active \(process {launcher.pid}\)"):
             weft.resume(run_dir)
     finally:
         launcher.send_signal(signal.SIGINT)

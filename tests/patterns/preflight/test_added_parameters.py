@@ -83,8 +83,8 @@ class ByCallback(ByLoss):
 @pytest.mark.parametrize(
     ("task", "says"),
     [
-        (BySchedule(), r"BySchedule's schedule \(Thaws\) gives the optimizer more parameters after step 3 .*all from the start"),
-        (ByLoss(), "ByLoss.loss gives the optimizer more parameters during training .*all from the start"),
+        (BySchedule(), r"BySchedule's schedule \(Thaws\) adds parameters to the optimizer after step 3 .*all parameters from the start"),
+        (ByLoss(), "ByLoss.loss adds parameters to the optimizer during training .*all parameters from the start"),
     ],
     ids=["schedule", "loss"],
 )  # fmt: skip

@@ -88,7 +88,7 @@ def test_hooks_on_gradients_and_rows_that_are_shortened_are_told_where_there_are
 
 def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
     model = nn.Sequential(nn.Linear(4, 8), nn.SyncBatchNorm(8))
-    assert "'1' of Task's model is a SyncBatchNorm, which here does not join" in about_joint_norm(
+    assert "'1' of Task's model is a SyncBatchNorm, which does not synchronize" in about_joint_norm(
         model, "Task", 2, False
     )
     assert about_joint_norm(model, "Task", 1, True) == about_joint_norm(model[:1], "Task", 2, False) == ""
@@ -109,7 +109,7 @@ def test_a_buffer_that_each_micro_batch_moves_is_told(
         def model(self) -> nn.Module:
             return nn.Sequential(nn.Linear(6, 6), Net("mean"), nn.Linear(1, 1))
 
-    with pytest.warns(UserWarning, match="buffer '1.kept' in each forward, and here that is for each micro-batch"):
+    with pytest.warns(UserWarning, match="buffer '1.kept' in each forward pass, which here means once per micro-batch"):
         weft.run(InStages(), pattern, cluster, workers=workers, steps=1, batch=16, run_dir=tmp_path)
 
 

@@ -273,7 +273,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -
     ("task", "said"),
     [
         (Summed(), "Summed.loss is a sum over the examples"),
-        (Constant(), "its num_examples says 24 of 3 examples and 24 of 5"),
+        (Constant(), "its num_examples returns 24 for 3 examples and 24 for 5"),
         (Weighted(), r"Define num_examples\(self, batch\)"),
         (RareClass(), r"return that sum \(float\(weight\[targets\].sum"),
         (RareClassInAList(), r"return that sum \(float\(weight\[targets\].sum"),
@@ -349,7 +349,7 @@ class Counting(Regression):
 @pytest.mark.full
 def test_what_micro_batches_change_several_times_in_a_step_is_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
-    with pytest.warns(UserWarning, match="Counting.loss changes self.calls each time .* for each micro-batch"):
+    with pytest.warns(UserWarning, match="Counting.loss changes self.calls on every call, .* once per micro-batch"):
         weft.run(Counting(), pattern=weft.AllReduce(accumulate=2), run_dir=tmp_path / "cut", **settings)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -371,7 +371,7 @@ class KeptScores(Regression):
 @pytest.mark.full
 def test_metrics_of_what_each_worker_keeps_are_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "batch": 16, "steps": 1}
-    with pytest.warns(UserWarning, match="of KeptScores goes by what evaluate keeps in self.scores"):
+    with pytest.warns(UserWarning, match="of KeptScores depends on state that evaluate stores in self.scores"):
         weft.run(KeptScores(), workers=2, run_dir=tmp_path / "two", **settings)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -393,7 +393,7 @@ class Scored(Regression):
 @pytest.mark.full
 def test_metrics_that_depend_on_how_the_held_out_set_is_cut_are_told(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
-    with pytest.warns(UserWarning, match="the metric 'error' of Scored depends on how the held-out set is cut"):
+    with pytest.warns(UserWarning, match="The metric 'error' of Scored depends on how the validation set is split"):
         weft.run(Scored(of_batch=True), run_dir=tmp_path / "largest", **settings)
     with warnings.catch_warnings():
         warnings.simplefilter("error")

@@ -96,7 +96,7 @@ def test_tells_of_times_that_a_layer_takes_in_float32() -> None:
             return F.mse_loss(model(times), batch["y"])
 
     casting, said = chosen(Raw())
-    assert "input now of Raw is float64 and meets float32 in the model" in said
+    assert "Input now of Raw is float64, but is cast to float32 to match the model" in said
     assert casting.inputs == ["y"]
 
 

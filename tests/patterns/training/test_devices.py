@@ -47,12 +47,12 @@ def config_of(**settings: Any) -> Config:
         (0, 2, {}, "cpu", "auto"),
         (2, 2, {}, "cuda", "auto"),
         (1, 1, {}, "cuda", "auto"),
-        (1, 2, {}, "cpu", "auto: torch sees 1 GPU here, and 2 workers need one each"),
-        (4, 2, {"device": "cuda"}, "cuda", "asked for"),
-        (4, 2, {"device": "cpu"}, "cpu", "asked for"),
-        (4, 2, {"link": "nccl"}, "cuda", "auto: link nccl joins GPUs"),
-        (4, 2, {"link": "shm"}, "cpu", "auto: link shm moves data in main memory"),
-        (4, 2, {"cluster": "inprocess"}, "cpu", "auto: workers that are threads exchange data in main memory"),
+        (1, 2, {}, "cpu", "auto: torch sees 1 GPU here, but 2 workers need one each"),
+        (4, 2, {"device": "cuda"}, "cuda", "requested"),
+        (4, 2, {"device": "cpu"}, "cpu", "requested"),
+        (4, 2, {"link": "nccl"}, "cuda", "auto: link nccl requires GPUs"),
+        (4, 2, {"link": "shm"}, "cpu", "auto: link shm supports only CPU tensors"),
+        (4, 2, {"cluster": "inprocess"}, "cpu", "auto: in-process workers exchange only CPU tensors"),
     ],
 )
 def test_gpus_are_used_where_each_worker_has_one(
@@ -66,16 +66,16 @@ def test_gpus_are_used_where_each_worker_has_one(
 @pytest.mark.parametrize("name", ["ps", "sharded", "pipeline", "tensor", "mesh"])
 def test_a_pattern_that_runs_on_cpus_finds_its_way_there(show: Any, name: str) -> None:
     show(8)
-    assert choose_device(config_of(), PATTERNS[name](), 2) == (torch.device("cpu"), f"auto: {name} runs on CPUs so far")
+    assert choose_device(config_of(), PATTERNS[name](), 2) == (torch.device("cpu"), f"auto: {name} runs only on CPUs")
 
 
 @pytest.mark.parametrize(
     ("num", "settings", "said"),
     [
-        (0, {"device": "cuda"}, "device=cuda, but torch sees no GPU here: use --device cpu, or auto"),
-        (2, {"device": "cuda"}, "each of the 3 workers.*torch sees 2 GPUs here: use --workers 2, or --device cpu"),
-        (1, {"link": "nccl"}, "link=nccl.*torch sees 1 GPU here: use --workers 1, or --link gloo"),
-        (1, {"device": "cuda", "cluster": "torchrun"}, "torch sees 1 GPU here: use --nproc-per-node 1"),
+        (0, {"device": "cuda"}, "device=cuda, but torch sees no GPU here. Use --device cpu, or auto"),
+        (2, {"device": "cuda"}, "each of the 3 workers.*torch sees 2 GPUs here. Use --workers 2, or --device cpu"),
+        (1, {"link": "nccl"}, "link=nccl.*torch sees 1 GPU here. Use --workers 1, or --link gloo"),
+        (1, {"device": "cuda", "cluster": "torchrun"}, "torch sees 1 GPU here. Use --nproc-per-node 1"),
     ],
 )
 def test_what_was_asked_for_and_is_not_there_is_refused(
@@ -89,7 +89,7 @@ def test_what_was_asked_for_and_is_not_there_is_refused(
 def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     show(2)
     monkeypatch.setattr(devices, "has_nccl", lambda: False)
-    with pytest.raises(ConfigError, match="link=nccl, but this torch was built without NCCL: use --link gloo or shm"):
+    with pytest.raises(ConfigError, match="link=nccl, but this torch was built without NCCL. Use --link gloo or shm"):
         choose_device(config_of(link="nccl"), None, 2)
     assert choose_device(config_of(), None, 2).device.type == "cpu"
     assert choose_device(config_of(), None, 1).device.type == "cuda"
@@ -100,7 +100,7 @@ def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
     show(3)
     assert [own_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
     show(2)
-    with pytest.raises(ConfigError, match=r"worker 4 is number 3 on its host, and torch sees 2 GPUs there"):
+    with pytest.raises(ConfigError, match=r"Worker 4 is number 3 on its host, but torch sees 2 GPUs there"):
         own_device(facts, 4)
     show(1)  # a launcher shows each process its own
     assert {own_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}
@@ -131,7 +131,7 @@ def test_under_a_launcher_workers_tell_which_gpu_they_see(
     monkeypatch.setattr(driver_facts, "call_all", call_all)
     session: Any = SimpleNamespace(hosts=((0, 1),), apart=False)
     if asked == "cuda" and not apart:
-        with pytest.raises(ConfigError, match="torch sees 1 GPU here: use --nproc-per-node 1"):
+        with pytest.raises(ConfigError, match="torch sees 1 GPU here. Use --nproc-per-node 1"):
             driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
         return
     _, found = driver_facts.learn_facts(session, SimpleNamespace(), config)  # type: ignore[arg-type]
@@ -150,7 +150,7 @@ class OnOneGpu(Regression):
 @pytest.mark.multiprocess
 def test_two_workers_train_on_a_machine_with_one_gpu(tmp_path: Path) -> None:
     weft.run(OnOneGpu(), workers=2, steps=2, batch=24, run_dir=tmp_path / "run")
-    assert "torch sees 1 GPU here, and 2 workers need one each" in (tmp_path / "run" / "plan.json").read_text()
+    assert "torch sees 1 GPU here, but 2 workers need one each" in (tmp_path / "run" / "plan.json").read_text()
 
 
 ONE_GPU = """

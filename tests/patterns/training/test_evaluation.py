@@ -111,7 +111,7 @@ class Wrong(Regression):
             ({"hits": (torch.ones(3), 3)}, None, ["'hits'", "(3,)", "def summarise(self, totals)"]),
             ({"hits": torch.tensor([1.0, 2.0])}, None, ["'hits'", "pair"]),  # two losses are not a sum and a count
             ({"hits": ("many", 3)}, None, ["'hits'", "'many'", "a number or a tensor"]),
-            ({"hits": (1, None)}, None, ["'hits'", "None", "the count a number"]),
+            ({"hits": (1, None)}, None, ["'hits'", "None", "the count is a number"]),
             ({"hits": (1, 2, 3)}, None, ["'hits'", "(1, 2, 3)", "pair"]),
             ({"hits": (1, 2)}, [0.5], ["summarise", "list", "dict of numbers"]),
             ({"hits": (1, 2)}, {"hits": "half"}, ["'hits'", "'half'", "number"]),
@@ -131,7 +131,7 @@ def test_what_cannot_be_a_metric_is_refused_before_a_step_is_made(
 
 def test_a_sum_that_changes_its_shape_is_named() -> None:
     totals = Totals(Spread(), {"histogram": (10,)})
-    with pytest.raises(TaskError, match=r"'histogram'\] has a sum of shape \(9,\), and at first it was \(10,\)"):
+    with pytest.raises(TaskError, match=r"'histogram'\] has a sum of shape \(9,\), but the first batch had \(10,\)"):
         totals.add({"histogram": (torch.ones(9), 9.0)})
     with pytest.raises(TaskError, match=r"'histogram'\] has a sum of shape \(\)"):  # would broadcast
         totals.add({"histogram": (torch.ones(()), 9.0)})

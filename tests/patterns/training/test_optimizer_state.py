@@ -48,11 +48,11 @@ def test_other_groups_are_refused() -> None:
     before, after = params("a", "b"), params("a", "b")
     state = optimizer_state_by_name(stepped(before), before)
     two = torch.optim.SGD([{"params": [after["a"]]}, {"params": [after["b"]], "lr": 0.2}], lr=0.1)
-    with pytest.raises(CheckpointError, match=r"has its parameters in 1 group\(s\), the task's in 2"):
+    with pytest.raises(CheckpointError, match=r"has 1 parameter group\(s\) and the task's has 2"):
         load_optimizer_state_by_name(two, after, state)
     other = params("a", "c")
     optimizer = torch.optim.SGD(other.values(), lr=0.1)
-    with pytest.raises(CheckpointError, match=r"holds parameters \['b', 'c'\]"):
+    with pytest.raises(CheckpointError, match=r"Parameters \['b', 'c'\]"):
         load_optimizer_state_by_name(optimizer, other, state)
 
 
@@ -89,5 +89,5 @@ def test_each_transform_finds_its_own_state() -> None:
 
 
 def test_state_that_nobody_takes_is_refused() -> None:
-    with pytest.raises(CheckpointError, match="holds the state of Noise"):
+    with pytest.raises(CheckpointError, match="contains the state of Noise"):
         load_chain([Counting()], [["Counting", {"count": 1}], ["Noise", {"count": 2}]])

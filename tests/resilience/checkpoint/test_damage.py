@@ -171,7 +171,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 def test_an_additional_file_is_named(tmp_path: Path) -> None:
     (path,) = save_steps(tmp_path, 3)
     (path / "worker-2.safetensors").write_bytes(b"")
-    assert_damaged(path, "worker-2.safetensors does not belong here")
+    assert_damaged(path, "worker-2.safetensors is not in the manifest")
 
 
 def test_a_part_of_another_step_is_detected(tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ def test_what_is_no_checkpoint_is_refused_saying_where_checkpoints_lie(tmp_path:
     model = tmp_path / "model.safetensors"
     safetensors.torch.save_file({"x": torch.zeros(2)}, model)
     for path in (tmp_path, model, tmp_path / "nothing"):
-        with pytest.raises(CheckpointError, match=r"is no checkpoint: .*RUN/checkpoints/step-") as caught:
+        with pytest.raises(CheckpointError, match=r"is not a checkpoint, .*RUN/checkpoints/step-") as caught:
             load(path)
         assert not isinstance(caught.value, DamagedCheckpoint)
         assert verify(path) == [caught.value.message]
@@ -206,14 +206,17 @@ def test_what_is_no_checkpoint_is_refused_saying_where_checkpoints_lie(tmp_path:
 @pytest.mark.parametrize("content", [b"", b'{"name": "an app", "start_url": "."}', b"\xff\xfe"])
 def test_another_programs_manifest_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "manifest.json").write_bytes(content)
-    assert_damaged(tmp_path, "manifest.json is not as it was saved, or is another program's")
+    assert_damaged(tmp_path, "manifest.json does not match its checksum, or belongs to another program")
 
 
 def test_a_newer_format_is_refused_as_such(saved: Path) -> None:
     file = saved / "manifest.json"
     body = b'"something": "new"}'
     newer = b'{"weft_checkpoint": 2, "crc32": "%08x",\n' % zlib.crc32(body, 2) + body
-    with changed(file, newer), pytest.raises(CheckpointError, match="has format 2, and this Weft reads format 1") as e:
+    with (
+        changed(file, newer),
+        pytest.raises(CheckpointError, match="has format 2, but this version of Weft reads format 1") as e,
+    ):
         load(saved)
     assert not isinstance(e.value, DamagedCheckpoint)
     relabelled = file.read_bytes().replace(b'"weft_checkpoint": 1', b'"weft_checkpoint": 2', 1)

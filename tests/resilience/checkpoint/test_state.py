@@ -176,7 +176,7 @@ class Hook:
 
 def test_a_value_that_cannot_be_saved_is_named_with_its_path_and_nothing_is_written(tmp_path: Path) -> None:
     state = {"optimizer": {"state": {3: {"hook": Hook()}}}}
-    with pytest.raises(CheckpointError, match=r"cannot save worker-1: optimizer\.state\.3\.hook is a Hook"):
+    with pytest.raises(CheckpointError, match=r"Cannot save worker-1: optimizer\.state\.3\.hook is a Hook"):
         save(tmp_path / "root", {"worker-0": {}, "worker-1": state}, step=1, world=2, meta={})
     assert not (tmp_path / "root").exists()
 
@@ -199,8 +199,8 @@ itself.append(itself)
         (torch.zeros(2, dtype=torch.complex128), "torch.complex128"),
         (torch.zeros(2, device="meta"), "meta"),
         (nn.parameter.UninitializedParameter(), "UninitializedParameter"),
-        ("\ud800", "not Unicode"),
-        ({"\ud800": 1}, "not Unicode"),
+        ("\ud800", "not valid Unicode"),
+        ({"\ud800": 1}, "not valid Unicode"),
         (itself, "contains itself"),
     ],
 )
@@ -221,14 +221,14 @@ def test_numpy_float64_is_a_float() -> None:
 
 
 def test_meta_holds_no_tensors(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"cannot save meta: a\.0 is a tensor"):
+    with pytest.raises(CheckpointError, match=r"Cannot save meta: a\.0 is a tensor"):
         save(tmp_path / "root", {}, step=1, world=1, meta={"a": [torch.zeros(1)]})
     assert not (tmp_path / "root").exists()
 
 
 @pytest.mark.parametrize("name", ["", "../x", "a/b", ".hidden", "a b"])
 def test_part_names_are_file_names(tmp_path: Path, name: str) -> None:
-    with pytest.raises(CheckpointError, match="cannot name a part"):
+    with pytest.raises(CheckpointError, match="not a valid part name"):
         save(tmp_path, {name: {}}, step=1, world=1, meta={})
 
 

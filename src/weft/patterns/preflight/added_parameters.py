@@ -40,14 +40,15 @@ def why_not(
     if not (is_settled or has_clients) or all(id(p) in held for p in params.values()):
         return ""
     who, names = type(task).__name__, names_in(task, "loss")
-    adds = f"{who}.loss gives the optimizer more parameters during training ({ADD})" if ADD in names else ""
+    adds = f"{who}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
     if is_settled and not adds and (found := step_of_schedule(task, params, total_steps)) is not None:
         step, kind = found
-        adds = f"{who}'s schedule ({kind}) gives the optimizer more parameters after step {step} ({ADD})"
+        adds = f"{who}'s schedule ({kind}) adds parameters to the optimizer after step {step} ({ADD})"
     if adds:
         return (
-            f"{adds}, and under pattern {pattern.name!r} it is settled before training what each optimizer steps: give the optimizer all from the start, those that are to wait in a "
-            "group whose learning rate the schedule keeps at 0 until then; or use --pattern allreduce."
+            f"{adds}, but pattern {pattern.name!r} assigns parameters to optimizers before training. Give the "
+            "optimizer all parameters from the start, and put the late ones in a group whose learning rate the "
+            "schedule keeps at 0 until then. Or use --pattern allreduce."
         )
     return ""
 

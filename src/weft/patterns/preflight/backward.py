@@ -25,9 +25,7 @@ def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> No
     except RuntimeError as error:
         lines = forward_lines(task, model, batch)
         where = f"\nThe operation is in\n{lines}" if lines else ""
-        raise TaskError(
-            f"no gradient can be taken of what {type(task).__name__}.loss returns: {error}{where}"
-        ) from error
+        raise TaskError(f"The backward pass of {type(task).__name__}.loss failed: {error}{where}") from error
 
 
 def forward_lines(task: Task, model: nn.Module, batch: Any) -> str:

@@ -34,13 +34,14 @@ def about_batch_memory(
     try:
         first, second = map(batch, np.array_split(chosen, 2))
         found = remembered(task, model, first, second, changed[:MOST_PLACES])
-    except Exception:
+    except Exception:  # the task need not accept batches that the run never produces
         return ""
     if not found:
         return ""
     return (
-        f"{type(task).__name__} remembers something of its batches in {some_of(found)}, a plain attribute: each worker has its own, which its part of the batches has made, and "
-        "no state_dict holds it. Make it a buffer of the model (register_buffer), which workers join and checkpoints hold"
+        f"{type(task).__name__} stores batch statistics in {some_of(found)}, a plain attribute. Each worker computes "
+        "its own value from its local batches, and no state_dict contains it. Make it a model buffer "
+        "(register_buffer), so that it is synchronized and saved."
     )
 
 

@@ -40,7 +40,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     name = type(task).__name__
     pair = task.data()
     if not (isinstance(pair, tuple | list) and len(pair) == 2):
-        raise TaskError(f"{name}.data returned {type(pair).__name__}: return two datasets, (train, held-out).")
+        raise TaskError(f"{name}.data returned {type(pair).__name__}. Return two datasets, (training, validation).")
     train, test = pair
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
     indexes = {which: one.same(known[which]) if which in known else one.scan() for which, one in shards.items()}
@@ -50,27 +50,28 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         num_train, first = check_stream(train, task, config)
     else:
         num_train = check_map_style(train, "training", task)
-    num_test = check_map_style(test, "held-out", task)
+    num_test = check_map_style(test, "validation", task)
     at_least = num_train if num_train is not None else len(first or ())
     if at_least < config.workers:
         raise DataError(
-            f"{config.workers} workers cannot share {at_least} training examples: use at most {at_least} workers."
+            f"{config.workers} workers cannot share {at_least} training examples. Use at most {at_least} workers."
         )
     if at_least < config.batch:
         raise ConfigError(
-            f"batch {config.batch} is larger than the training set of {at_least} examples: give at most --batch {at_least}."
+            f"Batch size {config.batch} is larger than the training set of {at_least} examples. Use at most --batch "
+            f"{at_least}."
         )
     partitioner = parse_partitioner(config.partition)
     streams = "shards" if "training" in indexes else "a stream" if first is not None else ""
     if streams and str(partitioner) != "shuffle":
         raise Incompatible(
-            f"partition {config.partition!r} gives single examples to workers, and the training set of {name} is {streams}: "
-            "leave --partition out (write one file per group to keep examples together)."
+            f"Partition {config.partition!r} assigns individual examples to workers, but the training set of {name} "
+            f"is {streams}. Remove --partition, and write one file per group to keep examples together."
         )
     if config.balance == "auto" and "training" in indexes:
         raise Incompatible(
-            f"balance 'auto' gives quick workers more of each batch, and of the shards of {name} a worker draws its own only: "
-            "leave --balance out."
+            "--balance auto gives faster workers more of each batch, but each worker reads only its own shards of "
+            f"{name}. Remove --balance."
         )
     owned: list[int] = []
     clients: list[int] = []
@@ -78,7 +79,8 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     if pattern.workload.num_clients is not None:
         if streams:
             raise Incompatible(
-                f"pattern {pattern.name!r} asks for each client's examples by number, and the training set of {name} is {streams}: give a dataset with len() and [i]."
+                f"Pattern {pattern.name!r} reads each client's examples by index, but the training set of {name} is "
+                f"{streams}. Use a dataset with len() and [i]."
             )
         clients, judged = count_clients(train, test, task, config, pattern.workload.num_clients)
     elif "training" in indexes:
@@ -90,8 +92,8 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         notes.append(about_stream(train))
     if again := leaked(train, test):
         notes.append(
-            f"held-out examples that are also trained on: {again} of {num_test}, so that metrics tell in part what was learned by heart. Part the "
-            f"examples before copies are made of them, and drop duplicates ({name}.data)"
+            f"{again} of {num_test} validation examples are also in the training set, so the metrics partly measure "
+            f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
         )
     return Data(train, test, num_train, num_test, first, indexes, notes, owned, clients, judged)
 
@@ -130,29 +132,30 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
     who, length = f"{type(task).__name__}.data: the training stream {name_of(dataset)}", length_of(dataset)
     if length is None and config.steps is None:
         raise ConfigError(
-            f"{who} has no length, so that epochs={config.epochs} cannot be counted: say how long with --steps, or give it a "
-            "__len__ (the number of examples of one pass)."
+            f"{who} has no length, so epochs={config.epochs} cannot be converted to steps. Use --steps, or give it a "
+            "__len__ (the number of examples per epoch)."
         )
     if hasattr(dataset, "set_epoch"):
         dataset.set_epoch(0)
     first = list(islice(iter(dataset), config.batch))
     if not first:
-        raise DataError(f"{who} yields no examples: look at what its __iter__ reads.")
+        raise DataError(f"{who} yields no examples. Check what its __iter__ reads.")
     if length is not None and len(first) < min(length, config.batch):
         raise DataError(
-            f"{who} ended after {len(first)} examples, and its __len__ says {length}: let them agree (a stream that "
-            "gives each worker its own part does this: Weft deals the examples, each worker must see them all)."
+            f"{who} ended after {len(first)} examples, but its __len__ is {length}. Make them agree. If the stream "
+            "shards itself by worker, remove that: Weft splits the examples, so every worker must see all of them."
         )
     return length, first
 
 
 def about_shards(which: str, shards: Shards, index: Index) -> str:
+    name = "Training" if which == "training" else "Validation"
     return (
-        f"{which} set: {len(index.files)} file(s), {len(index.shards())} shard(s); a worker opens those it reads, and holds and "
-        f"shuffles up to {shards.buffer_bytes / MB:.3g} MB of them at a time"
+        f"{name} set: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
+        f"reads, and buffers and shuffles up to {shards.buffer_bytes / MB:.3g} MB at a time."
     )
 
 
 def about_stream(dataset: Any) -> str:
-    how = "its state_dict is saved" if is_stateful(dataset) else "a resume goes through it again up to its place"
-    return f"training set: a stream that every worker reads whole, keeping its part of each batch; {how}"
+    how = "Its state_dict is saved" if is_stateful(dataset) else "A resumed run replays it up to the saved position"
+    return f"Training set: a stream that every worker reads in full, keeping its part of each batch. {how}."

@@ -51,10 +51,11 @@ def check_same(task: Task, known: Sequence[Sample], rank: int) -> None:
         others, compared = differing(known, now)
         if others:
             raise DataError(
-                f"{type(task).__name__}.data gives other examples in the process of rank {rank} than in that of rank 0 ({others} of "
-                f"{compared} that were compared), so that workers would share out what is not the same. Each process makes its own: something in it follows the order "
-                "of a set or of a folder, a clock, or random numbers that nobody seeds (np.random.default_rng() without a number). Sort it, or give it a seed; of the "
-                f"order of sets, {HASH_SEED}={USUAL_SEED} before the command settles it"
+                f"{type(task).__name__}.data returns different examples on rank {rank} than on rank 0 ({others} of "
+                f"{compared} compared), so the workers would not split the same dataset. Each process builds its own "
+                "copy, and something in it depends on the order of a set or a folder, a clock, or an unseeded "
+                "generator (np.random.default_rng() without a seed). Sort it or seed it. To fix the order of sets, "
+                f"put {HASH_SEED}={USUAL_SEED} before the command."
             )
         return pair
 

@@ -62,8 +62,8 @@ def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple
     trial, name = Trial(task, model, batches, most), str(most).removeprefix("torch.")
     kept = trial.most_of([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
-    cut = {f"input {n}": t for n, t in inputs.items() if n not in casting.inputs}
-    cut |= {f"buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
+    cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
+    cut |= {f"Buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
     return casting, told(task, cut, most)
 
 
@@ -134,7 +134,7 @@ class Trial:
             with leaving_no_trace(self.model):
                 functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
             return True
-        except Exception as error:
+        except Exception as error:  # a dtype mismatch, or a task error that the trial step will report
             self.error = f"{type(error).__name__}: {error}"
             return False
         finally:
@@ -145,7 +145,7 @@ class Trial:
 def told(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
     """Return a warning if casting loses most of a tensor's variation. Float32 rounds Unix times to two minutes."""
     for name, tensor in cut.items():
-        if tensor.dtype != torch.float64:
+        if tensor.dtype != torch.float64:  # casting to a narrower model dtype is taken to be intentional
             continue
         numbers = tensor.detach().double().flatten()
         error = float((numbers - numbers.float().double()).abs().max()) if len(numbers) else 0.0
@@ -153,7 +153,8 @@ def told(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
         if error > COARSE * spread > 0:
             kind = str(dtype).removeprefix("torch.")
             return (
-                f"{name} of {type(task).__name__} is float64 and meets {kind} in the model: it is rounded to {kind}, by {error:.3g} or more, and varies by "
-                f"{spread:.3g} only. Take differences in float64 before the model sees them, or use --dtype float64."
+                f"{name} of {type(task).__name__} is float64, but is cast to {kind} to match the model. This rounds "
+                f"it by {error:.3g} or more, while it varies by only {spread:.3g}. Take differences in float64 before "
+                "the model sees them, or use --dtype float64."
             )
     return ""

@@ -36,13 +36,14 @@ def about_joined_buffers(
         drawn = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
         known = [name for name in names if torch.equal(whole[name], drawn[name])]
         found = [repr(name) for name in known if not is_join(whole[name], one[name], other[name])]
-    except Exception:
+    except Exception:  # the task need not accept batches that the run never produces
         return ""
     if not found:
         return ""
     return (
-        f"training writes to buffer {some_of(found)} of {type(task).__name__}'s model, and workers take the mean of what each of them has (of whole numbers the largest), which is not "
-        "what one process has: that fits a running mean, but no sum, maximum or queue. Let it hold a mean over the batch, or use --workers 1"
+        f"Training writes to buffer {some_of(found)} of {type(task).__name__}'s model. Workers average their copies "
+        "(or take the maximum of integers), which differs from a single process here. Averaging suits a running "
+        "mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
     )
 
 
@@ -65,8 +66,8 @@ def about_repeated_buffers(
     if not found:
         return ""
     return (
-        f"{type(task).__name__}'s model changes buffer {some_of(found)} in each forward, and here that is for each micro-batch, several times in a step: "
-        "without micro-batches it changes once, as in one process"
+        f"{type(task).__name__}'s model changes buffer {some_of(found)} in each forward pass, which here means once "
+        "per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
 
 

@@ -50,9 +50,10 @@ def about_joined_gradients(
     except Exception:  # the task need not support this probe
         return ""
     return (
-        f"the gradient of {type(task).__name__}.loss on a whole batch is not the mean of its parts' gradients, as where the batch moves the weights at which it is taken, centres of "
-        "classes, or a factor of the loss: each worker and micro-batch takes it on its own part, so the result depends on their number. --workers 1 without micro-batches gives the "
-        "result of one process"
+        f"The gradient of {type(task).__name__}.loss on a full batch is not the mean of its parts' gradients. This "
+        "happens when the batch changes the weights, class centers or a factor of the loss. Each worker and "
+        "micro-batch uses only its own part, so the result depends on their number. Use --workers 1 without "
+        "micro-batches to match a single process."
     )
 
 

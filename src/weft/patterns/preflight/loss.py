@@ -32,7 +32,9 @@ BY_CHANCE = 100  # the rounding tolerance, in machine epsilons
 MOST_VALUES = 10_000_000  # the most values scanned to find rare examples
 #: Limits on the search for rare examples in a dataset without targets: batch size, total examples and seconds.
 AT_ONCE, MOST_EXAMPLES, LOOKED_S = 32, 1024, 0.5
-SUM_OF_MEANS = "Of a sum of several means, divide each by the number of examples (reduction='sum', and / len(targets))"
+SUM_OF_MEANS = (
+    "If the loss adds several means, divide each by the number of examples (reduction='sum', then / len(targets))"
+)
 
 
 def about_weights(
@@ -107,7 +109,7 @@ def tells_weight(values: torch.Tensor) -> bool:
 
 
 class ClassWeights(TorchFunctionMode):
-    """A mode that detects a class-weighted mean loss, which torch divides by the total weight of the batch's targets."""
+    """A mode that detects a class-weighted mean loss, which torch divides by the total weight of the targets."""
 
     used = False
 
@@ -122,9 +124,10 @@ class ClassWeights(TorchFunctionMode):
 
 def about_classes(who: str) -> str:
     return (
-        f"{who}.loss is a mean over classes of different weight: it divides by the sum of the weights in a batch, and workers and micro-batches are weighted by their number "
-        "of examples. Define num_examples(self, batch), to return that sum (float(weight[targets].sum())); or divide by the number of examples: "
-        "cross_entropy(..., weight=weight, reduction='sum') / len(targets)"
+        f"{who}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
+        "micro-batches are weighted by their number of examples. Define num_examples(self, batch) to return that sum "
+        "(float(weight[targets].sum())), or divide by the number of examples: cross_entropy(..., weight=weight, "
+        "reduction='sum') / len(targets)."
     )
 
 
@@ -181,27 +184,33 @@ class Losses:
             return ""
         if abs(both - a - b) <= self.rounding and min(abs(a), abs(b)) > self.rounding:
             return (
-                f"{who}.loss is a sum over the examples, not their mean: workers and micro-batches average theirs, so the gradient is as many times smaller "
-                "than one process's as there are of them. Return a mean (reduction='mean'), with a learning rate to match"
+                f"{who}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
+                "the gradient is smaller than in a single process by a factor of their number. Return a mean "
+                "(reduction='mean'), and adjust the learning rate."
             )
         if abs(a - b) <= self.rounding / FAR:
             return ""
         share = (both - b) / (a - b)
         if abs(share - len(first) / (len(first) + len(second))) <= FAR:
             return (
-                f"{who}.loss is the mean over examples, and its num_examples says {weight_a:g} of {len(first)} examples and {weight_b:g} of {len(second)}: by this workers "
-                "and micro-batches are weighted, so those with fewer examples count for too much or too little. Leave num_examples out"
+                f"{who}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
+                f"examples and {weight_b:g} for {len(second)}. Workers and micro-batches are weighted by this count, "
+                "so small batches get the wrong weight. Remove num_examples."
             )
         if not 0 < share < 1 or not self._weighted_by_something(second, third, first, b, a, share):
             return (
-                f"{who}.loss depends on which examples are together in a batch, as contrastive losses and sums of several means do: each worker and micro-batch "
-                f"computes it on its own part of the global batch, so the result depends on their number. {SUM_OF_MEANS}. Where examples are compared with each other, a larger --batch gives each more others; --workers 1 without micro-batches "
-                "gives the result of one process"
+                f"{who}.loss depends on which examples are together in a batch, as contrastive losses and sums of "
+                "several means do. Each worker and micro-batch computes it on its own part of the global batch, so "
+                f"the result depends on their number. {SUM_OF_MEANS}. If it compares examples with each other, a "
+                "larger --batch gives each part more of them. Use --workers 1 without micro-batches to match a "
+                "single process."
             )
         return (
-            f"{who}.loss is a mean, but not over examples: one batch of {len(first)} counts {share / (1 - share):.3g} times as much in it as another of {len(second)}, and num_examples "
-            f"says {weight_a / weight_b:.3g}. By this workers and micro-batches are weighted. Define num_examples(self, batch): how many the loss is the mean of (tokens that are not padding, "
-            f"nodes, the sum of weights). {SUM_OF_MEANS}"
+            f"{who}.loss is a mean, but not over examples. A batch of {len(first)} counts {share / (1 - share):.3g} "
+            f"times as much in it as another batch of {len(second)}, but num_examples gives a ratio of "
+            f"{weight_a / weight_b:.3g}. Workers and micro-batches are weighted by num_examples. Define "
+            "num_examples(self, batch) to return the count that the loss averages over (non-padding tokens, nodes, "
+            f"or the sum of weights). {SUM_OF_MEANS}."
         )
 
     def _weighted_by_something(

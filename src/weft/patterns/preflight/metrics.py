@@ -44,7 +44,8 @@ def trial_evaluation(
     keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
     if with_gradients and pattern.capabilities.splits_model:
         raise Incompatible(
-            f"{name}.evaluate takes a gradient itself, and where a model is taken apart no worker has all that it goes back through: use --pattern allreduce."
+            f"{name}.evaluate computes gradients itself, which is not supported when the model is split across "
+            "workers. Use --pattern allreduce."
         )
     writes = next((f"{name}.evaluate writes to parameter {n}" for n in written(params, before)), "")
     shapes = {metric: tuple(total.shape) for metric, (total, _) in sums.items()}
@@ -91,8 +92,9 @@ def about_kept_scores(
     if not name:
         return ""
     return (
-        f"the metric {name!r} of {type(task).__name__} goes by what evaluate keeps in {some_of(kept)}, and each worker evaluates a part of the held-out set: it is of one "
-        "worker's part only. Let evaluate return all that summarise needs, as sums; they may be tensors, such as a histogram of scores"
+        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in {some_of(kept)}, so "
+        "it reflects only one worker's part of the validation set. Return everything that summarise needs from "
+        "evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
     )
 
 
@@ -122,8 +124,9 @@ def about_cut_scores(
     if not name:
         return ""
     return (
-        f"the metric {name!r} of {type(task).__name__} depends on how the held-out set is cut into batches, and each worker evaluates a part of it: let evaluate return what adds up over "
-        "examples (for F1: true positives, false positives, false negatives), and summarise make the metric of the sums"
+        f"The metric {name!r} of {type(task).__name__} depends on how the validation set is split into batches and "
+        "across workers. Return quantities that add up over examples from evaluate (for F1: true positives, false "
+        "positives, false negatives), and compute the metric from their sums in summarise."
     )
 
 

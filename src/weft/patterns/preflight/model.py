@@ -30,9 +30,9 @@ def make_model(
     """
     name, model = type(task).__name__, task.model()
     if not isinstance(model, nn.Module):
-        raise TaskError(f"{name}.model returned {type(model).__name__}: return a torch.nn.Module.")
+        raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
     if not list(model.parameters()):
-        raise TaskError(f"{name}.model has no parameters: there is nothing to train.")
+        raise TaskError(f"{name}.model has no parameters, so there is nothing to train.")
     check_lazy(model, name)
     check_complex(model, name)
     if saved:
@@ -43,7 +43,7 @@ def make_model(
 
 def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
     if not (found := {n: p for n, p in model.named_parameters() if p.requires_grad}):
-        raise TaskError(f"{name}.model has only frozen parameters: leave requires_grad=True on those to train.")
+        raise TaskError(f"{name}.model has only frozen parameters. Leave requires_grad=True on the ones to train.")
     return found
 
 
@@ -55,8 +55,8 @@ def about_eval_mode(model: nn.Module, name: str) -> str:
         is_off = any(isinstance(each, nn.Dropout) and each.p and not each.training for each in module.modules())
         if is_off and any(p.requires_grad for p in module.parameters()):
             return (
-                f"{name}.model has a {type(module).__name__} in eval mode, as from_pretrained leaves it, so it is trained without its dropout: "
-                "return model.train()"
+                f"{name}.model has a {type(module).__name__} in eval mode, as from_pretrained leaves it, so it is "
+                "trained without dropout. To enable dropout, return model.train()."
             )
     return ""
 
@@ -64,13 +64,13 @@ def about_eval_mode(model: nn.Module, name: str) -> str:
 def check_complex(model: nn.Module, name: str) -> None:
     if strange := [n for n, p in model.named_parameters() if p.is_complex()]:
         raise TaskError(
-            f"{name}.model has a parameter of complex numbers ({strange[0]!r}): keep its real and imaginary parts as a real tensor, "
-            "and take torch.view_as_complex of it in forward."
+            f"{name}.model has a complex parameter ({strange[0]!r}), which is not supported. Store its real and "
+            "imaginary parts in a real tensor, and call torch.view_as_complex on it in forward."
         )
     if strange := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
         raise TaskError(
-            f"buffer {strange[0]!r} of {name}'s model is complex128, which a checkpoint cannot hold: make it complex64, or, if model() computes it, leave it out of "
-            "checkpoints (register_buffer(..., persistent=False))."
+            f"Buffer {strange[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use complex64 "
+            "or, if model() computes it, exclude it from checkpoints (register_buffer(..., persistent=False))."
         )
 
 
@@ -78,8 +78,9 @@ def check_lazy(model: nn.Module, name: str) -> None:
     for n, t in (*model.named_parameters(), *model.named_buffers()):
         if is_lazy(t):
             raise TaskError(
-                f"{n} of {name}'s model has no shape yet: a lazy layer (LazyLinear, ...) learns it from its first batch, and workers need it before. Run one through the "
-                "model in model(), as in model(torch.zeros(2, num_features)), and return it then; or give the layer its input size."
+                f"{n} of {name}'s model has no shape yet. A lazy layer (LazyLinear, ...) infers it from the first "
+                "batch, but workers need it earlier. Run a batch through the model in model() before returning it, "
+                "as in model(torch.zeros(2, num_features)), or give the layer its input size."
             )
 
 

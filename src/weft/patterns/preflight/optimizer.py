@@ -24,13 +24,13 @@ from weft.task import Parameters, Task
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise TaskError(
-            f"{name}.optimizer returned {type(optimizer).__name__}: return one torch optimizer over the given params. To use several, each for a part of them, "
-            "write one that holds them (examples/two_optimizers.py shows how)."
+            f"{name}.optimizer returned {type(optimizer).__name__}. Return one torch optimizer over the given params. "
+            "To use several optimizers for different parameters, wrap them in one (see examples/two_optimizers.py)."
         )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         raise TaskError(
-            f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has neither hooks nor a state that can be saved: in its __init__, call "
-            "super().__init__(params, defaults)."
+            f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has no hooks and no state that can "
+            "be saved. Call super().__init__(params, defaults) in its __init__."
         )
     given = {id(p) for p in params.values()}
     held = [p for g in optimizer.param_groups for p in g["params"]]
@@ -40,7 +40,7 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
 
 def check_schedule(schedule: Any, name: str) -> None:
     if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
-        raise TaskError(f"{name}.schedule returned {type(schedule).__name__}: return a torch LRScheduler, or None.")
+        raise TaskError(f"{name}.schedule returned {type(schedule).__name__}. Return a torch LRScheduler, or None.")
 
 
 def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
@@ -51,15 +51,17 @@ def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     metric = task.schedule_metric or ("loss" if mode == "min" else next((n for n in goals if goals[n] == mode), ""))
     if not metric:
         raise TaskError(
-            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), and of no metric it is known that more is better: name one "
-            f"with schedule_metric = '...' in the task. Possible: {possible}."
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), but no metric is declared as "
+            f"higher-is-better. Name one with schedule_metric = '...' in the task. Choose from: {possible}."
         )
     if metric not in goals:
-        raise TaskError(f"{name}.schedule_metric is {metric!r}, which the task does not measure. Possible: {possible}.")
+        raise TaskError(
+            f"{name}.schedule_metric is {metric!r}, which the task does not measure. Choose from: {possible}."
+        )
     if goals[metric] not in ("", mode):
         raise TaskError(
-            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the rate while {metric} gets better: give it "
-            f"mode={goals[metric]!r}, or name another schedule_metric."
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the learning rate while "
+            f"{metric} improves. Use mode={goals[metric]!r}, or name another schedule_metric."
         )
     return metric
 
@@ -69,16 +71,16 @@ def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, n
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
-            f"{kind.__name__} has train() and eval(), since it evaluates at another point than it trains at, and under pattern {pattern.name!r} nobody holds what that takes: use "
-            "--pattern allreduce."
+            f"{kind.__name__} has train() and eval() modes, because it evaluates with other weights than it trains "
+            f"with. Pattern {pattern.name!r} does not support this. Use --pattern allreduce."
         )
     if kind.zero_grad is torch.optim.Optimizer.zero_grad:
         return
     optimizer.zero_grad()
     if left := next((name for name, p in stepped.items() if p.grad is not None and bool(p.grad.any())), ""):
         raise Incompatible(
-            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, and each step of a run begins without any: let step() remember what the next one needs, in "
-            "optimizer.state."
+            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but every step of a run starts "
+            "without gradients. Have step() store what the next step needs in optimizer.state."
         )
 
 
@@ -98,8 +100,8 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     except AttributeError as error:
         if error.name in made:
             raise Incompatible(
-                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, and here servers call these, not workers: set it in __init__() or "
-                "model(), or use --pattern allreduce."
+                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, but "
+                "only servers call those methods here. Set it in __init__() or model(), or use --pattern allreduce."
             ) from error
     except Exception:  # the trial step has already accepted this batch
         pass
@@ -126,11 +128,11 @@ def momentum_before(
     if sparse:
         return "some gradients are sparse"
     if pattern.resolver.clips_gradients:
-        return "clip_norm bounds gradients, and would bound their momentum, which is longer"
+        return "clip_norm would clip the momentum, which is larger than the gradient"
     found = plain_momentum(optimizer)
     if not isinstance(found, str) and pattern.resolver.needs_momentum:
         if (schedule := who_sets_momentum(task, params, found[0] / 2, total_steps)) is not None:
-            return f"{schedule} sets it during the run"
+            return f"{schedule} changes the momentum during the run"
     return found
 
 
@@ -143,17 +145,17 @@ def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str
     if type(optimizer) is torch.optim.SGD:
         factors = {group["momentum"] for group in groups}
         if any(g["nesterov"] or g["dampening"] or (g["weight_decay"] and g["momentum"]) for g in groups):
-            return "its nesterov, dampening or weight_decay needs the momentum after the mean"
+            return "its nesterov, dampening or weight_decay needs the momentum to be applied after averaging"
     elif type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
         factors = {group["betas"][0] for group in groups}
         if any(g["weight_decay"] and not g.get("decoupled_weight_decay", True) for g in groups):
-            return "its weight_decay goes into the momentum (that of AdamW does not)"
+            return "its weight_decay enters the momentum (unlike that of AdamW)"
     else:
-        return "it is none of torch's SGD, Adam and AdamW"
+        return "it is not torch's SGD, Adam or AdamW"
     if len(factors) > 1:
-        return "its groups have different ones"
+        return "its parameter groups have different momentum values"
     if not 0 < (factor := float(factors.pop())) < 1:
-        return f"it is {factor:g}"
+        return f"its momentum is {factor:g}"
     return factor, type(optimizer) is not torch.optim.SGD
 
 
@@ -220,8 +222,9 @@ class BesideStep:
         for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
             if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
                 raise Incompatible(
-                    f"each step of {self.kind} also writes to {what} (a weight average?), and under pattern {pattern.name!r} not every worker makes each step, of the whole model: "
-                    "use --pattern allreduce, or leave that out."
+                    f"Each step of {self.kind} also writes to {what}, perhaps a weight average. Under pattern "
+                    f"{pattern.name!r}, not every worker runs every step on the full model. Use --pattern allreduce, "
+                    "or remove that write."
                 )
 
     def _written(self, frozen: bool) -> Iterator[str]:

@@ -84,10 +84,14 @@ def check_read(found: str, kind: str, changed: Sequence[str], pattern: Pattern, 
     if not found or found in pattern.capabilities.step_may_read:
         return
     if found == LOSS:
-        why, cure = "each worker has that of its own part of the batch", "--pattern allreduce with one worker"
+        why, cure = "each worker has the value from its own local batch", "--pattern allreduce with one worker"
     else:
-        why, cure = "that is not counted once a step where the step is made", "--pattern allreduce"
+        why, cure = (
+            "the process that runs the optimizer does not call the loss exactly once per step",
+            "--pattern allreduce",
+        )
     raise Incompatible(
-        f"each step of {kind} goes by what {task}.loss leaves in {some_of(changed)}, and under pattern {pattern.name!r} {why}: let it go by gradients, or by steps "
-        f"(schedule(), or a counter in the optimizer), or use {cure}."
+        f"Each step of {kind} depends on what {task}.loss stores in {some_of(changed)}, but under pattern "
+        f"{pattern.name!r} {why}. Make it depend on the gradients or the step count (schedule(), or a counter in the "
+        f"optimizer), or use {cure}."
     )

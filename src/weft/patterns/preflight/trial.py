@@ -106,6 +106,7 @@ def preflight(
     batch_of = partial(batch_like_a_workers, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
     buffers = FirstStep(model, name)
+    # With a single local batch, the optimizer may read whatever the loss has stored.
     is_alone = workers == 1 and bool(pattern.capabilities.step_may_read)
     other = None if is_alone else partial(batch_of, -(-config.batch // workers), from_end=True)
     step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
@@ -125,6 +126,7 @@ def preflight(
         *data.warnings,
     ]
     about_loss, some = "", some_examples(data, batches)
+    # Clients are weighted by num_examples too.
     if pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None:
         about_loss = about_weights(task, model, *some, data.train)
         if not (about_loss or step.writes or hooked_parameter(model)):
@@ -210,14 +212,16 @@ def preflight(
             facts.warnings.append(text)
         if step.again:
             facts.warnings.append(
-                f"{name}.loss changes {some_of(step.again)} each time that it is called, and here that is for each micro-batch, several times in a step"
+                f"{name}.loss changes {some_of(step.again)} on every call, which here means once per micro-batch and "
+                "several times per step."
             )
     pattern.check(facts, config)
     mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
     facts = msgspec.structs.replace(facts, schedule_metric=watched_metric(task, mode, pattern.metric_goals(facts)))
     if task.schedule_metric and not mode:
         facts.warnings.append(
-            f"schedule_metric={task.schedule_metric!r} has no effect, for the task's schedule() returns no ReduceLROnPlateau"
+            f"schedule_metric={task.schedule_metric!r} has no effect, because the task's schedule() does not return a "
+            "ReduceLROnPlateau."
         )
     if unsettled:
         raise Incompatible(unsettled)

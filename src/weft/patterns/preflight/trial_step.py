@@ -72,7 +72,7 @@ def trial_step(
     # Clients get a fresh optimizer in each round, so its attributes are not tracked.
     attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
     parameters, saved, options = ModelParameters(model, params, name), SavedBytes(model), options_of(optimizer)
-    trained = [n for n, p in params.items() if p.requires_grad]
+    trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
     for p in params.values():
         p.grad = None
     with (
@@ -83,17 +83,18 @@ def trial_step(
         loss = task.loss(model, batch)
     check_loss(loss, task)
     if not (counts := count_examples(task, batch)) > 0:
-        raise TaskError(f"{name}.num_examples returned {counts:g} for each of the first batches: it must be positive.")
+        raise TaskError(f"{name}.num_examples returned {counts:g} for each of the first batches, but must be positive.")
     if not torch.isfinite(loss):
         raise TaskError(
             f"{name}.loss is {loss.item()} on the first batch, before any update: "
-            + (missing(batch) or "look at the data and the initial weights.")
+            + (missing(batch) or "check the data and the initial weights.")
         )
     if any(p.grad is not None for p in params.values()) and "loss" not in pattern.capabilities.step_may_read:
         if other is not None or pattern.workload.accumulates:
             raise Incompatible(
-                f"{name}.loss calls backward() itself, and what that adds to gradients is not weighted with what other workers and micro-batches add: return the sum of all losses, "
-                "and leave backward() to the run; or use --workers 1 --pattern allreduce."
+                f"{name}.loss calls backward() itself, so those gradients are not weighted correctly across workers "
+                "and micro-batches. Return the sum of all losses and let Weft call backward(), or use --workers 1 "
+                "--pattern allreduce."
             )
     check_beside(task, model, loss)
     sets = next((f"{name}.loss sets {key!r} of the optimizer" for key in differing_options(options, optimizer)), "")
@@ -111,7 +112,9 @@ def trial_step(
         for found in (wrote_to, kept)
     )
     if not used:
-        raise TaskError(f"{name}.loss reaches no parameter of the model that it was given: compute it with that model.")
+        raise TaskError(
+            f"{name}.loss does not depend on any parameter of the model it was given. Compute it with that model."
+        )
     is_unusual = has_hooks(optimizer) or type(optimizer) not in ELEMENTWISE
     around = BesideStep(task, model, optimizer, used) if is_unusual else None
     again = attributes.changed()
@@ -123,8 +126,8 @@ def trial_step(
         if "closure" not in str(error):
             raise
         raise TaskError(
-            f"{name}.optimizer returned {type(optimizer).__name__}, whose step needs a closure to evaluate the loss again: use "
-            "an optimizer that takes one gradient per step, such as SGD or AdamW."
+            f"{name}.optimizer returned {type(optimizer).__name__}, whose step needs a closure to reevaluate the "
+            "loss. Use an optimizer that takes one gradient per step, such as SGD or AdamW."
         ) from error
     draws = random_state() != random
     if around is not None:
@@ -134,7 +137,7 @@ def trial_step(
         check_state(optimizer)
     sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
     remembered = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]
-    reassigns = moved(f"each step of {type(optimizer).__name__}", used, lay)
+    reassigns = moved(f"Each step of {type(optimizer).__name__}", used, lay)
     if remembered and other is not None and (is_unusual or sets):
         goes_by = StepInputs(task, model, optimizer, used, attributes).read(batch, other())
         check_read(goes_by, type(optimizer).__name__, [each.path for each in remembered], pattern, name)
@@ -170,7 +173,8 @@ class NoGradientWithin(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.autograd.grad:
             raise Incompatible(
-                f"{self.who}.loss takes a gradient itself, and where a model is taken apart no worker has all that it goes back through: use --pattern allreduce."
+                f"{self.who}.loss computes gradients itself, which is not supported when the model is split across "
+                "workers. Use --pattern allreduce."
             )
         return func(*args, **(kwargs or {}))
 

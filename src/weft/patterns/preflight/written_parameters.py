@@ -31,6 +31,7 @@ def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one
     if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
         return ""
     return (
-        f"{type(task).__name__}.loss sets parameter {some_of(found)} by the examples of its batch, and each worker has others, so their models will differ: "
-        "if that initialises a layer, run a batch through it in model(); or use --workers 1"
+        f"{type(task).__name__}.loss sets parameter {some_of(found)} from the examples in its batch. Each worker has "
+        "different examples, so their models will differ. If this initializes a layer, run a batch through it in "
+        "model(). Otherwise use --workers 1."
     )

@@ -32,7 +32,8 @@ def unchanged(saved: tuple[Tensor, int]) -> Tensor:
     tensor, version = saved
     if version_of(tensor) != version:
         raise RuntimeError(
-            f"a tensor of shape {tuple(tensor.shape)} that the gradient needs has been modified by an in-place operation"
+            f"a tensor of shape {tuple(tensor.shape)} that the gradient needs has been modified by an in-place "
+            "operation"
         )
     return tensor
 

@@ -28,7 +28,8 @@ class Collated:
         self.whole = isinstance(dataset, Reader) and dataset.shards.transform is None and task.collate is None
         if isinstance(dataset, Reader) and dataset.shards.batch_transform is not None and task.collate is not None:
             raise TaskError(
-                f"{type(task).__name__} has a collate and its Shards a batch_transform, and both make the batch: leave one out."
+                f"{type(task).__name__} defines collate and its Shards have a batch_transform, but only one of them "
+                "can build the batch. Remove one."
             )
 
     def made(self, indices: Indices) -> Any:
@@ -75,9 +76,14 @@ class Batches(Collated):
         if (name := next(found, None)) is None:
             return ""
         if isinstance(self.dataset, Reader) and self.newest is not None and (told := self.dataset.missing(self.newest)):
-            return f"{told}. Fill missing values in where the examples are made (np.nan_to_num), or leave such records out."
-        where = f" (in its part {name!r})" if name else ""
-        return f"the batch holds NaN{where}. Fill missing values in where the examples are made, or leave such examples out."
+            return (
+                f"{told}. Fill in missing values when you create the examples (np.nan_to_num), or drop those records."
+            )
+        where = f" (in {name!r})" if name else ""
+        return (
+            f"the batch contains NaN{where}. Fill in missing values when you create the examples, or drop those "
+            "examples."
+        )
 
 
 def collate(examples: list[Any]) -> Any:
@@ -87,8 +93,10 @@ def collate(examples: list[Any]) -> Any:
     except (RuntimeError, TypeError, KeyError) as error:
         text = str(error).partition("\n")[0]
         raise TaskError(
-            f"the examples cannot be joined into a batch ({text}). Let all have the same keys and shapes, or say how to join them:\n"
-            "    def collate(self, examples):\n        return pad_sequence(examples, batch_first=True)  # a batch of a list of examples"
+            f"The examples cannot be collated into a batch ({text}). Give all examples the same keys and shapes, or "
+            "define collate on the task:\n"
+            "    def collate(self, examples):\n"
+            "        return pad_sequence(examples, batch_first=True)  # turns a list of examples into a batch"
         ) from error
 
 
@@ -109,15 +117,15 @@ def check_loss(loss: Any, task: Task) -> None:
     who = f"{type(task).__name__}.loss"
     if not isinstance(loss, Tensor):
         raise TaskError(
-            f"{who} returned {type(loss).__name__}, not a tensor: return the scalar mean loss of the batch."
+            f"{who} returned {type(loss).__name__}, not a tensor. Return the scalar mean loss of the batch."
         )
     if loss.dim() != 0:
-        raise TaskError(f"{who} returned a tensor of shape {tuple(loss.shape)}, not a scalar: return its .mean().")
+        raise TaskError(f"{who} returned a tensor of shape {tuple(loss.shape)}, not a scalar. Return its .mean().")
     if not loss.is_floating_point():
-        raise TaskError(f"{who} returned {loss.dtype}: a loss is a floating-point scalar.")
+        raise TaskError(f"{who} returned {loss.dtype}. Return a floating-point scalar.")
     raise TaskError(
-        f"{who} returned a tensor that needs no gradient: compute it from model(batch) without detach(), "
-        "no_grad() or .item(), and leave some parameter unfrozen."
+        f"{who} returned a tensor that does not require gradients. Compute it from model(batch) without detach(), "
+        "no_grad() or .item(), and leave at least one parameter unfrozen."
     )
 
 
@@ -136,9 +144,10 @@ def keys_of(dataset: Any, task: Task) -> np.ndarray[Any, Any]:
     client_of = getattr(task, "client_of", None)
     if client_of is None:
         raise TaskError(
-            f"this partition keeps the examples of one key together, and {type(task).__name__} tells no keys. Write:\n"
-            "    def client_of(self, index):\n        return self.owners[index]  # whose example it is, a string or number\n"
-            "or choose --partition random."
+            f"This partition groups examples by key, but {type(task).__name__} provides no keys. Define:\n"
+            "    def client_of(self, index):\n"
+            "        return self.owners[index]  # the example's owner, as a string or number\n"
+            "or use --partition random."
         )
     return np.asarray([client_of(i) for i in range(len(dataset))])
 
@@ -154,8 +163,8 @@ def targets_of(dataset: Any) -> Any:
 def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
     if (targets := targets_of(dataset)) is None:
         raise TaskError(
-            "this partition goes by label, but the training set shows none: give it an attribute `targets` "
-            "(one integer per example), or choose --partition random."
+            "This partition groups examples by label, but the training set exposes no labels. Give it a `targets` "
+            "attribute (one integer per example), or use --partition random."
         )
     return np.asarray(targets)
 
@@ -165,17 +174,19 @@ def no_rows(dataset: Any) -> str:
     kind = type(dataset).__name__
     if hasattr(dataset, "iloc"):  # pandas
         if not hasattr(dataset, "columns"):
-            return f"is a pandas {kind}, whose [i] goes by its index, not by place: give .tolist() of it."
+            return f"is a pandas {kind}, whose [i] looks up by label, not by position. Pass its .tolist()."
         return (
-            f"is a pandas {kind}, whose [i] is a column, not a row. Give its rows: table.to_dict('records') for examples that are dicts by column name, or "
-            "TensorDataset(torch.tensor(table[features].to_numpy()), torch.tensor(table[target].to_numpy()))."
+            f"is a pandas {kind}, whose [i] is a column, not a row. Pass its rows: table.to_dict('records') for "
+            "examples that are dicts by column name, or TensorDataset(torch.tensor(table[features].to_numpy()), "
+            "torch.tensor(table[target].to_numpy()))."
         )
     if hasattr(dataset, "to_dicts") and hasattr(dataset, "columns"):  # polars
-        return f"is a polars {kind}, whose [i] is a table again. Give its rows: table.to_dicts()."
+        return f"is a polars {kind}, whose [i] is another table. Pass its rows: table.to_dicts()."
     if isinstance(dataset, Mapping) and len(dataset) and 0 not in dataset:
+        keys = ", ".join(map(repr, list(dataset)[:3]))
         return (
-            f"is a {kind} by name ({', '.join(map(repr, list(dataset)[:3]))}), and is asked for examples by number: give a list of examples, or a TensorDataset of its "
-            "tensors."
+            f"is a {kind} keyed by name ({keys}), but examples are read by index. Pass a list of examples, or a "
+            "TensorDataset of its tensors."
         )
     return ""
 
@@ -186,7 +197,7 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
         streams = " or an IterableDataset" if which == "training" else ""
         raise TaskError(
-            f"{who}: the {which} set is {type(dataset).__name__}; give a map-style dataset (with len() and [i]), "
+            f"{who}: the {which} set is {type(dataset).__name__}. Return a map-style dataset (with len() and [i]), "
             f"weft.data.Shards{streams}."
         )
     if told := no_rows(getattr(dataset, "dataset", dataset)):  # unwrap a Subset

@@ -66,7 +66,8 @@ def with_false_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
     labels = train.tensors[-1] if type(train) is TensorDataset and len(train.tensors) > 1 else None
     if labels is None or labels.dtype != torch.int64 or labels.dim() != 1:
         raise Incompatible(
-            f"attack={LABEL_FLIP} needs a training set whose labels can be told, a TensorDataset(inputs, classes): use another attack, such as sign_flip."
+            f"attack={LABEL_FLIP} requires a training set of the form TensorDataset(inputs, classes). Use another "
+            "attack, such as sign_flip."
         )
     false = labels.max() - labels
     if only is not None:

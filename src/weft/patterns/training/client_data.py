@@ -31,7 +31,8 @@ def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[
     partitioner = parse_partitioner(config.partition)
     if number > len(train):
         raise DataError(
-            f"{len(train)} examples cannot be cut into {number} clients: give -o clients={len(train)} or fewer, or more data."
+            f"{len(train)} examples cannot be split among {number} clients. Use -o clients={len(train)} or fewer, or "
+            "more data."
         )
     if number:
         rule = partitioner if partitioner.fixed else Random()
@@ -51,11 +52,11 @@ def left_out(train: Any, task: Task, config: Config, number: int, least: int) ->
         return ""
     names = [str(client) for client in small] if number else np.unique(keys_of(train, task))[small].tolist()
     who = f"{len(small)} of {len(sizes)} clients ({', '.join(map(str, names[:SHOWN]))}{', ...' * (len(small) > SHOWN)})"
-    why = f"fewer than {least} examples, and the model's BatchNorm cannot normalise by one"
-    cure = "Use GroupNorm or LayerNorm to train with them, too"
+    why = f"fewer than {least} examples, but the model's BatchNorm cannot normalize a single example"
+    cure = "Use GroupNorm or LayerNorm to include them"
     if len(small) == len(sizes):
         raise TaskError(f"{who} have {why}. {cure}.")
-    return f"{who} {'has' if len(small) == 1 else 'have'} {why}: left out of all rounds. {cure}"
+    return f"{who} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {cure}."
 
 
 def held_out_of(
@@ -87,8 +88,9 @@ def held_out_of(
         for key, client in client_of.items():
             if client >= 0 and client not in found:
                 raise TaskError(
-                    f"{type(task).__name__}.held_out_client_of gives client {key!r} no held-out example, and its results could not be told: hold out some of "
-                    "each client's, or leave the method out."
+                    f"{type(task).__name__}.held_out_client_of assigns no validation example to client {key!r}, so "
+                    "that client cannot be evaluated. Give every client some validation examples, or remove the "
+                    "method."
                 )
     order = np.argsort(found, kind="stable")
     cuts = np.searchsorted(found[order], np.arange(len(owned) + 1))

@@ -57,7 +57,7 @@ def sparse_rows(name: str, p: nn.Parameter) -> Rows:
         grad = p.grad.coalesce()
     else:
         raise TaskError(
-            f"parameter {name!r} had sparse gradients at first and now a dense one: use it only through sparse lookups, "
-            "or make it dense (sparse=False)."
+            f"Parameter {name!r} had sparse gradients at first, but now has a dense one. Use it only in sparse "
+            "lookups, or make it dense (sparse=False)."
         )
     return Rows(grad.coalesce().indices()[0], grad.coalesce().values(), tuple(p.shape))

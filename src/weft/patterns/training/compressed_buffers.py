@@ -81,8 +81,9 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
     for group in optimizer.param_groups:
         if factor := momentum_of(group):
             raise TaskError(
-                f"the momentum of {type(optimizer).__name__} is taken before the codec, and the task set it to {factor:g} again: both "
-                "would act. Leave it alone during the run (cycle_momentum=False in OneCycleLR and CyclicLR), or use compress=int8."
+                f"The momentum of {type(optimizer).__name__} is applied before compression, but the task set it to "
+                f"{factor:g} again, so it would be applied twice. Do not change it during the run "
+                "(cycle_momentum=False in OneCycleLR and CyclicLR), or use compress=int8."
             )
 
 

@@ -12,7 +12,7 @@ from weft.cost import all_gather_bytes
 if TYPE_CHECKING:
     from weft.patterns.facts import Facts, ParamFact
 
-TOO_SMALL = "no tensor of this model is large enough to be compressed, so all travel whole"
+TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
 
 
 class CompressionPlan:
@@ -60,9 +60,9 @@ class CompressionPlan:
     def notes(self, workers: int) -> list[str]:
         name = f"compress={self.compress}"
         if workers == 1:
-            return [f"{name}: one worker sends nothing, so nothing is compressed"]
+            return [f"{name} has no effect, because a single worker sends nothing."]
         if not self.large:
-            return [f"{name}: {TOO_SMALL}"]
+            return [f"{name}: {TOO_SMALL}."]
         result = []
         optimizer, momentum, stays = (
             self.facts.optimizer.name,
@@ -71,15 +71,17 @@ class CompressionPlan:
         )
         if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
             result.append(
-                f"{name} makes {compressed:,} bytes of the {whole:,} that would be sent without it: leave it out, or ask for less"
+                f"{name} sends {compressed:,} bytes, compared with {whole:,} without compression. Remove it, or "
+                "compress more strongly."
             )
         if self.takes_momentum:
             assert momentum is not None
             result.append(
-                f"{optimizer}'s momentum of {momentum[0]:g} is taken before {self.spec.name}, and not after it"
+                f"{optimizer}'s momentum of {momentum[0]:g} is applied before {self.spec.name}, not after it."
             )
         elif self.of_gradients and self.spec.takes_momentum:
             result.append(
-                f"{name} does better with a momentum taken before it, and {optimizer} has none that could be: {stays}"
+                f"{name} works better with momentum applied before compression, but that is not possible with "
+                f"{optimizer}: {stays}."
             )
         return result

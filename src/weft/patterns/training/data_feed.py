@@ -117,7 +117,7 @@ class Streamed:
             self._end_epoch()
             joined = self._pull(self.size)
         if not joined:
-            raise DataError(f"{name_of(self.dataset)} has no examples: its epoch {self.epoch + 1} yielded nothing.")
+            raise DataError(f"{name_of(self.dataset)} yielded no examples in epoch {self.epoch + 1}.")
         begin, end = part_of(len(joined), self._bounds, self.rank)
         self._newest, self._first = joined, self.drawn
         draw = Draw(
@@ -165,8 +165,8 @@ class Streamed:
         for what in ("stream", "batch", "seed"):
             if state.get(what) != mine[what]:
                 raise ConfigError(
-                    f"the epoch was begun with {what}={state.get(what)!r} and cannot go on with {mine[what]!r}: resume with "
-                    f"{what}={state.get(what)!r}, or start a new run."
+                    f"The epoch started with {what}={state.get(what)!r} and cannot continue with {mine[what]!r}. "
+                    f"Resume with {what}={state.get(what)!r}, or start a new run."
                 )
         self.num_examples = state["num_examples"] if self.num_examples is None else self.num_examples
         self.epoch, self.drawn, self._iterator = state["epoch"], state["drawn"], None
@@ -218,16 +218,17 @@ class Streamed:
 
     def _longer(self, expected: int) -> DataError:
         return DataError(
-            f"{name_of(self.dataset)} gave more than {expected} examples in epoch {self.epoch + 1} (its length, or what an earlier "
-            "pass gave): what comes after would never be used. Mend its __len__, or give a stream that is the same in every pass."
+            f"{name_of(self.dataset)} yielded more than {expected} examples in epoch {self.epoch + 1} (its length, or "
+            "the size of an earlier epoch), so the rest would never be used. Fix its __len__, or use a stream that "
+            "is the same in every epoch."
         )
 
     def _shorter(self, place: int) -> DataError:
         expected = self.num_examples or self.drawn
         return DataError(
-            f"{name_of(self.dataset)} ended after {place} examples in epoch {self.epoch + 1}, and {expected} were expected "
-            "(its length, or what an earlier pass gave): a stream must give the same examples in every pass. Mend it, or "
-            "give one without a length whose first pass is complete."
+            f"{name_of(self.dataset)} ended after {place} examples in epoch {self.epoch + 1}, but {expected} were "
+            "expected (its length, or the size of an earlier epoch). A stream must yield the same examples in every "
+            "epoch. Fix it, or use a stream without a length whose first epoch is complete."
         )
 
 
@@ -281,6 +282,7 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
         return Indexed(ShardSampler(index, *where), batches)
     if isinstance(train, IterableDataset):
         return Streamed(train, *where, batches)
+    # With clients, the partition has already been applied to them.
     partitioner = parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
     groups = groups_of(train, ctx.task, partitioner)
     return Indexed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)

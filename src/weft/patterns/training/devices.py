@@ -30,11 +30,11 @@ def choose_device(config: Config, pattern: Pattern | None = None, workers: int =
     """
     is_needed = config.device == "cuda" or config.link == "nccl"
     if config.device == "cpu":
-        return Choice(torch.device("cpu"), "asked for")
+        return Choice(torch.device("cpu"), "requested")
     num = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if is_needed:
         _check_gpus(config, num, workers, shared)
-        return Choice(torch.device("cuda"), "asked for" if config.device == "cuda" else "auto: link nccl joins GPUs")
+        return Choice(torch.device("cuda"), "requested" if config.device == "cuda" else "auto: link nccl requires GPUs")
     why = _why_not(config, pattern, num, workers, shared)
     return Choice(torch.device("cpu" if why or not num else "cuda"), f"auto: {why}" if why else "auto")
 
@@ -43,13 +43,14 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
     asked = "device=cuda" if config.device == "cuda" else "link=nccl"
     cure = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
     if not num:
-        raise ConfigError(f"{asked}, but torch sees no GPU here: use {cure}.")
+        raise ConfigError(f"{asked}, but torch sees no GPU here. Use {cure}.")
     if config.link == "nccl" and not has_nccl():
-        raise ConfigError("link=nccl, but this torch was built without NCCL: use --link gloo or shm.")
+        raise ConfigError("link=nccl, but this torch was built without NCCL. Use --link gloo or shm.")
     if shared and num < workers:
         fewer = f"--nproc-per-node {num}" if config.cluster == "torchrun" else f"--workers {num}"
         raise ConfigError(
-            f"{asked} gives each of the {workers} workers on this machine a GPU of its own, and torch sees {_gpus(num)} here: use {fewer}, or {cure}."
+            f"{asked} needs one GPU for each of the {workers} workers on this machine, but torch sees {_gpus(num)} "
+            f"here. Use {fewer}, or {cure}."
         )
 
 
@@ -58,15 +59,15 @@ def _why_not(config: Config, pattern: Pattern | None, num: int, workers: int, sh
     if not num:
         return ""
     if pattern is not None and not pattern.capabilities.supports_gpus:
-        return f"{pattern.name} runs on CPUs so far"
+        return f"{pattern.name} runs only on CPUs"
     if config.link in IN_MAIN_MEMORY:
-        return f"link {config.link} moves data in main memory"
+        return f"link {config.link} supports only CPU tensors"
     if workers > 1 and config.cluster == "inprocess":
-        return "workers that are threads exchange data in main memory"
+        return "in-process workers exchange only CPU tensors"
     if shared and num < workers:
-        return f"torch sees {_gpus(num)} here, and {workers} workers need one each"
+        return f"torch sees {_gpus(num)} here, but {workers} workers need one each"
     if workers > 1 and not has_nccl():
-        return "this torch was built without NCCL, which joins GPUs"
+        return "this torch was built without NCCL, which multi-GPU training requires"
     return ""
 
 
@@ -82,8 +83,8 @@ def own_device(facts: Facts, rank: int) -> torch.device:
     num = torch.cuda.device_count()
     if place >= num and (not num or facts.gpus >= facts.per_host):  # otherwise each process sees only its own GPU
         raise ConfigError(
-            f"worker {rank} is number {place + 1} on its host, and torch sees {_gpus(num)} there: start as many workers on each host as it has GPUs, "
-            "or use --device cpu."
+            f"Worker {rank} is number {place + 1} on its host, but torch sees {_gpus(num)} there. Start at most one "
+            "worker per GPU on each host, or use --device cpu."
         )
     device = torch.device("cuda", place % num)
     torch.cuda.set_device(device)

@@ -49,14 +49,18 @@ class EqualCopies:
         if not self.is_due() or self.was_told or not math.isfinite(apart) or apart <= ROUNDINGS * rounding * self.size:
             return
         replica, updates = self.replica, self.replica.step
-        what = "models differ" if self.has_copy else "learning rates, or other options of their optimizers, differ"
+        what = "models differ" if self.has_copy else "learning rates or other optimizer options differ"
         text = (
-            f"after step {updates} the workers' {what}, though each worker had the same gradients: what steps them ({type(replica.optimizer).__name__}, its hooks, the "
-            "task's schedule or loss) goes by something else, which is not the same for all, such as the loss of a worker's own examples, a clock, or random numbers of its own; or the model "
-            "writes to its parameters by those examples (max_norm, a layer that its first batch initialises)"
+            f"After step {updates}, the workers' {what}, although all workers had the same gradients. The update "
+            f"({type(replica.optimizer).__name__}, its hooks, or the task's schedule or loss) depends on something "
+            "that differs between workers, such as the local loss, a clock or a separate random generator. Or the "
+            "model writes to its parameters based on the local batch (max_norm, or a layer initialized from its "
+            "first batch)."
         )
         if updates - self.begun <= EARLY:
-            raise TaskError(f"{text}. Let it go by gradients and steps only, or use --workers 1.")
+            raise TaskError(
+                f"{text} Make the update depend only on the gradients and the step count, or use --workers 1."
+            )
         self.was_told = True
         if replica.ctx.rank == 0:
             replica.ctx.tell("warning", text=text)

@@ -88,7 +88,7 @@ def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
     who = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
         raise TaskError(
-            f"{who} returned {type(parts).__name__}: return a dict such as {{'accuracy': (num_correct, num_examples)}}."
+            f"{who} returned {type(parts).__name__}. Return a dict such as {{'accuracy': (num_correct, num_examples)}}."
         )
     if "loss" not in parts:
         n = task.num_examples(batch)
@@ -105,8 +105,8 @@ def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
             checked[name] = (total, float(count))
         except (TypeError, ValueError, RuntimeError) as error:
             raise TaskError(
-                f"{who}[{name!r}] is {pair!r}: return a pair (sum over the batch, count), so that shards add up; the sum is "
-                "a number or a tensor, the count a number."
+                f"{who}[{name!r}] is {pair!r}. Return a pair (sum over the batch, count), so that the workers' "
+                "results can be added. The sum is a number or a tensor, and the count is a number."
             ) from error
     return checked
 
@@ -128,14 +128,15 @@ class Totals:
     def add(self, parts: Mapping[str, tuple[Tensor, float]]) -> None:
         if strange := parts.keys() - self.sums.keys():
             raise TaskError(
-                f"{self.who}.evaluate returned the metric {min(strange)!r} for some batches only: return the same names for "
-                f"every batch (at first: {', '.join(self.sums)}), with a count of 0 where there is nothing."
+                f"{self.who}.evaluate returned the metric {min(strange)!r} for some batches only. Return the same "
+                f"names for every batch (the first had {', '.join(self.sums)}), with a count of 0 where a metric does "
+                "not apply."
             )
         for name, (total, count) in parts.items():
             if total.shape != (mine := self.sums[name]).shape:
                 raise TaskError(
-                    f"{self.who}.evaluate[{name!r}] has a sum of shape {tuple(total.shape)}, and at first it was "
-                    f"{tuple(mine.shape)}: return the same shape for every batch, summed over its examples."
+                    f"{self.who}.evaluate[{name!r}] has a sum of shape {tuple(total.shape)}, but the first batch had "
+                    f"{tuple(mine.shape)}. Return the same shape for every batch, summed over its examples."
                 )
             mine += total
             self.counts[name] += count
@@ -151,7 +152,8 @@ class Totals:
         metrics = self.task.summarise(totals)
         if not isinstance(metrics, Mapping):
             raise TaskError(
-                f"{self.who}.summarise returned {type(metrics).__name__}: return a dict of numbers, such as {{'r2': 0.5}}."
+                f"{self.who}.summarise returned {type(metrics).__name__}. Return a dict of numbers, such as {{'r2': "
+                f"0.5}}."
             )
         if "loss" not in metrics:
             metrics = {"loss": loss / count if count else math.nan, **metrics}
@@ -160,11 +162,12 @@ class Totals:
     def _number(self, name: str, value: Any) -> float:
         if isinstance(value, Tensor) and value.dim() > 0:
             raise TaskError(
-                f"{self.who}: the metric {name!r} has shape {tuple(value.shape)}, and a metric is one number. Write:\n"
-                f"    def summarise(self, totals):\n        total, count = totals.pop({name!r})  # of the whole held-out set\n"
-                f"        return super().summarise(totals) | {{'mine': ...}}  # a number made of total and count"
+                f"{self.who}: the metric {name!r} has shape {tuple(value.shape)}, but must be one number. Define:\n"
+                "    def summarise(self, totals):\n"
+                f"        total, count = totals.pop({name!r})  # over the whole validation set\n"
+                "        return super().summarise(totals) | {'mine': ...}  # a number computed from total and count"
             )
         try:
             return float(value)
         except (TypeError, ValueError) as error:
-            raise TaskError(f"{self.who}: the metric {name!r} is {value!r}: return a number.") from error
+            raise TaskError(f"{self.who}: the metric {name!r} is {value!r}. Return a number.") from error

@@ -63,7 +63,7 @@ class WorkerModel:
 
     @property
     def seconds(self) -> float:
-        """This worker's busy time between the last exchange and this one, for which the other workers may have to wait."""
+        """This worker's busy time since the last exchange, for which the other workers may have to wait."""
         return self.applied_s + self.report.data_s + self.report.compute_s
 
     def rebalance(self, seconds: Sequence[float]) -> None:

@@ -73,6 +73,6 @@ def check_follows(task: Task, model: nn.Module) -> None:
 
 def not_given(name: str, number: int) -> str:
     return (
-        f"{name}.optimizer holds {number} tensor(s) that are not among the given params: use only those. To sort them into groups by name, go through "
-        "params.named_parameters(), which gives (name, parameter) as a model's does."
+        f"{name}.optimizer holds {number} tensor(s) that are not among the given params. Use only those. To group "
+        "them by name, iterate over params.named_parameters(), which yields (name, parameter) pairs."
     )

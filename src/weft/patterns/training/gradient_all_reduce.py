@@ -103,8 +103,8 @@ def join_buffers(replica: WorkerModel, names: Collection[str]) -> None:
 
 def zero_weight_error(weight: float, when: str) -> TaskError:
     return TaskError(
-        f"num_examples added up to {weight:g} over all workers {when}, and must be positive: there is nothing to learn from. Take a larger --batch, or leave examples "
-        "that do not count out of the training set."
+        f"num_examples added up to {weight:g} over all workers {when}, but must be positive. Use a larger --batch, or "
+        "remove the examples that do not count from the training set."
     )
 
 
@@ -256,24 +256,31 @@ class GradientAllReduce(Exchange):
         broken = self.replica.broken()
         if broken and step > 0:
             why = (
-                f"the gradients of step {step} were finite and their sum was not, for compress={self.compress} overflows beyond 65504: "
-                "use bf16 or int8."
+                (
+                    f"The gradients of step {step} were finite but their sum was not, because compress={self.compress} "
+                    "overflows above 65504. Use bf16 or int8."
+                )
                 if self._overflowed()
-                else f"a gradient of step {step} was not finite though the loss was. Look for sqrt, log, norm or a division at 0 in the "
-                "loss, lower the learning rate, or run with torch.autograd.set_detect_anomaly(True) in the task: it names the operation."
+                else (
+                    f"A gradient of step {step} was not finite, although the loss was. Look for sqrt, log, norm or a "
+                    "division at 0 in the loss, lower the learning rate, or call "
+                    "torch.autograd.set_detect_anomaly(True) in the task to find the operation."
+                )
             )
             raise TaskError(
-                f"the loss is {losses[0]} at step {step + 1}, for parameters were no numbers before it ({broken[0]!r}, {len(broken)} in "
-                f"all): {why}"
+                f"The loss is {losses[0]} at step {step + 1}, because parameters were already non-finite "
+                f"({broken[0]!r}, {len(broken)} in total). {why}"
             )
         for rank, loss in zip(self.ranks, losses, strict=True):
             if not math.isfinite(loss):
                 uncounted = math.isnan(loss) and type(self.replica.ctx.task).num_examples is Task.num_examples
+                hint = (
+                    " If the loss averages over some targets only (ignore_index, a mask), this worker may have had "
+                    "none. Define num_examples(self, batch) to return how many there are."
+                )
                 raise TaskError(
-                    f"the loss is {loss} on rank {rank} at step {step + 1}: no update was made. Lower the learning rate, "
-                    "set -o clip_norm=1.0, or look at the examples of that step."
-                    + " If it is a mean over some targets only (ignore_index, a mask), this worker had none: define num_examples(self, batch), to return how many there are."
-                    * uncounted
+                    f"The loss is {loss} on rank {rank} at step {step + 1}, so no update was made. Lower the learning "
+                    "rate, set -o clip_norm=1.0, or check the examples of that step." + hint * uncounted
                 )
         if sum(weights) <= 0:
             raise zero_weight_error(sum(weights), f"at step {step + 1}")

@@ -35,8 +35,9 @@ class ModelParameters:
         if any(map(NEEDS_GRADIENT, self.frozen.values())):
             name = next(n for n, p in self.frozen.items() if p.requires_grad)
             raise TaskError(
-                f"step {step} thaws parameter {name!r} of {self.who}'s model, which was frozen when model() returned it: the optimizer was given only those that "
-                "needed a gradient then, and would never move it. Leave requires_grad=True in model(), and freeze it in loss for as long as it is to stay: "
+                f"Step {step} unfreezes parameter {name!r} of {self.who}'s model. It was frozen when model() "
+                "returned, so the optimizer does not have it and would never update it. Leave requires_grad=True in "
+                "model(), and freeze it in loss for as long as needed: "
                 f"model.{name.rpartition('.')[0] or name}.requires_grad_(is_thawed)."
             )
         unused = sum(p.grad is None for p in self.trained.values())
@@ -44,8 +45,9 @@ class ModelParameters:
             now = dict(self.model.named_parameters(remove_duplicate=False))
             if name := next((n for n, p in self.trained.items() if now.get(n) is not p), ""):
                 raise TaskError(
-                    f"step {step} replaces parameter {name!r} of {self.who}'s model by another (or takes it away), and the optimizer holds the one that model() "
-                    "returned: make it as it shall be in model(), and write new values to it in place, under torch.no_grad()."
+                    f"Step {step} replaces or removes parameter {name!r} of {self.who}'s model, but the optimizer "
+                    "holds the one that model() returned. Create the final parameter in model(), and write new "
+                    "values to it in place, under torch.no_grad()."
                 )
         self.unused = unused
 
@@ -70,14 +72,14 @@ def check_beside(task: Task, model: nn.Module, loss: Tensor) -> None:
                 continue  # a temporary that the loss differentiates with respect to
             where = f"tensor self.{name}, which requires a gradient,"
         raise TaskError(
-            f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)} that is not in the model: nobody would train or save it. "
-            + PUT_INTO_MODEL
-            + " If it is to stay as it is, freeze it (requires_grad_(False))."
+            f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)} that is not in the model, so "
+            f"it would not be trained or saved. {PUT_INTO_MODEL} If it should stay constant, freeze it "
+            "(requires_grad_(False))."
         )
 
 
 PUT_INTO_MODEL = (
-    "Put it into the model: make its module in model() (net.extra = ...), return net, and use model.extra in loss."
+    "Add it to the model: create its module in model() (net.extra = ...), return net, and use model.extra in loss."
 )
 
 
@@ -99,8 +101,9 @@ def about_hooks(model: nn.Module, who: str, workers: int) -> str:
     if not (name := hooked_parameter(model) or hooked):
         return ""
     return (
-        f"a hook on the gradient of {name!r} in {who}'s model sees what each worker's part of a batch gives, before it is averaged: one that clips or normalises does not do "
-        "what it does in one process. -o clip_norm= clips the whole gradient"
+        f"A hook on the gradient of {name!r} in {who}'s model sees each worker's local gradient before averaging. A "
+        "hook that clips or normalizes therefore behaves differently than in a single process. Use -o clip_norm= to "
+        "clip the averaged gradient."
     )
 
 
@@ -108,8 +111,9 @@ def about_max_norm(model: nn.Module, who: str, workers: int) -> str:
     for name, module in model.named_modules() if workers > 1 else ():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
             return (
-                f"{name!r} of {who}'s model has max_norm={module.max_norm:g}: each worker shortens those rows that its own part of a batch looks up, which is not what one "
-                "process does. Shorten them where they are used (functional.normalize), or leave it out"
+                f"{name!r} of {who}'s model has max_norm={module.max_norm:g}. Each worker renormalizes only the rows "
+                "that its local batch looks up, which differs from a single process. Normalize the rows where they "
+                "are used (functional.normalize), or remove max_norm."
             )
     return ""
 
@@ -123,13 +127,17 @@ def about_joint_norm(model: nn.Module, who: str, workers: int, splits: bool) -> 
     name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
     if name is None or workers == 1:
         return ""
-    does = f"{name or 'the whole'!r} of {who}'s model is a SyncBatchNorm, which"
-    cure = "GroupNorm and LayerNorm give the result of one process"
+    does = f"{name or 'the root module'!r} of {who}'s model is a SyncBatchNorm, which"
+    cure = "GroupNorm and LayerNorm give the same result as a single process"
     if splits:
         raise Incompatible(
-            f"{does} needs GPUs, and this pattern computes on CPUs: {cure}; or use BatchNorm, which takes each worker's or micro-batch's own examples."
+            f"{does} needs GPUs, but this pattern runs on CPUs. {cure}. Or use BatchNorm, which normalizes each local "
+            "batch or micro-batch separately."
         )
-    return f"{does} here does not join workers' statistics: like BatchNorm, it normalises each worker's part of a batch by itself. {cure}"
+    return (
+        f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "
+        f"separately. {cure}."
+    )
 
 
 def check_not_compiled(model: nn.Module, who: str) -> None:
@@ -138,13 +146,13 @@ def check_not_compiled(model: nn.Module, who: str) -> None:
         (n or "the model" for n, m in model.named_modules() if isinstance(m, torch.jit.ScriptModule)), ""
     ):
         raise Incompatible(
-            f"{who}.model returns a model that torch.jit has compiled ({scripted!r}), and this pattern takes it apart: return it as it is before torch.jit.script or trace, or use "
-            "--pattern allreduce."
+            f"{who}.model returns a model compiled by torch.jit ({scripted!r}), which this pattern cannot split. "
+            "Return the model without torch.jit.script or trace, or use --pattern allreduce."
         )
     if compiled := next((m for m in model.modules() if hasattr(m, "_orig_mod")), None):
         raise Incompatible(
-            f"{who}.model returns a model that torch.compile has made one piece of ({type(compiled._orig_mod).__name__}), and this pattern takes it apart: return it uncompiled, or "
-            "use --pattern allreduce."
+            f"{who}.model returns a model compiled by torch.compile ({type(compiled._orig_mod).__name__}), which this "
+            "pattern cannot split. Return it uncompiled, or use --pattern allreduce."
         )
 
 
@@ -161,8 +169,8 @@ def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
         for key, value in vars(task).items():
             if isinstance(value, nn.Module) and any(id(p) not in own for p in value.parameters()):
                 error.add_note(
-                    f"The task keeps parameters of its own in self.{key}. They stay where they are, and as they are, whatever --device and --dtype say of the "
-                    f"model, and nobody trains them. {PUT_INTO_MODEL}"
+                    f"The task has parameters of its own in self.{key}. They are not trained, and --device and "
+                    f"--dtype do not apply to them. {PUT_INTO_MODEL}"
                 )
         raise
 
@@ -172,7 +180,10 @@ def whose(parameter: Tensor) -> str:
     module, name = home_of(parameter)
     if module is None:
         return ""
-    return f" The first is {name!r} of {type(module).__name__}, of shape {tuple(parameter.shape)}. Is it a parameter of the loss? {PUT_INTO_MODEL}"
+    return (
+        f" The first is {name!r} of {type(module).__name__}, of shape {tuple(parameter.shape)}. Is it a parameter of "
+        f"the loss? {PUT_INTO_MODEL}"
+    )
 
 
 def home_of(parameter: Tensor) -> tuple[nn.Module | None, str]:

@@ -348,7 +348,7 @@ def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
     """Raise DataError if a non-finite loss comes from NaN in the latest batch and not from the parameters."""
     if all_finite(getattr(p, "to_local", p.detach)() for p in replica.params.values()):
         if missing := replica.feed.missing(batch):
-            raise DataError(f"the loss is {loss} at step {replica.step + 1}: {missing}")
+            raise DataError(f"The loss is {loss} at step {replica.step + 1}: {missing}")
 
 
 def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | None:
@@ -360,8 +360,9 @@ def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | N
 
 def first_written(buffer: str, step: int, task: Task, why_late: str) -> TaskError:
     return TaskError(
-        f"step {step} is the first that writes to buffer {buffer!r} of {type(task).__name__}'s model, and {why_late}: write to "
-        "it in every training step, also if its values stay (buffer.copy_(buffer)), or use --pattern allreduce."
+        f"Step {step} is the first to write to buffer {buffer!r} of {type(task).__name__}'s model, but {why_late}. "
+        "Write to the buffer in every training step, even if its values do not change (buffer.copy_(buffer)), or use "
+        "--pattern allreduce."
     )
 
 
@@ -384,7 +385,7 @@ def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
 
 
 def draws(pattern: Pattern, world: int) -> list[int]:
-    """Return the Python and NumPy random stream of each rank: its local batch index or, with clients, the rank itself."""
+    """Return each rank's Python and NumPy random stream: its local batch index or, with clients, the rank."""
     return [
         rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)
         for rank in range(world)
@@ -416,11 +417,11 @@ def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> No
             transform.load_state_dict(own[1])
     if left:
         raise CheckpointError(
-            f"the checkpoint holds the state of {', '.join(kind for kind, _ in left)}, and the pattern as it is set now has no place "
-            "for it: resume with the options that it was made by."
+            f"The checkpoint contains the state of {', '.join(kind for kind, _ in left)}, which the pattern's current "
+            "options do not use. Resume with the options that saved it."
         )
 
 
 def own_share(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """Return a rank's part of range(n): a contiguous block if ``neighbours``, and otherwise every ``world``-th index."""
+    """Return a rank's part of range(n): a contiguous block if ``neighbours``, or else every ``world``-th index."""
     return np.arange(n * rank // world, n * (rank + 1) // world) if neighbours else np.arange(rank, n, world)

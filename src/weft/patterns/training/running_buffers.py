@@ -120,8 +120,8 @@ class ModelBuffers:
                 continue
             if any(tensor is not now[0] for tensor in now):
                 raise TaskError(
-                    f"buffer {each.name!r} of {self.who}'s model belongs to {len(now)} modules, and one of them has assigned it anew, for itself: "
-                    "write to it in place (copy_), or give each module its own."
+                    f"Buffer {each.name!r} of {self.who}'s model is shared by {len(now)} modules, but one of them "
+                    "reassigned it. Write to it in place (copy_), or give each module its own buffer."
                 )
             check_replacement(self.who, each.name, each.tensor, now[0])
             replaced.append((each, cast(Tensor, now[0])))
@@ -138,19 +138,19 @@ def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -
     """Raise TaskError unless the newly assigned tensor ``now`` can be copied into the buffer ``before``."""
     if now is None:
         raise TaskError(
-            f"{who} removes buffer {name!r} of the model in training: keep it, for workers and checkpoints hold it."
+            f"{who} removes buffer {name!r} from the model during training. Keep it, because workers synchronize it "
+            "and checkpoints save it."
         )
     if now.shape != before.shape:
         raise TaskError(
-            f"{who} changes the shape of buffer {name!r} in training, from {tuple(before.shape)} to {tuple(now.shape)}: workers join it, and checkpoints "
-            "hold it, by its shape. Give it its final shape in model() (run a batch through the model there if only that tells it), and write to a part of it. If it is a cache "
-            "that each worker may have for itself, make it a plain attribute of its module, and no buffer."
+            f"{who} changes the shape of buffer {name!r} during training, from {tuple(before.shape)} to "
+            f"{tuple(now.shape)}. Synchronization and checkpoints need a fixed shape. Give it its final shape in "
+            "model(), running a batch through the model there if necessary, and write to a slice of it. If it is a "
+            "per-worker cache, make it a plain attribute of its module instead of a buffer."
         )
     if not torch.can_cast(now.dtype, before.dtype):
-        raise TaskError(
-            f"{who} assigns {str(now.dtype).removeprefix('torch.')} to buffer {name!r}, which holds {str(before.dtype).removeprefix('torch.')}: begin with the "
-            "type that it will have."
-        )
+        new, old = (str(tensor.dtype).removeprefix("torch.") for tensor in (now, before))
+        raise TaskError(f"{who} assigns {new} to buffer {name!r}, which holds {old}. Create it with its final dtype.")
 
 
 class FirstStep:
@@ -165,8 +165,9 @@ class FirstStep:
         """Return the names of the buffers written so far. Non-persistent ones that changed shape count as caches."""
         if new := sorted(saved_buffers(self.model) - self.saved):
             raise TaskError(
-                f"{self.who} adds buffer {new[0]!r} to the model in its first training step, and workers and checkpoints hold those that model() has made: make it "
-                "there. If it is a cache that each worker may have for itself, register it with persistent=False."
+                f"{self.who} adds buffer {new[0]!r} to the model in its first training step, but only buffers created "
+                "in model() are synchronized and saved. Create it there. If it is a per-worker cache, register it "
+                "with persistent=False."
             )
         shapes = {n: b.shape for n, b in self.model.named_buffers(remove_duplicate=False)}
         stays = [n in self.saved or shapes.get(n) == b.shape for n, _, b in self.buffers.running]

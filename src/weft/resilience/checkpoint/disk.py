@@ -32,8 +32,8 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         yield
     except OSError as error:
         size = f"{_human(nbytes)} to write, " if nbytes else ""
-        cure = cure_of(error) or "Choose another run folder, or look into the disk"
-        raise CheckpointError(f"cannot write {path}: {error.strerror} ({size}{_human(free)} free). {cure}") from error
+        cure = cure_of(error) or "Choose another run folder, or check the disk"
+        raise CheckpointError(f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {cure}.") from error
 
 
 def fsync_directory(path: Path) -> None:

@@ -36,7 +36,7 @@ def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Diff
     """
     if differs := unlike(a, b, "the first run", "the second"):
         raise ConfigError(
-            f"the runs have different parameters: {differs}: compare two runs of the same task and options"
+            f"The runs have different parameters: {differs}. Compare two runs with the same task and options."
         )
     largest, largest_name, squares = 0.0, "", 0.0
     for name, tensor in a.items():

@@ -40,7 +40,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 def check_name(name: str) -> None:
     if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII):
-        raise CheckpointError(f"{name!r} cannot name a part: use letters, digits, and - _ . as in worker-0")
+        raise CheckpointError(f"{name!r} is not a valid part name. Use letters, digits, and - _ . as in worker-0.")
 
 
 def write_tensors(directory: Path, name: str, tree: Json, tensors: Mapping[str, Tensor]) -> Part:
@@ -71,13 +71,13 @@ def read_tensors(path: Path, part: Part) -> tuple[dict[str, Tensor], list[str]]:
         with path.open("rb") as file:
             header = file.read(part.header_bytes)
             if zlib.crc32(header) != part.header_crc32:
-                return {}, [f"the header of {part.file} is not as it was saved"]
+                return {}, [f"the header of {part.file} does not match its checksum"]
             table = decode_json(header[8:])
             for name, crc32 in part.crc32.items():
                 tensors[name] = torch.empty(table[name]["shape"], dtype=DTYPE_OF[table[name]["dtype"]])
                 data = _bytes_of(tensors[name])
                 if file.readinto(data) != len(data) or zlib.crc32(data) != crc32:
-                    problems.append(f"tensor {name!r} of {part.file} is not as it was saved")
+                    problems.append(f"tensor {name!r} of {part.file} does not match its checksum")
     except OSError as error:
         problems.append(f"{part.file} cannot be read ({error.strerror})")
     except msgspec.DecodeError as error:

@@ -14,7 +14,7 @@ def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
     """Raise a CheckpointError that lists the differences, unless ``saved`` is a state_dict of this model."""
     if differs := unlike(saved, model.state_dict(), "the checkpoint", "the task's model"):
         raise CheckpointError(
-            f"the checkpoint is of another model: {differs}. Resume with the task, and its options, that it was made by."
+            f"The checkpoint is for a different model: {differs}. Resume with the task and options that saved it."
         )
 
 

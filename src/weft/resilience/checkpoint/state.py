@@ -57,13 +57,13 @@ def encode(part: str, state: State) -> tuple[Json, dict[str, Tensor]]:
     try:
         return encoder.encode(state, ()), encoder.tensors
     except RecursionError:
-        raise CheckpointError(f"cannot save {part}: its state contains itself, or is nested too deeply") from None
+        raise CheckpointError(f"Cannot save {part}: its state contains itself, or is nested too deeply.") from None
 
 
 def encode_meta(meta: Mapping[str, Json]) -> Json:
     tree, tensors = encode("meta", dict(meta))
     if tensors:
-        raise CheckpointError(f"cannot save meta: {next(iter(tensors))} is a tensor; put it into the state of a part")
+        raise CheckpointError(f"Cannot save meta: {next(iter(tensors))} is a tensor. Put it in the state of a part.")
     return tree
 
 
@@ -135,7 +135,7 @@ class _Encoder:
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise self._refusal(f"text that is not Unicode, {value!r}", path) from None
+            raise self._refusal(f"text that is not valid Unicode, {value!r}", path) from None
         return str(value)
 
     def _mapping(self, value: Mapping[Any, State], path: Path) -> Json:
@@ -187,9 +187,9 @@ class _Encoder:
 
     def _refusal(self, what: str, path: Path) -> CheckpointError:
         return CheckpointError(
-            f"cannot save {self._part}: {_dotted(path)} is {what}. A checkpoint holds tensors, numbers, text, None, "
-            "and dicts, lists and tuples of them: leave it out of the state, or put plain data in its place "
-            "(a NumPy array: torch.from_numpy(x); a NumPy number: x.item(); a set: sorted(x))"
+            f"Cannot save {self._part}: {_dotted(path)} is {what}. A checkpoint supports tensors, numbers, strings, "
+            "None, and dicts, lists and tuples of them. Remove the value from the state, or convert it (a NumPy "
+            "array: torch.from_numpy(x); a NumPy number: x.item(); a set: sorted(x))."
         )
 
 

@@ -143,7 +143,7 @@ def commit(
     manifest = Manifest(step=step, world=world, meta=encode_meta(meta), parts=list(parts))
     data = _seal(msgspec.json.format(msgspec.json.encode(manifest), indent=1)[1:])
     if is_too_deep(data):
-        raise CheckpointError(f"cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
+        raise CheckpointError(f"Cannot save the state of step {step}: its {TOO_DEEP}. Flatten the state.")
     root, path = staging.parent, _free_name(staging.parent, step)
     with writing(path, len(data)):
         with (staging / MANIFEST).open("wb") as file:
@@ -162,10 +162,12 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
     for name in names:
         check_name(name)
     if twice := [name for name in set(names) if names.count(name) > 1]:
-        raise CheckpointError(f"two members wrote a part named {twice[0]!r}: give each its own name, as worker-RANK")
+        raise CheckpointError(
+            f"Two processes wrote a part named {twice[0]!r}. Give each its own name, such as worker-RANK."
+        )
     encode_meta(meta)
     if keep < 1:
-        raise ConfigError(f"keep={keep} would delete the checkpoint just saved: keep at least 1")
+        raise ConfigError(f"keep={keep} would delete the checkpoint just saved. Keep at least 1.")
 
 
 def _free_name(root: Path, step: int) -> Path:
@@ -249,17 +251,17 @@ def read_manifest(path: Path) -> Manifest:
         data = (path / MANIFEST).read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         raise CheckpointError(
-            f"{path} is no checkpoint: it holds no {MANIFEST}. Checkpoints lie in RUN/checkpoints/step-*"
+            f"{path} is not a checkpoint, because it has no {MANIFEST}. Checkpoints are in RUN/checkpoints/step-*."
         ) from None
     except OSError as error:
         raise _damaged(path, f"{MANIFEST} cannot be read ({error.strerror})") from error
     head = _SEAL.match(data)
     if not head or data != _seal(data[head.end() :], int(head[1])):
-        raise _damaged(path, f"{MANIFEST} is not as it was saved, or is another program's")
+        raise _damaged(path, f"{MANIFEST} does not match its checksum, or belongs to another program")
     if int(head[1]) != VERSION:
         raise CheckpointError(
-            f"checkpoint {path} has format {int(head[1])}, and this Weft reads format {VERSION}: use the version of "
-            "Weft that saved it"
+            f"Checkpoint {path} has format {int(head[1])}, but this version of Weft reads format {VERSION}. Use the "
+            "version of Weft that saved it."
         )
     try:
         manifest = decode_json(b"{" + data[head.end() :], Manifest)
@@ -286,12 +288,12 @@ def _wrong_files(path: Path, manifest: Manifest) -> list[str]:
     expected = {part.file: part.bytes for part in manifest.parts}
     found = {entry.name: entry.stat(follow_symlinks=False).st_size for entry in os.scandir(path)}
     del found[MANIFEST]
-    problems = [f"{name} does not belong here" for name in sorted(found.keys() - expected.keys())]
+    problems = [f"{name} is not in the manifest" for name in sorted(found.keys() - expected.keys())]
     for name, size in expected.items():
         if name not in found:
             problems.append(f"{name} is missing")
         elif found[name] != size:
-            problems.append(f"{name} is {found[name]} bytes long, {size} were saved")
+            problems.append(f"{name} is {found[name]} bytes long, but {size} were saved")
     return problems
 
 
@@ -304,8 +306,8 @@ def _looks_intact(path: Path) -> bool:
 
 def _damaged(path: Path, why: str) -> DamagedCheckpoint:
     return DamagedCheckpoint(
-        f"checkpoint {path} is damaged: {why}. Restore it from a copy, or resume from an older one "
-        f"({weft_command('ckpt', 'list', path.parent.parent)} shows which are good)"
+        f"Checkpoint {path} is damaged: {why}. Restore it from a copy, or resume from an older one "
+        f"({weft_command('ckpt', 'list', path.parent.parent)} shows which are good)."
     )
 
 

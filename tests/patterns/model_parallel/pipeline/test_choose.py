@@ -136,5 +136,5 @@ def test_refusals() -> None:
         rank_schedules(BLOCKS[:7], 4, 16, schedules=["zbv"])
     with pytest.raises(ConfigError, match="zbv takes 2 stages on each rank, and 3 is asked for"):
         rank_schedules(BLOCKS, 4, 16, schedules=["zbv"], stages_per_rank=[3])
-    with pytest.raises(ConfigError, match="unknown schedule 'pipedream'"):
+    with pytest.raises(ConfigError, match="Unknown schedule 'pipedream'"):
         rank_schedules(BLOCKS, 4, 16, schedules=["pipedream"])

@@ -90,7 +90,7 @@ def test_a_program_reads_as_in_the_paper() -> None:
 def test_names_are_ours_or_those_of_torch() -> None:
     assert len(set(names())) == len(SCHEDULES) == 7
     assert [find(s.torch_name) for s in SCHEDULES] == [find(s.name.upper()) for s in SCHEDULES] == list(SCHEDULES)
-    with pytest.raises(UnknownName, match="unknown schedule 'zvb'.*Did you mean 'zbv'"):
+    with pytest.raises(UnknownName, match="Unknown schedule 'zvb'.*Did you mean 'zbv'"):
         find("zvb")
 
 

@@ -163,7 +163,7 @@ class AttributeState:
         if was == now or now.kind == NO_STATE:
             return None
         if now.kind == UNSEEN:
-            raise NotSaved(f"{path} (which cannot be looked through)")
+            raise NotSaved(f"{path} (which cannot be inspected)")
         if now.kind == SAVED:
             return ["own", now.content]
         if isinstance(value, Tensor):
@@ -172,17 +172,17 @@ class AttributeState:
             try:
                 return ["array", torch.from_numpy(np.array(value)), isinstance(value, np.generic)]
             except (TypeError, ValueError) as error:
-                raise NotSaved(f"{path} (numbers of type {value.dtype})") from error
+                raise NotSaved(f"{path} (an array of type {value.dtype})") from error
         if isinstance(value, Enum):
             return ["enum", value.name]
         if isinstance(value, PLAIN):
             if isinstance(value, int) and value.bit_length() > 63:
-                raise NotSaved(f"{path} (a whole number of {value.bit_length()} bits)")
+                raise NotSaved(f"{path} (an integer of {value.bit_length()} bits)")
             return ["plain", value]
         exists = was is not None and was.kind == now.kind
         if not exists and type(value) not in CONTAINERS.values():
             raise NotSaved(
-                f"{path} (of type {type(value).__name__}, which training makes)" if holds_numbers(now) else ""
+                f"{path} (an instance of {type(value).__name__} created during training)" if holds_numbers(now) else ""
             )
         if isinstance(value, GENERATORS):
             return ["random", generator_state(value)]
@@ -282,23 +282,26 @@ class AttributeState:
 def about_lost(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
     return (
-        f"training changes {some_of(names)}, which no checkpoint can hold: a resumed run begins it anew. Make it where the task makes its model or "
-        "optimizer, and give its class state_dict() and load_state_dict()"
+        f"Training changes {some_of(names)}, which cannot be saved in a checkpoint, so a resumed run resets it. "
+        "Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
     )
 
 
 def about_left_out(names: Sequence[str], pattern: str) -> str:
     """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
-        f"training changes {some_of(names)}, which under pattern {pattern!r} no checkpoint holds: a resumed run begins it anew. Keep what belongs to a "
-        "parameter in optimizer.state[parameter], and what the model remembers in a buffer (register_buffer); or use --pattern allreduce, whose checkpoints "
-        "hold it"
+        f"Training changes {some_of(names)}, which pattern {pattern!r} does not save, so a resumed run resets it. "
+        "Keep per-parameter state in optimizer.state[parameter] and model state in a buffer (register_buffer). Or "
+        "use --pattern allreduce, which saves it."
     )
 
 
 def about_begun_anew(names: Sequence[str]) -> str:
     """Return a warning about state that is missing from the checkpoint of another pattern or an older version."""
-    return f"training changes {some_of(names)}, which the checkpoint that this run was resumed from does not hold: it began anew"
+    return (
+        f"Training changes {some_of(names)}, which was reset because the checkpoint that this run resumed from does "
+        "not contain it."
+    )
 
 
 def some_of(names: Sequence[str]) -> str:
@@ -350,6 +353,7 @@ class Look:
         self.seen[id(value)] = value
         if isinstance(value, GENERATORS):
             return Mark(kind, generator_state(value))
+        # A module's state_dict omits its plain attributes.
         if has_state_dict(value) and not isinstance(value, nn.Module):
             return self._asked(value)
         return Mark(kind, None, self._parts(value, depth))

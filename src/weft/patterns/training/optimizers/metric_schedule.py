@@ -31,7 +31,8 @@ class MetricSchedule:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "evaluated_at" not in state:
             raise CheckpointError(
-                f"the checkpoint's schedule goes by steps, and the task's by {self.metric}: resume with the task it was made by."
+                f"The checkpoint's schedule is step-based, but the task's schedule monitors {self.metric}. Resume "
+                "with the task that saved it."
             )
         self.schedule.load_state_dict(state["schedule"])
         self.evaluated_at = state["evaluated_at"]

@@ -87,13 +87,13 @@ def load_optimizer_state_by_name(
     saved = [list(group["params"]) for group in state["param_groups"]]
     if differ := sorted({n for members in saved for n in members} ^ {n for members in own for n in members}):
         raise CheckpointError(
-            f"the checkpoint's optimizer holds parameters {differ[:5]} that the task's does not, or the reverse: resume with the "
-            "task it was made by."
+            f"Parameters {differ[:5]} are in only one of the checkpoint's optimizer and the task's optimizer. Resume "
+            "with the task that saved it."
         )
     if [set(members) for members in saved] != [set(members) for members in own]:
         raise CheckpointError(
-            f"the checkpoint's optimizer has its parameters in {len(saved)} group(s), the task's in {len(own)}, and not in the same: "
-            "resume with the task it was made by."
+            f"The checkpoint's optimizer has {len(saved)} parameter group(s) and the task's has {len(own)}, with "
+            "different contents. Resume with the task that saved it."
         )
     position = {n: k for k, n in enumerate(n for members in own for n in members)}
     groups = [  # torch matches parameters by position
@@ -170,15 +170,17 @@ def check_state(optimizer: torch.optim.Optimizer) -> None:
         for key, value in state.items():
             if not isinstance(value, TOLD):
                 raise Incompatible(
-                    f"{type(optimizer).__name__} keeps a {type(value).__name__} as {key!r} for each parameter: a layout that takes the model apart saves only "
-                    "tensors and plain values (numbers, words, None). Keep each tensor under a key of its own, or use --pattern allreduce."
+                    f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} for each parameter, but "
+                    "patterns that split the model can save only tensors and plain values (numbers, strings, None). "
+                    "Store each tensor under its own key, or use --pattern allreduce."
                 )
 
 
 def plain(value: Any) -> Any:
     if not isinstance(value, TOLD):  # it was added after the first step, which ``check_state`` inspected
         raise Incompatible(
-            f"an optimizer keeps a {type(value).__name__} for a parameter: a layout that takes the model apart saves only tensors and plain values."
+            f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
+            "save only tensors and plain values."
         )
     return [value.item(), dtype_name(value)] if isinstance(value, torch.Tensor) else value
 

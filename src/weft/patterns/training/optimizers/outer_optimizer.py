@@ -31,17 +31,17 @@ class Outer:
 
     presets: ClassVar[Mapping[str, Outer]]
 
-    lr: float = field(default=1.0, metadata={"doc": "1: the plain average"})
-    momentum: float = field(default=0.0, metadata={"doc": "of the mean deltas"})
-    nesterov: bool = field(default=False, metadata={"doc": "look ahead along the momentum"})
+    lr: float = field(default=1.0, metadata={"doc": "outer learning rate; 1 is plain averaging"})
+    momentum: float = field(default=0.0, metadata={"doc": "momentum of the mean deltas"})
+    nesterov: bool = field(default=False, metadata={"doc": "use Nesterov momentum"})
 
     def __post_init__(self) -> None:
         if not (self.lr > 0 and math.isfinite(self.lr)):
-            raise ConfigError(f"outer.lr={self.lr} is not possible: give a positive number; 1 is the plain average.")
+            raise ConfigError(f"outer.lr={self.lr} is invalid. Use a positive number; 1 is plain averaging.")
         if not 0 <= self.momentum < 1:
-            raise ConfigError(f"outer.momentum={self.momentum} is not possible: from 0 (none) to below 1.")
+            raise ConfigError(f"outer.momentum={self.momentum} is invalid. Use a number of at least 0 and below 1.")
         if self.nesterov and not self.momentum:
-            raise ConfigError("outer.nesterov looks ahead along the momentum, and outer.momentum is 0: set it, as 0.9.")
+            raise ConfigError("outer.nesterov requires momentum, but outer.momentum is 0. Set it, for example to 0.9.")
 
     def __str__(self) -> str:
         names = [name for name, preset in self.presets.items() if preset == self]
