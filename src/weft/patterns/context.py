@@ -86,7 +86,7 @@ class Resume:
 
     step: int
     world: int
-    parts: Mapping[str, Mapping[str, Any]]  # by name; FIRST_PART holds the state common to all workers
+    parts: Mapping[str, Mapping[str, Any]]  # by name; rank 0 writes the state common to all workers
     meta: Mapping[str, Any]
 
 
