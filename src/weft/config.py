@@ -1,4 +1,4 @@
-"""The complete description of a run: what, how, where, how long. Written to config.json; a resume starts from it."""
+"""The settings of a run, which are stored in config.json, and the run folder that holds its files."""
 
 from __future__ import annotations
 
@@ -21,10 +21,13 @@ from weft.utils.shell_commands import weft_command
 
 
 class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a task's class is found. ``target`` is "package.module:Class" or "path/to/file.py:Class"; a task given as a
-    live object travels pickled to our own child processes (never over a network) and cannot be resumed by name.
+    """A reference from which a process can load the task.
 
-    ``from_text``: the options were written as on the command line (see ``options.CommandLineOptions``).
+    Attributes:
+        target: "package.module:Class" or "path/to/file.py:Class".
+        pickled: The task, if it was passed as an instance. The pickle goes only to child processes, never over a
+            network, and such a task cannot be resumed by name.
+        from_text: Whether ``options`` are in command-line syntax (see ``options.CommandLineOptions``).
     """
 
     name: str
@@ -35,84 +38,82 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settled(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The pipeline that a run began with: kept, since schedule and cuts decide the order of sums."""
+    """A choice of pipeline schedule and stage boundaries. It is stored, because it determines the summation order."""
 
-    of: str  # what it was chosen for: in another layout, or with other options, it is chosen anew
+    of: str  # the layout and options it was chosen for; if they change, it is chosen again
     schedule: str
     stages_per_worker: int
-    items: list[int]  # in each stage
+    items: list[int]  # the number of model parts in each stage
     why: str
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"transport": "carrier"}):
-    """What a run measured of its link before it began, and what followed: kept, so that a resume does not measure again.
-
-    ``compress``: what `--compress auto` became; "": it was not asked for.
-    """
+    """Link measurements from before a run and the choices based on them. A resumed run reuses both."""
 
     world: int
     transport: str
     latency_s: float = 0.0
-    bytes_per_s: float = 0.0  # 0: nothing had to be measured
-    compress: str = ""
+    bytes_per_s: float = 0.0  # 0 if no measurement was needed
+    compress: str = ""  # the codec that `--compress auto` selected, or "" without that option
     why: str = ""
-    neighbours: dict[str, LinkSpeed] = {}  # of a pipeline, by the name of their channel
+    neighbours: dict[str, LinkSpeed] = {}  # between pipeline stages, by channel name
     pipeline: Settled | None = None
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The complete settings of a run."""
+
     task: TaskRef
     pattern: str
     pattern_options: dict[str, Any] = {}
     workers: int = 1
-    min_workers: int = 1  # with fewer the run waits for others to join
-    max_workers: int = 0  # at most so many at once; 0: nobody joins
-    join_at: str = ""  # HOST, or HOST:PORT, where others ask to
+    min_workers: int = 1  # with fewer workers, the run waits for others to join
+    max_workers: int = 0  # the limit on concurrent workers; 0 disables joining
+    join_at: str = ""  # the HOST or HOST:PORT that listens for joining workers
     steps: int | None = None
     epochs: float | None = None
-    batch: int = 0  # joined; 0: as the task likes it
+    batch: int = 0  # the global batch size; 0 uses the task's default
     seed: int = 0
-    dtype: str = "auto"  # as the task makes its numbers, as far as they go together (patterns/preflight/dtypes)
+    dtype: str = "auto"  # "auto" keeps the task's dtypes where they are compatible (see patterns/preflight/dtypes.py)
     device: str = "auto"
     partition: str = "shuffle"
     balance: str = "none"
     link: str = "auto"
     port: int = 0
-    collective: str = "auto"  # how messages all-reduce
+    collective: str = "auto"  # the all-reduce algorithm of message transports
     threads: int = 1
     deadline_s: float = 60.0
-    save_every: int | None = None  # None: a tenth of the run, 25 at least; 0: only at the end
+    save_every: int | None = None  # None: a tenth of the run, but at least 25 steps; 0: only at the end
     eval_every: int = 0  # 0: only at the end
     keep: int = 3
-    keep_best: str = ""  # a held-out metric
-    stop_early: str = ""  # the same, with options: "accuracy:patience=5"
-    restarts: int | None = (
-        None  # None: as often as a member is killed whose role returns (resilience/failure_policy.RestartBudget)
-    )
-    attack: str = "none"  # what those who lie send, to try a robust rule
-    attackers: int = 0  # how many lie: the last ones
-    trace: bool = False  # record spans; trace.json at the end
+    keep_best: str = ""  # a validation metric
+    stop_early: str = ""  # a validation metric with options, such as "accuracy:patience=5"
+    # None restarts killed processes whose role allows it, within the limits of failure_policy.RestartBudget.
+    restarts: int | None = None
+    attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
+    attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
+    trace: bool = False  # record spans and write trace.json at the end
     tensorboard: bool = False
-    track: str = ""  # experiment trackers, with commas between them
-    metrics_port: int = -1  # serve Prometheus metrics on it; 0: any free port, -1: no
+    track: str = ""  # comma-separated experiment trackers
+    metrics_port: int = -1  # the port for Prometheus metrics; 0 picks a free port, and -1 disables them
     insecure: bool = False
-    key: str = ""  # the file that all members hold, by which they encrypt
-    check_equivalence: int = 0  # steps that are compared with one process's before the run; 0: none
-    tolerance: float | None = None  # of that comparison; None: by dtype
+    key: str = ""  # the path of the shared encryption key
+    check_equivalence: int = 0  # the number of steps to compare with a single process before the run
+    tolerance: float | None = None  # for that comparison; None chooses it by dtype
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
-    measured: Measured | None = None  # not asked for: found
+    measured: Measured | None = None  # filled in by Weft, not by the user
 
     def without_pickle(self) -> Config:
         """Drop the pickled task. Unpickling runs code, so a pickle never goes to or comes from a file or a network."""
         return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, pickled=b""))
 
     def steps_per_epoch(self, num_examples: int) -> int:
-        """Global batches in a pass over the training set; the last may be smaller."""
+        """Return the number of global batches in an epoch, including a short last batch."""
         return -(-num_examples // self.batch)
 
     def total_steps(self, num_examples: int | None) -> int:
-        """``num_examples``: None if a stream does not tell; the preflight then asks for steps."""
+        """Return the length of the run in steps. ``num_examples`` may be None only if ``steps`` is set."""
         if self.steps is not None:
             return self.steps
         assert num_examples is not None
@@ -133,8 +134,8 @@ CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", 
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
 TRACE, REPORT, HANG = "trace.json", "report.html", "hang.txt"
 ORIGIN = "origin.json"
-CHECKED_STEPS = 3  # of --check-equivalence without a number
-EQUIVALENCE = ".equivalence"  # gradients to be compared, before the run
+CHECKED_STEPS = 3  # the default for a bare --check-equivalence
+EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 LOCK = ".lock"
 PARTS = (
     LOCK,
@@ -156,17 +157,17 @@ PARTS = (
 
 
 def part_of(rank: int) -> str:
-    """The name of what a worker writes to a checkpoint."""
+    """Return the name of the checkpoint part that ``rank`` writes."""
     return f"worker-{rank}"
 
 
 def partial_of(path: Path) -> Path:
-    """Where a file is written, until it is whole."""
+    """Return the temporary path at which ``path`` is written before it is renamed."""
     return path.with_name(f".{path.name}.part")
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Nobody sees a part of it. OSError where it cannot be written: what stood there stays."""
+    """Write a file atomically. If an OSError is raised, the previous content is intact."""
     partial = partial_of(path)
     try:
         partial.write_bytes(data)
@@ -175,11 +176,11 @@ def write_whole(path: Path, data: bytes) -> None:
         partial.unlink(missing_ok=True)
 
 
-FIRST_PART = part_of(0)  # what all workers hold alike
+FIRST_PART = part_of(0)  # holds the state that is identical on all workers
 
 
 def _runs_near(path: Path) -> Path | None:
-    """The run that is probably meant: the one around ``path``, the newest in it, or the one beside it with almost its name."""
+    """Guess which run ``path`` means: an enclosing run, the newest run inside it, or a sibling with a similar name."""
     for above in path.parents:
         if (above / CONFIG).is_file():
             return above
@@ -190,25 +191,30 @@ def _runs_near(path: Path) -> Path | None:
 
 
 class RunFolder:
-    """The folder of one run: config.json, plan.json, data.json (of shards: what was counted), origin.json (who began it, and where), events.jsonl, checkpoints/, logs/, result.json; hang.txt if ranks waited for each other in vain."""
+    """The folder of one run.
+
+    It contains config.json, plan.json, events.jsonl, result.json, checkpoints/ and logs/. origin.json records who
+    started the run and where. A run on shards also has data.json with the shard indexes, and a run that hung has
+    hang.txt.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.checkpoints = path / CHECKPOINTS
         self.events = path / EVENTS
         self.logs = path / LOGS
-        self.stood: frozenset[str] = frozenset()  # what was in it before it was made a run's
-        self.began = False  # a member of the run has been heard
+        self.stood: frozenset[str] = frozenset()  # entries that existed before the run
+        self.began = False  # True once any process of the run has reported
 
     @classmethod
     def open(cls, path: str | Path) -> RunFolder:
         folder = cls(Path(path))
         if not (folder.path / CONFIG).is_file():
-            exists = f"holds no {CONFIG}" if folder.path.is_dir() else "is a file"
+            exists = f"has no {CONFIG}" if folder.path.is_dir() else "is a file"
             what = exists if folder.path.exists() else "does not exist"
             near = _runs_near(folder.path)
-            cure = f"Did you mean {str(near)!r}?" if near else "Runs write theirs to runs/ by default."
-            raise RunFolderError(f"{str(path)!r} is not the folder of a run: it {what}. {cure}")
+            cure = f"Did you mean {str(near)!r}?" if near else "Runs are stored in runs/ by default."
+            raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {cure}")
         return folder
 
     @staticmethod
@@ -219,29 +225,30 @@ class RunFolder:
     def taken(path: Path, whose: str = "") -> RunFolderError:
         whose = f", {whose}" if whose else ""
         return RunFolderError(
-            f"{str(path)!r} holds a run already{whose}: choose another --run-dir, or `{weft_command('resume', path)}`."
+            f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or use "
+            f"`{weft_command('resume', path)}`."
         )
 
     @classmethod
     def create(cls, path: Path) -> RunFolder:
-        """Make the folder (its parents too); refused if a run stands there already or the disk cannot be written."""
+        """Create the folder and its parents. Raise RunFolderError if it already contains a run or is not writable."""
         folder = cls(path)
         if (path / CONFIG).exists():
             raise cls.taken(path)
         if path.is_file():
-            raise RunFolderError(f"{str(path)!r} is a file, and a run needs a folder: choose another --run-dir.")
+            raise RunFolderError(f"{str(path)!r} is a file, but a run needs a folder. Choose another --run-dir.")
         try:
             folder.stood = frozenset(os.listdir(path)) if path.exists() else frozenset()
             for each in (folder.path, folder.checkpoints, folder.logs):
                 each.mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise RunFolderError(
-                f"cannot make the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
+                f"Cannot create the run folder {str(path)!r}: {error.strerror}. Choose a writable --run-dir."
             ) from error
         return folder
 
     def remove_if_unused(self) -> None:
-        """A run that never began leaves nothing behind, and what is not its own stays. For who holds the lock."""
+        """Remove the files of a run that never started, and keep all others. The caller must hold the lock."""
         if self.began:
             return
         for name in set(PARTS) - self.stood:
@@ -255,11 +262,12 @@ class RunFolder:
         try:
             text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
             if is_too_deep(text):
-                raise RunFolderError(f"cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
+                raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
             write_whole(self.path / name, text + b"\n")
         except OSError as error:
             raise RunFolderError(
-                f"cannot write {name} in {str(self.path)!r}: {error.strerror}. Free the disk or choose another --run-dir."
+                f"Cannot write {name} in {str(self.path)!r}: {error.strerror}. Free disk space or choose another "
+                "--run-dir."
             ) from error
 
     def write_config(self, config: Config) -> None:
@@ -270,18 +278,18 @@ class RunFolder:
             return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
-                f"{str(self.path / CONFIG)!r} is damaged or of another version of Weft: {error}"
+                f"{str(self.path / CONFIG)!r} is damaged or was written by another version of Weft: {error}"
             ) from error
 
     def origin(self) -> Origin:
-        """The run's recorded origin; an empty one if the run began before origins were recorded."""
+        """Return the run's recorded origin, or an empty one if the folder has no origin.json."""
         try:
             return decode_json((self.path / ORIGIN).read_bytes(), Origin)
         except FileNotFoundError:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:
             raise RunFolderError(
-                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to go on without what it tells."
+                f"{str(self.path / ORIGIN)!r} cannot be read: {error}. Remove it to continue without that information."
             ) from error
 
     def result(self) -> dict[str, Any] | None:
@@ -294,33 +302,33 @@ class RunFolder:
             raise RunFolderError(f"{str(path)!r} is damaged: {error}. Remove it to resume the run.") from error
 
     def writer(self) -> int | None:
-        """The process that runs or resumes here now, if one does."""
+        """Return the ID of the process that is running in this folder, or None if there is none."""
         try:
             with (self.path / LOCK).open() as file:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return int(file.read().strip() or 0)
-        except OSError:  # none was ever made, or it is not ours to read
+        except OSError:  # the lock file is missing or unreadable
             pass
         return None
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """One run at a time writes here; the lock goes with the process. Raises RunFolderError."""
+        """Lock the folder until the context or the process exits. Raise RunFolderError if that is not possible."""
         try:
             file = (self.path / LOCK).open("a+")
         except OSError as error:
-            raise RunFolderError(
-                f"cannot write in {str(self.path)!r}: {error.strerror}. {cure_of(error) or 'Choose another run folder'}."
-            ) from error
+            cure = cure_of(error) or "Choose another run folder"
+            raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {cure}.") from error
         with file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 file.seek(0)
                 raise RunFolderError(
-                    f"the run in {str(self.path)!r} is still going (process {file.read().strip()}): wait for it, or stop it first."
+                    f"The run in {str(self.path)!r} is still active (process {file.read().strip()}). Wait for it to "
+                    "finish, or stop it first."
                 ) from None
             file.seek(0)
             file.truncate()

@@ -1,4 +1,4 @@
-"""A state_dict from one rank to the others, in the form that checkpoints have."""
+"""Broadcast of a state_dict between ranks, using the checkpoint encoding."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from weft.resilience.checkpoint.state import decode, encode
 
 
 def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
-    """The ``state`` of rank ``root``, to all that have none; the others keep theirs. Nothing that comes is code.
+    """Send the ``state`` of rank ``root`` to the ranks that pass None. Other ranks get their own state back.
 
-    Raises DamagedCheckpoint where it is needed and did not arrive as it was sent.
+    Nothing is unpickled. A receiving rank raises DamagedCheckpoint if the checksum does not match.
     """
     tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
@@ -32,8 +32,8 @@ def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict
         return state
     if (found := checksum([tree, kinds], flat)) != sent:
         raise DamagedCheckpoint(
-            f"the state that this peer was given is damaged: its checksum is {found:08x}, and was {sent:08x} when it was sent. "
-            "Join again; if that fails too, check this machine's memory and network."
+            f"The state that this peer received is damaged: its checksum is {found:08x}, but was {sent:08x} when it "
+            "was sent. Join again. If that fails too, check this machine's memory and network."
         )
     return cast(dict[str, Any], decode(tree, flat))
 

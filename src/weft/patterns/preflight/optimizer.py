@@ -1,4 +1,4 @@
-"""A task's optimizer and schedule: what a pattern has to know of them, and what is wrong with them."""
+"""Inspection and validation of a task's optimizer and scheduler in the preflight."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from weft.task import Parameters, Task
 def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise TaskError(
-            f"{name}.optimizer returned {type(optimizer).__name__}: return one torch optimizer over the given params. To use several, each for a part of them, "
-            "write one that holds them (examples/two_optimizers.py shows how)."
+            f"{name}.optimizer returned {type(optimizer).__name__}. Return one torch optimizer over the given params. "
+            "To use several optimizers for different parameters, wrap them in one (see examples/two_optimizers.py)."
         )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         raise TaskError(
-            f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has neither hooks nor a state that can be saved: in its __init__, call "
-            "super().__init__(params, defaults)."
+            f"{type(optimizer).__name__} does not call Optimizer.__init__, so it has no hooks and no state that can "
+            "be saved. Call super().__init__(params, defaults) in its __init__."
         )
     given = {id(p) for p in params.values()}
     held = [p for g in optimizer.param_groups for p in g["params"]]
@@ -40,51 +40,56 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
 
 def check_schedule(schedule: Any, name: str) -> None:
     if schedule is not None and not isinstance(schedule, torch.optim.lr_scheduler.LRScheduler):
-        raise TaskError(f"{name}.schedule returned {type(schedule).__name__}: return a torch LRScheduler, or None.")
+        raise TaskError(f"{name}.schedule returned {type(schedule).__name__}. Return a torch LRScheduler, or None.")
 
 
 def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
-    """Which of the metrics in ``goals`` a ReduceLROnPlateau of this ``mode`` watches; empty without a mode."""
+    """Return the metric in ``goals`` that a ReduceLROnPlateau with this ``mode`` monitors, or "" without a mode."""
     if not mode:
         return ""
     name, possible = type(task).__name__, ", ".join(goals)
     metric = task.schedule_metric or ("loss" if mode == "min" else next((n for n in goals if goals[n] == mode), ""))
     if not metric:
         raise TaskError(
-            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), and of no metric it is known that more is better: name one "
-            f"with schedule_metric = '...' in the task. Possible: {possible}."
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), but no metric is declared as "
+            f"higher-is-better. Name one with schedule_metric = '...' in the task. Choose from: {possible}."
         )
     if metric not in goals:
-        raise TaskError(f"{name}.schedule_metric is {metric!r}, which the task does not measure. Possible: {possible}.")
+        raise TaskError(
+            f"{name}.schedule_metric is {metric!r}, which the task does not measure. Choose from: {possible}."
+        )
     if goals[metric] not in ("", mode):
         raise TaskError(
-            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the rate while {metric} gets better: give it "
-            f"mode={goals[metric]!r}, or name another schedule_metric."
+            f"{name}.schedule returned ReduceLROnPlateau(mode={mode!r}), which would lower the learning rate while "
+            f"{metric} improves. Use mode={goals[metric]!r}, or name another schedule_metric."
         )
     return metric
 
 
 def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern) -> None:
-    """Refuses what an optimizer would do between steps, and a run does not ask it for. After a first step."""
+    """Reject an optimizer that relies on calls between steps that the run does not make. Call this after one step."""
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
-            f"{kind.__name__} has train() and eval(), since it evaluates at another point than it trains at, and under pattern {pattern.name!r} nobody holds what that takes: use "
-            "--pattern allreduce."
+            f"{kind.__name__} has train() and eval() modes, because it evaluates with other weights than it trains "
+            f"with. Pattern {pattern.name!r} does not support this. Use --pattern allreduce."
         )
     if kind.zero_grad is torch.optim.Optimizer.zero_grad:
         return
     optimizer.zero_grad()
     if left := next((name for name, p in stepped.items() if p.grad is not None and bool(p.grad.any())), ""):
         raise Incompatible(
-            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, and each step of a run begins without any: let step() remember what the next one needs, in "
-            "optimizer.state."
+            f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but every step of a run starts "
+            "without gradients. Have step() store what the next step needs in optimizer.state."
         )
 
 
 def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Mapping[str, Any]) -> None:
-    """Where servers step, workers call neither optimizer() nor schedule(): refuses a loss that needs what these put into the task. ``before``: its attributes
-    until they were called."""
+    """Reject a loss that needs attributes set by ``Task.optimizer`` or ``Task.schedule``.
+
+    When servers run the optimizer, workers call neither method. ``before`` holds the task's attributes from before
+    those calls.
+    """
     own = vars(task)
     made = {name: value for name, value in own.items() if name not in before}
     for name in made:
@@ -95,17 +100,17 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     except AttributeError as error:
         if error.name in made:
             raise Incompatible(
-                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, and here servers call these, not workers: set it in __init__() or "
-                "model(), or use --pattern allreduce."
+                f"{type(task).__name__}.loss needs self.{error.name}, which its optimizer() or schedule() sets, but "
+                "only servers call those methods here. Set it in __init__() or model(), or use --pattern allreduce."
             ) from error
-    except Exception:  # a step of the run has shown that it takes this batch
+    except Exception:  # the trial step has already accepted this batch
         pass
     finally:
         own |= made
 
 
 def has_momentum(optimizer: torch.optim.Optimizer) -> bool:
-    """By the names that torch's optimizers, and most others, have for it."""
+    """Return True if any group has momentum, under the usual option names "momentum" and "betas"."""
     return any(group.get("momentum") or (group.get("betas") or (0,))[0] for group in optimizer.param_groups)
 
 
@@ -117,41 +122,48 @@ def momentum_before(
     total_steps: int,
     sparse: bool,
 ) -> tuple[float, bool] | str:
-    """plain_momentum, if the pattern may take it of the gradients beforehand; or, in words, why not."""
+    """Return ``plain_momentum`` if the pattern may apply momentum before the exchange, and otherwise the reason why
+    not.
+    """
     if sparse:
         return "some gradients are sparse"
     if pattern.resolver.clips_gradients:
-        return "clip_norm bounds gradients, and would bound their momentum, which is longer"
+        return "clip_norm would clip the momentum, which is larger than the gradient"
     found = plain_momentum(optimizer)
     if not isinstance(found, str) and pattern.resolver.needs_momentum:
         if (schedule := who_sets_momentum(task, params, found[0] / 2, total_steps)) is not None:
-            return f"{schedule} sets it during the run"
+            return f"{schedule} changes the momentum during the run"
     return found
 
 
 def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str:
-    """(factor, whether it is a running mean) of the first moment, if it is the same for all parameters and could as well be taken
-    of the gradients beforehand: SGD's, Adam's, AdamW's without more to it. Of any other optimizer, why it could not."""
+    """Return (factor, is a running mean) if the optimizer's momentum can be applied to the gradients in advance.
+
+    This holds for plain SGD, Adam and AdamW with one factor for all parameters. Otherwise, return the reason why not.
+    """
     groups = optimizer.param_groups
     if type(optimizer) is torch.optim.SGD:
         factors = {group["momentum"] for group in groups}
         if any(g["nesterov"] or g["dampening"] or (g["weight_decay"] and g["momentum"]) for g in groups):
-            return "its nesterov, dampening or weight_decay needs the momentum after the mean"
+            return "its nesterov, dampening or weight_decay needs the momentum to be applied after averaging"
     elif type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
         factors = {group["betas"][0] for group in groups}
         if any(g["weight_decay"] and not g.get("decoupled_weight_decay", True) for g in groups):
-            return "its weight_decay goes into the momentum (that of AdamW does not)"
+            return "its weight_decay enters the momentum (unlike that of AdamW)"
     else:
-        return "it is none of torch's SGD, Adam and AdamW"
+        return "it is not torch's SGD, Adam or AdamW"
     if len(factors) > 1:
-        return "its groups have different ones"
+        return "its parameter groups have different momentum values"
     if not 0 < (factor := float(factors.pop())) < 1:
-        return f"it is {factor:g}"
+        return f"its momentum is {factor:g}"
     return factor, type(optimizer) is not torch.optim.SGD
 
 
 def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
-    """The task's schedule, if in these steps it touches the momentum: if ``other``, put in its place, does not stay."""
+    """Return the scheduler's class name if it overwrites the momentum.
+
+    ``other`` is the probe value that is set first.
+    """
     for step, optimizer, schedule in scheduled(task, params, total_steps):
         if step == 0:
             set_momentum(optimizer.param_groups, other)
@@ -161,7 +173,7 @@ def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps:
 
 
 def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
-    """After how many updates the rate is at most half of the highest so far; None if in no update but the last."""
+    """Return the first step whose learning rate is at most half of the peak so far, or None if there is none."""
     highest = 0.0
     for step, optimizer, _ in scheduled(task, params, total_steps):
         rate = float(optimizer.param_groups[0]["lr"])
@@ -174,7 +186,10 @@ def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
 def scheduled(
     task: Task, params: Parameters, total_steps: int
 ) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
-    """(step, a fresh optimizer as the schedule sets it for that update, the schedule); nothing unless the task has one that goes by steps."""
+    """Run a fresh scheduler ahead, and yield (step, optimizer, scheduler) as they are before each update.
+
+    Nothing is yielded unless the task has a step-based scheduler.
+    """
     optimizer = task.optimizer(params)
     schedule = task.schedule(optimizer, total_steps)
     if schedule is None or isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau):
@@ -182,30 +197,34 @@ def scheduled(
     for step in range(total_steps):
         yield step, optimizer, schedule
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch misses the updates between the schedule's steps
+            warnings.simplefilter("ignore")  # torch warns that optimizer.step() was not called
             schedule.step()
 
 
 class BesideStep:
-    """What an optimizer's step changes beside the parameters: a weight average that a hook keeps in the task, or in the model. Made before the step."""
+    """A check for side effects of an optimizer step, such as a hook that updates a weight average.
+
+    Create it before the step, and call ``check`` afterward.
+    """
 
     def __init__(
         self, task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter]
     ) -> None:
-        """``stepped``: parameters that have a gradient, by name."""
+        """Record the current state. ``stepped`` holds the parameters that have a gradient, by name."""
         self.kind = type(optimizer).__name__
         self.attributes = AttributeState(task, model, optimizer)
         self.others = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if n not in stepped}
         self.before = {n: fingerprint(t) for n, t in self.others.items()}
 
     def check(self, pattern: Pattern) -> None:
-        """Incompatible where workers would not have it, or not alike."""
+        """Raise Incompatible if the step wrote to something that ``pattern`` cannot keep consistent across workers."""
         in_task = (name for name in self.attributes.changed() if name.startswith("self."))
         for where, found in (("task", in_task), ("model", self._written(False)), ("frozen", self._written(True))):
             if where not in pattern.capabilities.step_may_write and (what := next(found, "")):
                 raise Incompatible(
-                    f"each step of {self.kind} also writes to {what} (a weight average?), and under pattern {pattern.name!r} not every worker makes each step, of the whole model: "
-                    "use --pattern allreduce, or leave that out."
+                    f"Each step of {self.kind} also writes to {what}, perhaps a weight average. Under pattern "
+                    f"{pattern.name!r}, not every worker runs every step on the full model. Use --pattern allreduce, "
+                    "or remove that write."
                 )
 
     def _written(self, frozen: bool) -> Iterator[str]:
@@ -216,7 +235,7 @@ class BesideStep:
 
 
 def about_unsaved(attributes: AttributeState, pattern: Pattern) -> str:
-    """What to say of state that training has changed since ``attributes`` were made, and that a resumed run would begin anew; empty: there is none."""
+    """Return a warning about changed ``attributes`` that a resumed run would reset, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
     if pattern.capabilities.saves_attributes:

@@ -1,4 +1,4 @@
-"""What ``compress`` does to a plan: bytes, memory, words. Without torch until bytes are asked for."""
+"""The effect of ``compress`` on a plan's traffic, memory and notes. Only the byte counts import torch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from weft.cost import all_gather_bytes
 if TYPE_CHECKING:
     from weft.patterns.facts import Facts, ParamFact
 
-TOO_SMALL = "no tensor of this model is large enough to be compressed, so all travel whole"
+TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
 
 
 class CompressionPlan:
@@ -36,8 +36,10 @@ class CompressionPlan:
     def bytes_sent(
         self, beside: int, workers: int, bytes_for: Callable[[int, int], int], transport: str, steps: int = 0
     ) -> int:
-        """By one worker in an exchange of all trained tensors, the mean over ``steps``; ``beside`` bytes travel whole with the
-        first sum."""
+        """Return the bytes that one worker sends per exchange, averaged over ``steps``.
+
+        ``beside`` is the number of additional uncompressed bytes in the first all-reduce.
+        """
         from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
 
         sums, gathered = bytes_per_exchange(self.facts, self.spec, steps if self.of_gradients else 0)
@@ -45,22 +47,22 @@ class CompressionPlan:
         return result + sum(all_gather_bytes(transport, n, workers) for n in gathered)
 
     def payload_bytes(self) -> int:
-        """What one worker makes of all its dense trained tensors, after the warm-up."""
+        """Return the compressed size of all dense trainable tensors, after the warm-up."""
         from weft.patterns.training.compressed_buffers import bytes_per_exchange  # imports torch
 
         sums, gathered = bytes_per_exchange(self.facts, self.spec, 0)
         return sum(sums) + sum(gathered)
 
     def kept_bytes(self) -> int:
-        """On a worker: what the codec left out and, of gradients, the momentum taken before it."""
+        """Return the bytes that a worker holds for error feedback and for momentum applied before compression."""
         return sum(p.nbytes for p in self.large) * (int(self.spec.choice.biased) + int(self.takes_momentum))
 
     def notes(self, workers: int) -> list[str]:
         name = f"compress={self.compress}"
         if workers == 1:
-            return [f"{name}: one worker sends nothing, so nothing is compressed"]
+            return [f"{name} has no effect, because a single worker sends nothing."]
         if not self.large:
-            return [f"{name}: {TOO_SMALL}"]
+            return [f"{name}: {TOO_SMALL}."]
         result = []
         optimizer, momentum, stays = (
             self.facts.optimizer.name,
@@ -69,15 +71,17 @@ class CompressionPlan:
         )
         if (compressed := self.payload_bytes()) >= (whole := sum(self.facts.gradient_bytes.values())):
             result.append(
-                f"{name} makes {compressed:,} bytes of the {whole:,} that would be sent without it: leave it out, or ask for less"
+                f"{name} sends {compressed:,} bytes, compared with {whole:,} without compression. Remove it, or "
+                "compress more strongly."
             )
         if self.takes_momentum:
             assert momentum is not None
             result.append(
-                f"{optimizer}'s momentum of {momentum[0]:g} is taken before {self.spec.name}, and not after it"
+                f"{optimizer}'s momentum of {momentum[0]:g} is applied before {self.spec.name}, not after it."
             )
         elif self.of_gradients and self.spec.takes_momentum:
             result.append(
-                f"{name} does better with a momentum taken before it, and {optimizer} has none that could be: {stays}"
+                f"{name} works better with momentum applied before compression, but that is not possible with "
+                f"{optimizer}: {stays}."
             )
         return result

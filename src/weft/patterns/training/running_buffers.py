@@ -1,4 +1,4 @@
-"""The buffers of a model that training changes (BatchNorm's statistics, a running mean): followed, and kept from where a step must not write."""
+"""Tracking of the model buffers that training changes, such as BatchNorm statistics or a running mean."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Place = tuple[dict[str, Tensor | None], str]
 
 
 def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
-    """Where each stands; one that several modules share at several."""
+    """Return the locations of each named buffer. A buffer that several modules share has several."""
     of = {id(b): n for n, b in model.named_buffers() if n in names}
     found: dict[str, list[Place]] = {n: [] for n in of.values()}
     for module in model.modules():
@@ -29,7 +29,7 @@ def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
 
 @contextmanager
 def aside(buffers: Sequence[Place]) -> Iterator[None]:
-    """What is written to them meanwhile is lost."""
+    """Replace ``buffers`` with copies inside this context, so that writes to them are discarded."""
     kept = [of[name] for of, name in buffers]
     for of, name in buffers:
         of[name] = torch.clone(cast(Tensor, of[name]))
@@ -41,7 +41,7 @@ def aside(buffers: Sequence[Place]) -> Iterator[None]:
 
 
 def saved_buffers(model: nn.Module) -> set[str]:
-    """Names of those that a checkpoint holds. The others are caches, which each worker may have for itself."""
+    """Return the names of the persistent buffers. The others are treated as per-worker caches."""
     found = set()
     for prefix, module in model.named_modules(remove_duplicate=False):
         own = (key for key, buffer in module._buffers.items() if buffer is not None)
@@ -61,13 +61,14 @@ class Held(NamedTuple):
 
 
 class ModelBuffers:
-    """The buffers of a worker's model, each the same tensor from the first step to the last: exchanges, servers and checkpoints hold on to it.
+    """A tracker that keeps each model buffer the same tensor object throughout training.
 
-    A module may assign one anew (``self.mean = new``): then the tensor takes the new values, and its place again.
+    Exchanges, servers and checkpoints hold references to these tensors. If a module reassigns a buffer (``self.mean =
+    new``), the new values are copied into the original tensor, which is then put back.
     """
 
     def __init__(self, model: nn.Module, running: Collection[str], who: str) -> None:
-        """``running``: names of those that the first training step writes to. ``who``: the task, for messages."""
+        """Track the buffers. ``running`` names those that the first step writes, and ``who`` names the task."""
         self.who = who
         saved, named = saved_buffers(model), dict(model.named_buffers())
         held = [Held(n, at, named[n]) for n, at in places(model, named.keys()).items()]
@@ -80,7 +81,7 @@ class ModelBuffers:
         return [place for each in self.running for place in each.places]
 
     def settle(self) -> Sequence[str]:
-        """After a training step. Names of buffers that it was the first to write to, which from now on are ``running``."""
+        """Restore reassigned buffers after a step. Return the names of newly written ones, which become ``running``."""
         for _, at, tensor in self.running:
             for of, key in at:
                 if of.get(key) is not tensor:
@@ -101,11 +102,11 @@ class ModelBuffers:
         return names
 
     def begin(self) -> None:
-        """They are as they shall be when training begins, or goes on."""
+        """Record the current buffer versions as the baseline for detecting writes."""
         self._versions = [each.tensor._version for each in self.still]
 
     def follow(self, names: Collection[str]) -> None:
-        """These are written to by now, here or by other workers."""
+        """Mark ``names`` as running, because this worker or another one has written to them."""
         self.running += [each for each in self.still if each.name in names]
         self.still = [each for each in self.still if each.name not in names]
         self.begin()
@@ -119,13 +120,13 @@ class ModelBuffers:
                 continue
             if any(tensor is not now[0] for tensor in now):
                 raise TaskError(
-                    f"buffer {each.name!r} of {self.who}'s model belongs to {len(now)} modules, and one of them has assigned it anew, for itself: "
-                    "write to it in place (copy_), or give each module its own."
+                    f"Buffer {each.name!r} of {self.who}'s model is shared by {len(now)} modules, but one of them "
+                    "reassigned it. Write to it in place (copy_), or give each module its own buffer."
                 )
             check_replacement(self.who, each.name, each.tensor, now[0])
             replaced.append((each, cast(Tensor, now[0])))
         own = {id(each.tensor) for each in held}
-        # modules may exchange their buffers, or assign a part of one to another
+        # Modules may swap their buffers, or assign a view of one to another.
         values = [new.clone() if id(new) in own or new._base is not None else new for _, new in replaced]
         for (each, _), value in zip(replaced, values, strict=True):
             each.tensor.copy_(value)
@@ -134,26 +135,26 @@ class ModelBuffers:
 
 
 def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -> None:
-    """TaskError unless the buffer can take the values of what was assigned in its place."""
+    """Raise TaskError unless the newly assigned tensor ``now`` can be copied into the buffer ``before``."""
     if now is None:
         raise TaskError(
-            f"{who} removes buffer {name!r} of the model in training: keep it, for workers and checkpoints hold it."
+            f"{who} removes buffer {name!r} from the model during training. Keep it, because workers synchronize it "
+            "and checkpoints save it."
         )
     if now.shape != before.shape:
         raise TaskError(
-            f"{who} changes the shape of buffer {name!r} in training, from {tuple(before.shape)} to {tuple(now.shape)}: workers join it, and checkpoints "
-            "hold it, by its shape. Give it its final shape in model() (run a batch through the model there if only that tells it), and write to a part of it. If it is a cache "
-            "that each worker may have for itself, make it a plain attribute of its module, and no buffer."
+            f"{who} changes the shape of buffer {name!r} during training, from {tuple(before.shape)} to "
+            f"{tuple(now.shape)}. Synchronization and checkpoints need a fixed shape. Give it its final shape in "
+            "model(), running a batch through the model there if necessary, and write to a slice of it. If it is a "
+            "per-worker cache, make it a plain attribute of its module instead of a buffer."
         )
     if not torch.can_cast(now.dtype, before.dtype):
-        raise TaskError(
-            f"{who} assigns {str(now.dtype).removeprefix('torch.')} to buffer {name!r}, which holds {str(before.dtype).removeprefix('torch.')}: begin with the "
-            "type that it will have."
-        )
+        new, old = (str(tensor.dtype).removeprefix("torch.") for tensor in (now, before))
+        raise TaskError(f"{who} assigns {new} to buffer {name!r}, which holds {old}. Create it with its final dtype.")
 
 
 class FirstStep:
-    """Watches the buffers of ``model`` in the first steps of a task: which it writes to, and whether workers can join these."""
+    """A tracker that finds the buffers written in the preflight, and checks that workers can synchronize them."""
 
     def __init__(self, model: nn.Module, who: str) -> None:
         self.model, self.who, self.saved = model, who, saved_buffers(model)
@@ -161,11 +162,12 @@ class FirstStep:
         self.values = [(b._version, b.detach().clone()) for _, _, b in self.buffers.running]
 
     def written(self) -> set[str]:
-        """Names of those that were written to until now. What is not saved and changes its shape is a cache, and none of them."""
+        """Return the names of the buffers written so far. Non-persistent ones that changed shape count as caches."""
         if new := sorted(saved_buffers(self.model) - self.saved):
             raise TaskError(
-                f"{self.who} adds buffer {new[0]!r} to the model in its first training step, and workers and checkpoints hold those that model() has made: make it "
-                "there. If it is a cache that each worker may have for itself, register it with persistent=False."
+                f"{self.who} adds buffer {new[0]!r} to the model in its first training step, but only buffers created "
+                "in model() are synchronized and saved. Create it there. If it is a per-worker cache, register it "
+                "with persistent=False."
             )
         shapes = {n: b.shape for n, b in self.model.named_buffers(remove_duplicate=False)}
         stays = [n in self.saved or shapes.get(n) == b.shape for n, _, b in self.buffers.running]

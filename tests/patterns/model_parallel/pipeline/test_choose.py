@@ -138,5 +138,5 @@ def test_refusals() -> None:
         rank_schedules(BLOCKS[:7], 4, 16, schedules=["zbv"])
     with pytest.raises(ConfigError, match="zbv needs 2 stages per rank, but 3 was requested"):
         rank_schedules(BLOCKS, 4, 16, schedules=["zbv"], stages_per_rank=[3])
-    with pytest.raises(ConfigError, match="unknown schedule 'pipedream'"):
+    with pytest.raises(ConfigError, match="Unknown schedule 'pipedream'"):
         rank_schedules(BLOCKS, 4, 16, schedules=["pipedream"])

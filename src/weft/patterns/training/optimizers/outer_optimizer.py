@@ -1,4 +1,4 @@
-"""The option `outer`: what is done with how far workers have moved on average, when they have trained apart. Without torch."""
+"""The ``outer`` option, which applies the workers' mean parameter delta. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -12,21 +12,36 @@ from weft.errors import ConfigError
 
 @dataclass(frozen=True)
 class Outer:
-    """SGD on the mean delta of a period. A name, or a name and what differs: ``-o outer=diloco -o outer.lr=0.5``."""
+    """The outer optimizer of local SGD, which runs SGD on the workers' mean parameter delta in each round.
+
+    On the command line, name a preset ("average", "slowmo" or "diloco") and override any of its fields: ``-o
+    outer=diloco -o outer.lr=0.5``.
+
+    Args:
+        lr: The outer learning rate. 1 without momentum is plain averaging.
+        momentum: The momentum of the mean deltas, at least 0 and below 1.
+        nesterov: Whether to use Nesterov momentum.
+
+    Raises:
+        ConfigError: If a value is out of range, or if ``nesterov`` is set without momentum.
+
+    Example:
+        weft.LocalSGD(outer=weft.Outer(lr=0.7, momentum=0.9, nesterov=True))
+    """
 
     presets: ClassVar[Mapping[str, Outer]]
 
-    lr: float = field(default=1.0, metadata={"doc": "1: the plain average"})
-    momentum: float = field(default=0.0, metadata={"doc": "of the mean deltas"})
-    nesterov: bool = field(default=False, metadata={"doc": "look ahead along the momentum"})
+    lr: float = field(default=1.0, metadata={"doc": "outer learning rate; 1 is plain averaging"})
+    momentum: float = field(default=0.0, metadata={"doc": "momentum of the mean deltas"})
+    nesterov: bool = field(default=False, metadata={"doc": "use Nesterov momentum"})
 
     def __post_init__(self) -> None:
         if not (self.lr > 0 and math.isfinite(self.lr)):
-            raise ConfigError(f"outer.lr={self.lr} is not possible: give a positive number; 1 is the plain average.")
+            raise ConfigError(f"outer.lr={self.lr} is invalid. Use a positive number; 1 is plain averaging.")
         if not 0 <= self.momentum < 1:
-            raise ConfigError(f"outer.momentum={self.momentum} is not possible: from 0 (none) to below 1.")
+            raise ConfigError(f"outer.momentum={self.momentum} is invalid. Use a number of at least 0 and below 1.")
         if self.nesterov and not self.momentum:
-            raise ConfigError("outer.nesterov looks ahead along the momentum, and outer.momentum is 0: set it, as 0.9.")
+            raise ConfigError("outer.nesterov requires momentum, but outer.momentum is 0. Set it, for example to 0.9.")
 
     def __str__(self) -> str:
         names = [name for name, preset in self.presets.items() if preset == self]
