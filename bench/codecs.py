@@ -33,7 +33,7 @@ from harness import Sample, machine, ratio, save
 from torch import Tensor
 
 from weft.codecs.base import Gather, Keys
-from weft.codecs.error_feedback import Plain
+from weft.codecs.error_feedback import CodecWrapper
 from weft.codecs.factory import build, build_codec
 from weft.codecs.spec import parse
 
@@ -134,7 +134,7 @@ def torch_hooks() -> dict[str, Callable[[Tensor], object]]:
     }
 
 
-def exchange(feedback: Plain, x: Tensor, keys: Keys) -> None:
+def exchange(feedback: CodecWrapper, x: Tensor, keys: Keys) -> None:
     """Run one exchange as one of two ranks, with no transfer time and a peer that sends the same payload."""
     exchanging = feedback.exchange(x, keys, 2)
     try:

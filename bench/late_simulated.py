@@ -28,7 +28,7 @@ from torch.func import functional_call, grad, vmap
 import weft
 from weft.config import Config, TaskRef
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.shard import moved, predicted
+from weft.patterns.parameter_server.shard import compensate_delay, predicted
 from weft.patterns.parameter_server.work_queue import Patience, WorkQueue
 from weft.patterns.preflight.trial import preflight
 from weft.tasks.diabetes import Diabetes
@@ -117,7 +117,7 @@ def train(task: weft.Task, asked: ParameterServer, seeds: int) -> tuple[list[flo
                 read, gradient = pushed.pop((closed, number))
                 late.append(version - read)
                 if pattern.correction == "dc" and late[-1]:
-                    gradient = moved(gradient, versions[version] - versions[read], pattern.dc_lambda)
+                    gradient = compensate_delay(gradient, versions[version] - versions[read], pattern.dc_lambda)
                 joined += gradient / (late[-1] + 1 if pattern.correction == "rate" else 1)
             stepped.grad = joined
             optimizer.step()

@@ -50,7 +50,7 @@ from msgspec import structs
 from turns import Mark, Program, in_turns
 
 import weft
-from weft.clusters.base import bytes_by
+from weft.clusters.base import all_reduce_bytes_fn
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
 from weft.events import Event, read_events
@@ -399,7 +399,7 @@ def explained(setup: Setup, among: Sequence[str]) -> dict[str, float]:
     for name in among:
         pattern = registry.build("pipeline", {"schedule": name})
         facts = pattern.placement.choose(open_facts, config.workers, None)
-        step = pattern.costs.step_time(facts, known.config, bytes_by(known.links), known.links[0].transport)
+        step = pattern.costs.step_time(facts, known.config, all_reduce_bytes_fn(known.links), known.links[0].transport)
         assert step is not None
         result[name] = step.whole_s
     return result

@@ -10,11 +10,11 @@ from tests.support.few_examples import few_examples
 from weft.cost import (
     COLLECTIVES,
     LinkSpeed,
+    algorithms_by_size,
     all_reduce_seconds,
     choose,
     choose_broadcast,
-    picks,
-    picks_in_words,
+    describe_algorithms,
 )
 
 LAN = LinkSpeed(latency_s=1e-3, bytes_per_s=12.5e6)  # 100 Mbit/s
@@ -52,16 +52,16 @@ def test_size_world_and_speed_decide() -> None:
 @few_examples
 @given(st.integers(2, 64), speeds)
 def test_picks_are_where_the_choice_changes(world: int, speed: LinkSpeed) -> None:
-    found = picks(world, speed)
+    found = algorithms_by_size(world, speed)
     for (start, algorithm), (end, _) in zip(found, [*found[1:], (1 << 40, "")]):
         assert choose(start, world, speed).algorithm == algorithm
         assert choose(end - 1, world, speed).algorithm == algorithm
 
 
 def test_words_for_the_plan() -> None:
-    assert picks_in_words(4, "tree") == "tree (requested)"
-    assert picks_in_words(4).endswith("assumed, not measured)")
-    words = picks_in_words(8, speed=LAN)
+    assert describe_algorithms(4, "tree") == "tree (requested)"
+    assert describe_algorithms(4).endswith("assumed, not measured)")
+    words = describe_algorithms(8, speed=LAN)
     assert words.startswith("auto: direct, ")
     assert words.partition(" (")[0].rpartition(", ")[2].startswith("halving from ")
     assert words.endswith("bytes (1000 us, 12.5 MB/s, measured)")

@@ -51,7 +51,7 @@ def test_speed_after_a_resume_without_the_worker_that_told_first() -> None:
         return Event(kind="ticks", member=member, step=step, time=step, values=values)
 
     totals = Totals(3)
-    totals.take_up([tick(1, 1), tick(0, 1)], 1)
+    totals.restore_history([tick(1, 1), tick(0, 1)], 1)
     for step in (2, 3):
         totals.add(tick(0, step))
     assert totals.speed.examples_per_s == 8

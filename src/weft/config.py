@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from weft.cost import LinkSpeed
-from weft.errors import RunFolderError, cure_of
+from weft.errors import RunFolderError, remedy_for
 from weft.serialization.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
@@ -37,7 +37,7 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     from_text: bool = False
 
 
-class Settled(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A choice of pipeline schedule and stage boundaries. It is stored, because it determines the summation order."""
 
     of: str  # the layout and options it was chosen for; if they change, it is chosen again
@@ -47,7 +47,9 @@ class Settled(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     why: str
 
 
-class Measured(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"transport": "carrier"}):
+class Measurements(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"transport": "carrier"}
+):
     """Link measurements from before a run and the choices based on them. A resumed run reuses both."""
 
     world: int
@@ -57,7 +59,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     compress: str = ""  # the codec that `--compress auto` selected, or "" without that option
     why: str = ""
     neighbours: dict[str, LinkSpeed] = {}  # between pipeline stages, by channel name
-    pipeline: Settled | None = None
+    pipeline: PipelineChoice | None = None
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -102,7 +104,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     tolerance: float | None = None  # for that comparison; None chooses it by dtype
     cluster: str = "local"
     faults: list[dict[str, Any]] = []
-    measured: Measured | None = None  # filled in by Weft, not by the user
+    measured: Measurements | None = None  # filled in by Weft, not by the user
 
     def without_pickle(self) -> Config:
         """Drop the pickled task. Unpickling runs code, so a pickle never goes to or comes from a file or a network."""
@@ -128,7 +130,18 @@ SETTING_NAMES = tuple(
 )
 
 #: The settings that are the same for all runs of a comparison.
-COMPARED = ("workers", "steps", "epochs", "batch", "seed", "dtype", "device", "partition", "threads", "deadline_s")
+COMPARISON_SETTINGS = (
+    "workers",
+    "steps",
+    "epochs",
+    "batch",
+    "seed",
+    "dtype",
+    "device",
+    "partition",
+    "threads",
+    "deadline_s",
+)
 
 CONFIG, DATA, RESULT, EVENTS, PLAN = "config.json", "data.json", "result.json", "events.jsonl", "plan.json"
 CHECKPOINTS, LOGS, SPANS, TENSORBOARD = "checkpoints", "logs", "spans", "tensorboard"
@@ -137,7 +150,7 @@ ORIGIN = "origin.json"
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 LOCK = ".lock"
-PARTS = (
+RUN_FOLDER_ENTRIES = (
     LOCK,
     CONFIG,
     DATA,
@@ -161,14 +174,14 @@ def part_of(rank: int) -> str:
     return f"worker-{rank}"
 
 
-def partial_of(path: Path) -> Path:
+def temporary_path(path: Path) -> Path:
     """Return the temporary path at which ``path`` is written before it is renamed."""
     return path.with_name(f".{path.name}.part")
 
 
-def write_whole(path: Path, data: bytes) -> None:
+def write_atomically(path: Path, data: bytes) -> None:
     """Write a file atomically. If an OSError is raised, the previous content is intact."""
-    partial = partial_of(path)
+    partial = temporary_path(path)
     try:
         partial.write_bytes(data)
         partial.replace(path)
@@ -176,10 +189,10 @@ def write_whole(path: Path, data: bytes) -> None:
         partial.unlink(missing_ok=True)
 
 
-FIRST_PART = part_of(0)  # holds the state that is identical on all workers
+COMMON_PART = part_of(0)  # holds the state that is identical on all workers
 
 
-def _runs_near(path: Path) -> Path | None:
+def _closest_run(path: Path) -> Path | None:
     """Guess which run ``path`` means: an enclosing run, the newest run inside it, or a sibling with a similar name."""
     for above in path.parents:
         if (above / CONFIG).is_file():
@@ -203,7 +216,7 @@ class RunFolder:
         self.checkpoints = path / CHECKPOINTS
         self.events = path / EVENTS
         self.logs = path / LOGS
-        self.stood: frozenset[str] = frozenset()  # entries that existed before the run
+        self.preexisting: frozenset[str] = frozenset()  # entries that existed before the run
         self.began = False  # True once any process of the run has reported
 
     @classmethod
@@ -212,9 +225,9 @@ class RunFolder:
         if not (folder.path / CONFIG).is_file():
             exists = f"has no {CONFIG}" if folder.path.is_dir() else "is a file"
             what = exists if folder.path.exists() else "does not exist"
-            near = _runs_near(folder.path)
-            cure = f"Did you mean {str(near)!r}?" if near else "Runs are stored in runs/ by default."
-            raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {cure}")
+            near = _closest_run(folder.path)
+            remedy = f"Did you mean {str(near)!r}?" if near else "Runs are stored in runs/ by default."
+            raise RunFolderError(f"{str(path)!r} is not a run folder: it {what}. {remedy}")
         return folder
 
     @staticmethod
@@ -222,7 +235,7 @@ class RunFolder:
         return (path / CONFIG).is_file()
 
     @staticmethod
-    def taken(path: Path, whose: str = "") -> RunFolderError:
+    def occupied_error(path: Path, whose: str = "") -> RunFolderError:
         whose = f", {whose}" if whose else ""
         return RunFolderError(
             f"{str(path)!r} already contains a run{whose}. Choose another --run-dir, or use "
@@ -234,11 +247,11 @@ class RunFolder:
         """Create the folder and its parents. Raise RunFolderError if it already contains a run or is not writable."""
         folder = cls(path)
         if (path / CONFIG).exists():
-            raise cls.taken(path)
+            raise cls.occupied_error(path)
         if path.is_file():
             raise RunFolderError(f"{str(path)!r} is a file, but a run needs a folder. Choose another --run-dir.")
         try:
-            folder.stood = frozenset(os.listdir(path)) if path.exists() else frozenset()
+            folder.preexisting = frozenset(os.listdir(path)) if path.exists() else frozenset()
             for each in (folder.path, folder.checkpoints, folder.logs):
                 each.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -251,8 +264,8 @@ class RunFolder:
         """Remove the files of a run that never started, and keep all others. The caller must hold the lock."""
         if self.began:
             return
-        for name in set(PARTS) - self.stood:
-            for each in (self.path / name, partial_of(self.path / name)):
+        for name in set(RUN_FOLDER_ENTRIES) - self.preexisting:
+            for each in (self.path / name, temporary_path(self.path / name)):
                 with contextlib.suppress(OSError):
                     shutil.rmtree(each) if each.is_dir() else each.unlink()
         with contextlib.suppress(OSError):
@@ -263,7 +276,7 @@ class RunFolder:
             text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
             if is_too_deep(text):
                 raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
-            write_whole(self.path / name, text + b"\n")
+            write_atomically(self.path / name, text + b"\n")
         except OSError as error:
             raise RunFolderError(
                 f"Cannot write {name} in {str(self.path)!r}: {error.strerror}. Free disk space or choose another "
@@ -319,8 +332,8 @@ class RunFolder:
         try:
             file = (self.path / LOCK).open("a+")
         except OSError as error:
-            cure = cure_of(error) or "Choose another run folder"
-            raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {cure}.") from error
+            remedy = remedy_for(error) or "Choose another run folder"
+            raise RunFolderError(f"Cannot write in {str(self.path)!r}: {error.strerror}. {remedy}.") from error
         with file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 SLOT_BYTES = 4096  # on torch.distributed, each call first gathers a slot with its signature and any small data
 SLOT_HEAD_BYTES = 24
-LATENCY_SHARE = 0.05  # the target ratio of a bucket's latency to its transfer time
+LATENCY_FRACTION = 0.05  # the target ratio of a bucket's latency to its transfer time
 MIN_BUCKET_BYTES = 1 << 20
 
 AUTO = "auto"
@@ -101,33 +101,33 @@ def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) ->
     return "tree" if (world - 1).bit_length() * (alpha + beta) < direct else "direct"
 
 
-def picks(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
+def algorithms_by_size(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
     """Return the choices of ``choose`` over all message sizes, as (smallest size in bytes, algorithm) pairs."""
     result = [(0, choose(0, world, speed).algorithm)]
     below = 0
     for nbytes in (1 << k for k in range(1, 41)):
         while choose(nbytes, world, speed).algorithm != result[-1][1]:
-            start = _first(lambda n: choose(n, world, speed).algorithm != result[-1][1], below, nbytes)
+            start = _bisect(lambda n: choose(n, world, speed).algorithm != result[-1][1], below, nbytes)
             result.append((start, choose(start, world, speed).algorithm))
         below = nbytes
     return result
 
 
-def picks_in_words(world: int, collective: str = AUTO, speed: LinkSpeed | None = None) -> str:
+def describe_algorithms(world: int, collective: str = AUTO, speed: LinkSpeed | None = None) -> str:
     """Describe the all-reduce algorithms for the plan.
 
     An example is "auto: direct, ring from 24,577 bytes (100 us, 2,000 MB/s, measured)".
     """
     if collective != AUTO:
         return f"{collective} (requested)"
-    (_, smallest), *larger = picks(world, speed)
+    (_, smallest), *larger = algorithms_by_size(world, speed)
     by_size = "".join(f", {algorithm} from {start:,} bytes" for start, algorithm in larger)
     of, how = (UNMEASURED, "assumed, not measured") if speed is None else (speed, "measured")
     numbers = f"{1e6 * of.latency_s:.4g} us, {of.bytes_per_s / 1e6:,.4g} MB/s"
     return f"auto: {smallest}{by_size} ({numbers}, {how})"
 
 
-def _first(holds: Callable[[int], bool], below: int, above: int) -> int:
+def _bisect(holds: Callable[[int], bool], below: int, above: int) -> int:
     """Bisect for the smallest integer at which ``holds`` is true.
 
     It must be false at ``below`` and true at ``above``.
@@ -164,7 +164,7 @@ def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
     return ring_all_reduce_bytes(nbytes, world)  # halving sends as much as a ring, with or without folding
 
 
-def transport_aside(transport: str, asked: str) -> str:
+def background_transport(transport: str, asked: str) -> str:
     """Return the transport for messages that arrive while their receiver computes.
 
     Unless the user chose a transport, TCP replaces shared memory and Gloo. Waiting on shared memory polls, which takes
@@ -174,7 +174,7 @@ def transport_aside(transport: str, asked: str) -> str:
     return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
 
 
-def transport_of_frames(transport: str) -> str:
+def endpoint_transport(transport: str) -> str:
     """Return the default transport for processes that may leave during the run. It must provide an Endpoint."""
     return transport if transport in ("shm", *MESSAGE_TRANSPORTS) else "tcp"
 
@@ -224,14 +224,14 @@ def all_reduce_bytes(
     return ring_all_reduce_bytes(nbytes, world)
 
 
-NUMBER_BYTES = 8  # the length prefix of each rank's part in a ragged gather
+LENGTH_BYTES = 8  # the length prefix of each rank's part in a ragged gather
 
 
 def _hierarchical_gather_bytes(nbytes: int, world: int, hosts: Sequence[int]) -> int:
     inside = sum(local * (local - 1) * nbytes for local in hosts)
     if len(hosts) > 1:
-        inside += sum((local - 1) * world * (nbytes + NUMBER_BYTES) for local in hosts)
-    between = (len(hosts) - 1) * world * (nbytes + NUMBER_BYTES)
+        inside += sum((local - 1) * world * (nbytes + LENGTH_BYTES) for local in hosts)
+    between = (len(hosts) - 1) * world * (nbytes + LENGTH_BYTES)
     return round((inside + between) / world)
 
 
@@ -252,10 +252,10 @@ def bucket_bytes(world: int, speed: LinkSpeed) -> int:
     Returns:
         The bucket size, which is at least 1 MiB.
     """
-    return max(MIN_BUCKET_BYTES, math.ceil(world * speed.latency_s * speed.bytes_per_s / LATENCY_SHARE))
+    return max(MIN_BUCKET_BYTES, math.ceil(world * speed.latency_s * speed.bytes_per_s / LATENCY_FRACTION))
 
 
-def cut_buckets(sizes: Sequence[int], least: int) -> list[range]:
+def split_buckets(sizes: Sequence[int], least: int) -> list[range]:
     """Group adjacent ``sizes``, last to first, into buckets of at least ``least``. The final bucket may be smaller."""
     parts: list[range] = []
     end, held = len(sizes), 0

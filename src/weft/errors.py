@@ -48,7 +48,7 @@ class WeftError(Exception):
     """
 
     code = 1
-    told = False  # True if another process of the run has already shown this error
+    already_reported = False  # True if another process of the run has already shown this error
 
     def __init__(self, message: str) -> None:
         self.message = sanitize(message)
@@ -173,11 +173,11 @@ class Paused(Interrupted):
     pass
 
 
-_NO_ROOM = "Free disk space, keep fewer checkpoints, or put the run folder on a larger disk"
-_NO_RIGHT = "Make it writable, or choose another run folder"
-_CURES = {
-    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), _NO_ROOM),
-    **dict.fromkeys((errno.EROFS, errno.EACCES, errno.EPERM), _NO_RIGHT),
+_NO_SPACE = "Free disk space, keep fewer checkpoints, or put the run folder on a larger disk"
+_NO_PERMISSION = "Make it writable, or choose another run folder"
+_REMEDIES = {
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.EFBIG), _NO_SPACE),
+    **dict.fromkeys((errno.EROFS, errno.EACCES, errno.EPERM), _NO_PERMISSION),
     **dict.fromkeys(
         (errno.ENOTDIR, errno.EEXIST, errno.EISDIR), "Another file or folder is in the way, so choose another path"
     ),
@@ -192,14 +192,14 @@ def cause_of(error: WeftError) -> str:
     return getattr(error, "cause", "") or error.message
 
 
-def kind_of(cause: str) -> str:
+def normalize_cause(cause: str) -> str:
     """Replace the numbers in ``cause``, so that one failure compares equal across workers and steps."""
     return re.sub(r"\d+", "N", cause.strip())
 
 
-def cure_of(error: OSError) -> str:
+def remedy_for(error: OSError) -> str:
     """Return advice for a file system error, without a final period. Return "" for other errors."""
-    return _CURES.get(error.errno or 0, "")
+    return _REMEDIES.get(error.errno or 0, "")
 
 
 def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:

@@ -96,7 +96,7 @@ class EventLog:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("a+b", buffering=0)
-        cut_torn_line(self._file)
+        truncate_partial_line(self._file)
 
     def write(self, event: Event) -> None:
         """Append ``event``. If the disk is full, remove the partial line and raise OSError."""
@@ -110,7 +110,7 @@ class EventLog:
         self._file.close()
 
 
-def cut_torn_line(file: FileIO) -> None:
+def truncate_partial_line(file: FileIO) -> None:
     """Truncate the incomplete last line left by a writer that was killed or ran out of disk space.
 
     Otherwise the next line would be appended to it, and both would be lost.
@@ -141,14 +141,14 @@ def losses_of(event: Event) -> Iterator[tuple[int, float]]:
             yield step, math.nan if loss is None else loss  # JSON has no NaN
 
 
-class LossJoiner:
+class LossAggregator:
     """Combiner of the local losses that ranks report into the loss of each global batch."""
 
     def __init__(self, members: int) -> None:
         self.members = members
         self._open: dict[int, list[float]] = {}  # by step: weighted sum, total weight, number of ranks
 
-    def go_on_with(self, members: int) -> None:
+    def resize(self, members: int) -> None:
         """Expect ``members`` ranks from now on, and discard incomplete steps."""
         self.members = members
         self._open.clear()

@@ -243,7 +243,7 @@ class Task(ABC):
             def num_examples(self, batch):
                 return int((batch["labels"] != -100).sum())
         """
-        made_of = examples_of(batch)
+        made_of = recorded_examples(batch)
         return first_length(batch) if made_of is None else made_of
 
     def evaluate(self, model: torch.nn.Module, batch: Any) -> Mapping[str, tuple[float | torch.Tensor, float]]:
@@ -336,9 +336,9 @@ def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
 
 #: The attribute of a batch's tensors that holds (number of examples, whether the tensor itself is the batch). On the
 #: tensors, the count survives when a task unpacks and rebuilds the batch, and is freed with them.
-MADE_OF = "_weft_made_of"
+EXAMPLE_COUNT_ATTR = "_weft_made_of"
 #: (reference, number of examples) for batches without tensors, such as texts or graphs, by the batch's id.
-OTHERS: dict[int, tuple[Callable[[], Any], int]] = {}
+TENSORLESS_BATCHES: dict[int, tuple[Callable[[], Any], int]] = {}
 
 
 def is_tensor(value: Any) -> bool:
@@ -346,7 +346,7 @@ def is_tensor(value: Any) -> bool:
     return hasattr(type(value), "dim")
 
 
-def parts_of(batch: Any) -> Iterable[Any] | None:
+def container_values(batch: Any) -> Iterable[Any] | None:
     """Return the values in a mapping, list, tuple, dataclass or namespace. Return None for any other type."""
     if isinstance(batch, (tuple, list)):
         return batch
@@ -359,28 +359,30 @@ def parts_of(batch: Any) -> Iterable[Any] | None:
     return None
 
 
-def examples_of(batch: Any) -> int | None:
+def recorded_examples(batch: Any) -> int | None:
     """Return the number of examples recorded for ``batch``, or None if Weft did not collate it, as for a slice."""
     first = batch[0] if type(batch) in (list, tuple) and batch else batch  # the first item is enough for most batches
     if is_tensor(first):
-        made_of: tuple[int | None, bool] = getattr(first, MADE_OF, (None, False))
+        made_of: tuple[int | None, bool] = getattr(first, EXAMPLE_COUNT_ATTR, (None, False))
         number, is_batch = made_of
         if number is not None and (is_batch or first is not batch):
             return number
         if first is batch:
             return None
-    if (found := _examples_within(batch)) is not None:
+    if (found := _first_recorded_count(batch)) is not None:
         return found
-    known, drawn = OTHERS.get(id(batch), (None, None))
+    known, drawn = TENSORLESS_BATCHES.get(id(batch), (None, None))
     return drawn if known is not None and known() is batch else None
 
 
-def _examples_within(value: Any) -> int | None:
+def _first_recorded_count(value: Any) -> int | None:
     """Return the count recorded on the first tensor that has one."""
     if is_tensor(value):
-        number: int | None = getattr(value, MADE_OF, (None, False))[0]
+        number: int | None = getattr(value, EXAMPLE_COUNT_ATTR, (None, False))[0]
         return number
-    return next((number for part in parts_of(value) or () if (number := _examples_within(part)) is not None), None)
+    return next(
+        (number for part in container_values(value) or () if (number := _first_recorded_count(part)) is not None), None
+    )
 
 
 def count_examples(task: Task, batch: Any) -> float:
@@ -399,8 +401,8 @@ def first_length(batch: Any) -> int:
     """Return the length of the first tensor in a nested batch, or else the length of the container."""
     if is_tensor(batch):
         return batch.shape[0] if batch.dim() else 1
-    for child in parts_of(batch) or ():
-        if is_tensor(child) or parts_of(child) is not None:
+    for child in container_values(batch) or ():
+        if is_tensor(child) or container_values(child) is not None:
             return first_length(child)
     if isinstance(batch, Sized):
         return len(batch)

@@ -9,7 +9,7 @@ import pytest
 from weft.clusters import launchers, network_interfaces
 from weft.clusters.launchers import first_host, launched_by, torchrun_variables
 from weft.clusters.network_interfaces import matching, outward_address
-from weft.clusters.torchrun import Place
+from weft.clusters.torchrun import TorchrunEnv
 from weft.errors import ConfigError
 
 TASK = {
@@ -26,13 +26,13 @@ TASK = {
 
 
 def test_a_task_of_srun_finds_its_place() -> None:
-    place = Place.read(torchrun_variables(TASK))
+    place = TorchrunEnv.read(torchrun_variables(TASK))
     assert (place.rank, place.world, place.local_rank, place.local_world, place.group) == (3, 5, 1, 2, 1)
     assert (place.master_addr, place.job, place.agent_store) == ("node07", "17.3", False)
-    assert Place.read(torchrun_variables(TASK | {"PMI_RANK": "3", "PMI_SIZE": "5", "PMIX_RANK": "3"})) == place
-    other = Place.read(torchrun_variables(TASK | {"SLURM_STEP_ID": "4"}))
+    assert TorchrunEnv.read(torchrun_variables(TASK | {"PMI_RANK": "3", "PMI_SIZE": "5", "PMIX_RANK": "3"})) == place
+    other = TorchrunEnv.read(torchrun_variables(TASK | {"SLURM_STEP_ID": "4"}))
     assert other.master_port != place.master_port, "two steps of a job may run beside each other"
-    assert Place.read(torchrun_variables(TASK | {"MASTER_PORT": "1234"})).master_port == 1234
+    assert TorchrunEnv.read(torchrun_variables(TASK | {"MASTER_PORT": "1234"})).master_port == 1234
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_who_cannot_find_the_others_is_refused(variables: dict[str, str], words:
 def test_processes_of_mpirun_on_several_hosts_need_an_address() -> None:
     names = ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE")
     variables = dict(zip(names, ("5", "6", "1", "2"), strict=True)) | {"PMIX_NAMESPACE": "prterun-a-1@1"}
-    place = Place.read(torchrun_variables(variables | {"MASTER_ADDR": "first"}))
+    place = TorchrunEnv.read(torchrun_variables(variables | {"MASTER_ADDR": "first"}))
     assert (place.rank, place.local_rank, place.group, place.master_addr) == (5, 1, 2, "first")
     with pytest.raises(ConfigError, match="MASTER_ADDR"):
         torchrun_variables(variables)
@@ -92,7 +92,7 @@ def test_hosts_are_told_apart_where_each_process_has_local_rank_0() -> None:
     """torchrun --virtual-local-rank, which shows each process one GPU."""
     own = {"WORLD_SIZE": "4", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "2", "MASTER_ADDR": "a", "MASTER_PORT": "29500"}
     own |= {"TORCHELASTIC_RESTART_COUNT": "0", launchers.MARK: "job"}
-    groups = [Place.read(own | {"RANK": str(r), "GROUP_RANK": str(r // 2)}).group for r in range(4)]
+    groups = [TorchrunEnv.read(own | {"RANK": str(r), "GROUP_RANK": str(r // 2)}).group for r in range(4)]
     assert groups == [0, 0, 1, 1]
 
 
@@ -135,7 +135,9 @@ def test_a_name_of_its_own_that_means_loopback_is_not_what_others_are_told(monke
     monkeypatch.setattr(network_interfaces, "default_routes", lambda: ["eth0"])
     known = [(socket.AF_INET, socket.SOCK_DGRAM, 17, "", ("127.0.1.1", 29500))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: known)
-    place = Place.read(torchrun_variables(TASK | {"SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"}))
+    place = TorchrunEnv.read(
+        torchrun_variables(TASK | {"SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"})
+    )
     assert place.address({}) == "10.0.0.5"
     monkeypatch.setattr(network_interfaces, "default_routes", list)
     with pytest.raises(ConfigError, match=r"GLOO_SOCKET_IFNAME \(docker0, eth0\)"):

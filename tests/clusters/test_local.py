@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from weft.clusters.base import Call, Exited, MemberSpec, Output, ProcessHandle
+from weft.clusters.base import Exited, MemberSpec, Output, ProcessHandle, WorkerCall
 from weft.clusters.local import Local
 
 pytestmark = pytest.mark.multiprocess
@@ -38,7 +38,7 @@ def send_gpu_variables(seat: ProcessHandle) -> None:
 def test_workers_detect_gpus_as_plain_torch_does_unless_they_use_the_cpu(asked: str, chosen: str, hidden: bool) -> None:
     """The NVML check reports GPUs that torch cannot use with an old driver, and then every Adam step fails."""
     with Local().open([]) as session:
-        call = Call(session, print)
+        call = WorkerCall(session, print)
         payload = {"config": {"device": asked}, "facts": {"device": chosen} if chosen else None}
         assert not call(f"{__name__}:send_gpu_variables", payload).failed
     expected = {name: os.environ.get(name) for name in call.reply}

@@ -24,9 +24,9 @@ from tests.support.reference import distance
 from tests.support.torchrun import LIMIT_S, TORCHRUN, finished, on_host, on_two_hosts, torchrun
 
 import weft
-from weft.cli.exit_status import FIRST_WORD_S
+from weft.cli.exit_status import RANK_0_GRACE_S
 from weft.clusters import pick_cluster
-from weft.clusters.torchrun import Place, differences
+from weft.clusters.torchrun import TorchrunEnv, differences
 from weft.errors import ConfigError, Incompatible
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -54,7 +54,7 @@ WHOLE = {
 
 
 def test_the_environment_is_read_whole() -> None:
-    place = Place.read(WHOLE | {"TORCHELASTIC_RUN_ID": "my/job 1"})
+    place = TorchrunEnv.read(WHOLE | {"TORCHELASTIC_RUN_ID": "my/job 1"})
     assert (place.rank, place.world, place.local_rank, place.local_world, place.restart) == (1, 4, 1, 2, 0)
     assert place.job == "my_job_1", "it names a folder"
     assert not place.on_one_host
@@ -81,7 +81,7 @@ def test_an_environment_half_set_names_what_is_missing(name: str, monkeypatch: p
 )
 def test_an_environment_that_cannot_be_is_refused(wrong: dict[str, str], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        Place.read(WHOLE | wrong)
+        TorchrunEnv.read(WHOLE | wrong)
 
 
 def test_without_torchrun_it_says_how_to_start() -> None:
@@ -149,7 +149,7 @@ def test_insecure_is_refused_where_nothing_leaves_the_host() -> None:
 
 def test_an_unknown_interface_is_named() -> None:
     with pytest.raises(ConfigError, match="GLOO_SOCKET_IFNAME='nope7'.*lo"):
-        Place.read(WHOLE).address({"GLOO_SOCKET_IFNAME": "nope7"})
+        TorchrunEnv.read(WHOLE).address({"GLOO_SOCKET_IFNAME": "nope7"})
 
 
 def test_differences_name_rank_value_and_reference() -> None:
@@ -477,7 +477,7 @@ from weft import cli
 from weft.report import terminal
 
 fast = terminal.render_error
-terminal.render_error = lambda error: (time.sleep({FIRST_WORD_S + 2}), fast(error))[1]
+terminal.render_error = lambda error: (time.sleep({RANK_0_GRACE_S + 2}), fast(error))[1]
 cli.main()
 """
 

@@ -17,7 +17,7 @@ from weft.cli import exit_status
 from weft.clusters.base import Exited, MemberSpec
 from weft.clusters.fork_server import encode_start
 from weft.clusters.message_pipe import Pipe
-from weft.clusters.torchrun import Follower, Hello, Leader, Place, _without_task, differences
+from weft.clusters.torchrun import Follower, Hello, Leader, TorchrunEnv, _without_task, differences
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.request import make_config
 from weft.errors import ConfigError, MemberFailed
@@ -28,7 +28,7 @@ PATIENCE_S = 20.0
 def session(kind: type, rank: int = 0, world: int = 4, **state: Any) -> Any:
     """Return a session with the given attributes, skipping the constructor because it starts a fork server."""
     made = object.__new__(kind)
-    vars(made).update(place=Place(rank, world, 0, 1, "master", 29500, 0, True, "job"), **state)
+    vars(made).update(place=TorchrunEnv(rank, world, 0, 1, "master", 29500, 0, True, "job"), **state)
     return made
 
 
@@ -132,7 +132,7 @@ def test_other_ranks_let_rank_0_report_an_error_first(
     """Torchrun terminates the waiting ranks when rank 0 exits, so an error that all ranks raise is printed once."""
     monkeypatch.setattr("weft.clusters.rank_here", lambda: rank)
     monkeypatch.setattr(exit_status, "_let_speak", lambda: print("waited: ", end="", file=sys.stderr))
-    exit_status._tell(ConfigError("bad value"))
+    exit_status._report_error(ConfigError("bad value"))
     assert capsys.readouterr().err.strip().split(": ") == [*expected, "bad value"]
 
 

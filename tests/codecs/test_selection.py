@@ -13,7 +13,7 @@ from tests.support.few_examples import few_examples
 from weft.codecs.selection import (
     MIN_GAIN,
     Choice,
-    Way,
+    ExchangeOption,
     advice,
     break_even,
     choose,
@@ -26,7 +26,7 @@ FAST = LinkSpeed(10e-6, 20e9)
 
 speeds = st.builds(LinkSpeed, st.floats(1e-6, 1e-2), st.floats(1e4, 1e11))
 ways = st.builds(
-    Way,
+    ExchangeOption,
     compress=st.just("codec"),
     bytes_sent=st.floats(1, 1e9),
     rounds=st.integers(1, 20),
@@ -35,9 +35,11 @@ ways = st.builds(
 )
 
 
-def named(found: list[Way]) -> list[Way]:
+def named(found: list[ExchangeOption]) -> list[ExchangeOption]:
     return [
-        Way(compress=f"codec {k}", bytes_sent=w.bytes_sent, rounds=w.rounds, encode_s=w.encode_s, decode_s=w.decode_s)
+        ExchangeOption(
+            compress=f"codec {k}", bytes_sent=w.bytes_sent, rounds=w.rounds, encode_s=w.encode_s, decode_s=w.decode_s
+        )
         for k, w in enumerate(found)
     ]
 
@@ -73,9 +75,9 @@ def test_a_stronger_codec_must_pay_for_itself() -> None:
 @few_examples
 @given(st.lists(ways, max_size=4), ways, speeds, st.floats(0, 10))
 def test_the_choice_is_never_slower_and_always_worth_it(
-    found: list[Way], whole: Way, speed: LinkSpeed, s: float
+    found: list[ExchangeOption], whole: ExchangeOption, speed: LinkSpeed, s: float
 ) -> None:
-    whole = Way(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)
+    whole = ExchangeOption(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)
     found = named(found)
     chosen = choose(whole, found, speed, 1000, s).compress
     total = {way.compress: s + way.seconds(speed) for way in (whole, *found)}
@@ -89,8 +91,10 @@ def test_the_choice_is_never_slower_and_always_worth_it(
 
 @few_examples
 @given(ways, ways, st.floats(0, 1e-2))
-def test_below_the_break_even_it_pays_and_above_it_does_not(whole: Way, way: Way, latency_s: float) -> None:
-    whole = Way(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)
+def test_below_the_break_even_it_pays_and_above_it_does_not(
+    whole: ExchangeOption, way: ExchangeOption, latency_s: float
+) -> None:
+    whole = ExchangeOption(compress="none", bytes_sent=whole.bytes_sent, rounds=whole.rounds)
     rate = break_even(whole, way, latency_s)
 
     def pays(at: float) -> bool:

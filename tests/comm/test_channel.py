@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from tests.support.links import connect_inproc
 from tests.support.tiers import rest_full
 
-from weft.comm.channel import Channel, close_all, fail_together, packed, unpacked
+from weft.comm.channel import Channel, close_all, fail_together, pack_message, unpack_message
 from weft.comm.collectives import RingLink
 from weft.comm.framing import Kind
 from weft.comm.inproc import inproc_endpoints
@@ -31,7 +31,7 @@ DTYPES = st.sampled_from([torch.float32, torch.float64, torch.int64, torch.uint8
 @given(st.lists(st.tuples(SHAPES, DTYPES), max_size=4))
 def test_what_is_packed_comes_out(kinds: list[tuple[list[int], torch.dtype]]) -> None:
     message = [torch.randint(0, 2, shape).to(dtype) for shape, dtype in kinds]
-    tag, got = unpacked(packed((3, True, 7), message))
+    tag, got = unpack_message(pack_message((3, True, 7), message))
     assert tag == (3, True, 7)
     assert [(t.dtype, t.shape) for t in got] == [(t.dtype, t.shape) for t in message]
     assert all(torch.equal(a, b) for a, b in zip(got, message, strict=True))

@@ -444,7 +444,7 @@ def test_strangers_do_not_disturb(noise: bytes) -> None:
     assert isinstance(arrival, Arrival)
     with pytest.raises(DeadlineExceeded):
         first.recv_any(0.2)
-    assert len(first._strangers) <= 64
+    assert len(first._unidentified) <= 64
     for closable in (*strangers, first, second):
         closable.close()
 

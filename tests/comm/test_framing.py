@@ -38,7 +38,7 @@ def encode(frame: tuple[Kind, int, int, int, Meta, bytes]) -> bytes:
 
 
 def read_all(data: bytes, at_most: int, split: int = 1) -> tuple[list[tuple[Head, bytes]], Reader]:
-    """Frames in ``data``, which comes in pieces of ``at_most`` bytes; payloads are placed in ``split`` views."""
+    """Frames in ``data``, which comes in pieces of ``format_upper_bound`` bytes; payloads are placed in ``split`` views."""
     reader, out = Reader(), []
     memory = bytearray()
     while True:

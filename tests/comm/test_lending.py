@@ -21,14 +21,14 @@ from tests.support.tiers import rest_full
 from weft.comm import framing
 from weft.comm.endpoint import Arrival, Endpoint, Joined, Lost, Place, Sending
 from weft.comm.framing import Head, Kind, Meta
-from weft.comm.send_buffers import Buffers
+from weft.comm.send_buffers import SendBufferPool
 from weft.comm.shm import Region, ShmEndpoint
-from weft.comm.shm.endpoint import LEAST_LENT
+from weft.comm.shm.endpoint import MIN_LOAN_BYTES
 from weft.comm.tcp import listen
 from weft.errors import CommError, Incompatible
 
 HEAP = 4 << 20
-LARGE = 3 * LEAST_LENT
+LARGE = 3 * MIN_LOAN_BYTES
 
 
 def in_place(head: Head) -> Sequence[memoryview]:
@@ -100,7 +100,7 @@ def test_of_a_payload_that_is_placed_elsewhere_nothing_stays(two: list[ShmEndpoi
 
 @settings(deadline=None, max_examples=60)
 @given(
-    first=st.sampled_from([0, 1, LEAST_LENT - 1, LEAST_LENT, LARGE]),
+    first=st.sampled_from([0, 1, MIN_LOAN_BYTES - 1, MIN_LOAN_BYTES, LARGE]),
     own=st.booleans(),
     rest=st.lists(st.integers(0, 5000), max_size=3),
     cuts=st.lists(st.integers(0, LARGE + 15_000), max_size=4),
@@ -175,7 +175,7 @@ def refuse(head: Head) -> Sequence[memoryview]:
 
 def test_what_is_small_or_not_of_the_heap_is_sent_by_value(two: list[ShmEndpoint]) -> None:
     lender, reader = two
-    for memory in (filled(lender, LEAST_LENT - 1), memoryview(bytearray(LARGE)), reader.memory(LARGE)):
+    for memory in (filled(lender, MIN_LOAN_BYTES - 1), memoryview(bytearray(LARGE)), reader.memory(LARGE)):
         lender.isend(1, 1, b"", [memory])
         came = arrival(reader)
         memory[0] = 77
@@ -281,7 +281,7 @@ def test_a_pace_is_refused(two: list[ShmEndpoint]) -> None:
 
 def test_a_buffer_is_taken_again_when_nobody_reads_it(two: list[ShmEndpoint]) -> None:
     lender, reader = two
-    buffers = Buffers(lender, LARGE)
+    buffers = SendBufferPool(lender, LARGE)
     first = buffers.take()
     for number in range(2):  # to two readers
         buffers.sent(first, lender.isend(1, number, b"", [first.data]))

@@ -13,7 +13,7 @@ from tests.support.tiers import rest_soak
 
 from weft.comm.endpoint import Endpoint
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Gathering, in_order, regroup
+from weft.comm.regroup import CALL, FORM, GroupLink, PeerGroup, _Rendezvous, in_order, regroup
 from weft.comm.tcp import TcpEndpoint, listen
 from weft.errors import CommError
 
@@ -142,7 +142,7 @@ def test_the_first_is_lost_when_it_has_told_only_one_who_they_are(called: tuple[
         return work(members[member], group, 2)[0]
 
     waits = [in_thread(lambda k=k: survive(k)) for k in (1, 2)]
-    gathering = _Gathering(members[0], first, PATIENCE_S)
+    gathering = _Rendezvous(members[0], first, PATIENCE_S)
     for member in called:
         gathering._send(member, CALL, first.members)
     gathering._send(told, FORM, first.members)

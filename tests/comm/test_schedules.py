@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from weft import cost
-from weft.comm.all_reduce_algorithms import ALIGN, NOBODY, SCHEDULES, Step, broadcast_tree, bytes_sent, chunk_bounds
+from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, Step, broadcast_tree, bytes_sent, chunk_bounds
 
 
 @settings(max_examples=30)
@@ -37,10 +37,10 @@ def carry_out(algorithm: str, world: int, nbytes: int) -> list[list[Counter[int]
         return slice(-(-span[0] // ALIGN), -(-span[1] // ALIGN))
 
     def advance(rank: int, step: Step) -> bool:
-        if step.to != NOBODY and not sent[rank]:
+        if step.to != NO_RANK and not sent[rank]:
             mail.setdefault((rank, step.to), deque()).append(held[rank][part(step.gives)])
             sent[rank] = True
-        if step.source != NOBODY:
+        if step.source != NO_RANK:
             if not (letters := mail.get((step.source, rank))):
                 return False
             came, mine = letters.popleft(), held[rank][part(step.takes)]

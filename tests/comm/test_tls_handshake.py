@@ -19,7 +19,7 @@ def test_a_hello_leaves_also_if_the_handshake_ends_within_a_read(tmp_path: Path)
     with contextlib.closing(first), contextlib.closing(second):
         first.reach([1])
         second.serve(10.0)
-        (connection,) = second._strangers
+        (connection,) = second._unidentified
         until = time.monotonic() + 10.0
         while not second.peers and time.monotonic() < until:
             first.serve(0.01)

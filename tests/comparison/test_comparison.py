@@ -11,7 +11,7 @@ from tests.support.comparisons import evaluation, row, trial
 from weft.comparison.advice import advise
 from weft.comparison.entries import parse_entries, parse_entry
 from weft.comparison.forecast import examples_needed
-from weft.comparison.goal import asked_goal, goal_warnings, implied_goal, parse_target
+from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings, parse_target
 from weft.comparison.length import steps_of, steps_within
 from weft.errors import ConfigError, UnknownName
 from weft.events import Event
@@ -57,15 +57,15 @@ def test_what_cannot_be_compared_is_refused(patterns: str, said: str) -> None:
 
 def test_a_target_has_a_metric_a_value_and_a_direction_that_is_known() -> None:
     known = {"accuracy": "max", "loss": "min", "rmse": ""}
-    assert asked_goal(parse_target("accuracy=0.95"), known).direction == "max"
-    assert asked_goal(parse_target("rmse:min=0.2"), known).direction == "min"
+    assert goal_from_target(parse_target("accuracy=0.95"), known).direction == "max"
+    assert goal_from_target(parse_target("rmse:min=0.2"), known).direction == "min"
     for text, said in (
         ("rmse=0.2", "rmse:max=0.2 or rmse:min=0.2"),
         ("loss:max=0.2", "contradicts the task, which declares loss:min"),
         ("auc=0.2", "does not measure 'auc'. Choose from: accuracy, loss, rmse"),
     ):
         with pytest.raises(ConfigError, match=said):
-            asked_goal(parse_target(text), known)
+            goal_from_target(parse_target(text), known)
     for text in ("accuracy", "accuracy=high", "accuracy:up=0.9", "=0.9", "accuracy=nan"):
         with pytest.raises(ConfigError, match="Write accuracy=0.95"):
             parse_target(text)
@@ -91,11 +91,11 @@ def test_the_goal_is_reached_between_two_evaluations() -> None:
 
 
 def test_without_a_target_the_goal_is_nearly_the_best_end() -> None:
-    goal = implied_goal([row("a", rising(2, 0.9)), row("b", rising(2, 1.0))], {"accuracy": "max", "loss": "min"})
+    goal = derive_goal([row("a", rising(2, 0.9)), row("b", rising(2, 1.0))], {"accuracy": "max", "loss": "min"})
     assert goal is not None
     assert (goal.metric, goal.asked) == ("accuracy", False)
     assert goal.value == pytest.approx(1.0 - 0.1 * (1.0 - 0.5))
-    assert implied_goal([row("a")], {"loss": "min"}) is None
+    assert derive_goal([row("a")], {"loss": "min"}) is None
 
 
 def losses(*values: float) -> Trial:
@@ -114,7 +114,7 @@ def losses(*values: float) -> Trial:
 )
 def test_the_default_goal_requires_progress(a, b, value: float, winner: str, warnings: list[str]) -> None:
     rows = [row("a", losses(*a)), row("b", losses(*b))]
-    goal = implied_goal(rows, {"loss": "min"})
+    goal = derive_goal(rows, {"loss": "min"})
     assert (goal.value, advise(rows, goal).winner) == (pytest.approx(value), winner)
     assert all(part in text for part, text in zip(warnings, goal_warnings(rows, goal), strict=True))
 

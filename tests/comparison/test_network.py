@@ -16,7 +16,7 @@ from tests.support.reference import distance
 import weft
 from weft.comparison import shaped_network
 from weft.comparison.results import Comparison, Row
-from weft.comparison.shaped_network import in_words, parse_rate
+from weft.comparison.shaped_network import describe_rate, parse_rate
 from weft.errors import ConfigError, MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.tasks.digits import DigitsMLP
@@ -52,7 +52,7 @@ def test_one_worker_has_no_network() -> None:
 
 def test_a_rate_may_be_written_as_people_do() -> None:
     assert parse_rate("100 Mbit/s") == "100mbit"
-    assert [in_words(rate) for rate in ("100mbit", "2.5gbit", "1000mbit", "64kbit")] == [
+    assert [describe_rate(rate) for rate in ("100mbit", "2.5gbit", "1000mbit", "64kbit")] == [
         "100 Mbit/s",
         "2.5 Gbit/s",
         "1 Gbit/s",

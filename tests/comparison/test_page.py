@@ -23,8 +23,8 @@ from tests.support.reference import Regression
 import weft
 from weft.comparison import table
 from weft.comparison.advice import advise
-from weft.comparison.page import render, repeat, write_page
-from weft.comparison.pictures import FAR, how_far_off
+from weft.comparison.page import render, reproduce_command, write_page
+from weft.comparison.pictures import MAX_TIME_RATIO, accuracy_note
 from weft.comparison.results import Comparison, Prediction, Row
 from weft.errors import RunFolderError
 from weft.report.charts import lay_out
@@ -203,7 +203,7 @@ def test_who_is_much_later_is_cut_off_and_told_of() -> None:
     found = comparison(row("quick", learning(1.0)), row("slow", learning(100.0)))
     page = render(found)
     late = found["slow"].seconds_to(GOAL).middle
-    assert late > FAR * found["quick"].seconds_to(GOAL).middle
+    assert late > MAX_TIME_RATIO * found["quick"].seconds_to(GOAL).middle
     assert f"{format_seconds(late)} →" in page
     xs = [
         float(x)
@@ -245,8 +245,8 @@ def test_the_map_shows_who_is_first_and_how_far_off_predictions_were() -> None:
     first = re.findall(r'<td style="--own:var\(--c\d\)"><b>(\w+)</b>', page)
     assert first == ["localsgd", "allreduce"]
     assert "allreduce 10 s" in page, "the others are read aloud"
-    assert "off by 15 % (median)" in how_far_off(predictions())
-    assert "No run" in how_far_off(predictions()[2:])
+    assert "off by 15 % (median)" in accuracy_note(predictions())
+    assert "No run" in accuracy_note(predictions()[2:])
     wrong = [msgspec.structs.replace(predictions()[1], measured=30.0), predictions()[0]]
     assert re.findall(r'<td style="--own:var\(--c\d\)"><b>(\w+)</b>', render(usual(predictions=wrong))) == ["allreduce"]
     never = Prediction(entry="ps", workers=2, mbit=10, seconds=math.inf)
@@ -254,8 +254,8 @@ def test_the_map_shows_who_is_first_and_how_far_off_predictions_were() -> None:
 
 
 def test_the_command_of_the_page_names_the_network() -> None:
-    assert "--network 100mbit" in repeat(usual(asked_network="100mbit"), {})
-    assert "--network" not in repeat(usual(), {})
+    assert "--network 100mbit" in reproduce_command(usual(asked_network="100mbit"), {})
+    assert "--network" not in reproduce_command(usual(), {})
 
 
 # -- in a browser

@@ -20,19 +20,19 @@ from weft.data.load_balancing import (
     MAX_FIXED,
     Balancer,
     Decision,
-    Workers,
-    best_shares,
+    TimingModel,
+    best_batch_sizes,
     decide,
-    equal_shares,
-    learn_fixed,
+    equal_batch_sizes,
+    estimate_fixed_costs,
 )
 
 TIMES = st.floats(1e-4, 1.0)
 Seconds = Callable[[int, int], float]  # (rank, examples) -> seconds
 
 
-def workers(fixed: list[float], per_example: list[float]) -> Workers:
-    return Workers(fixed, per_example)
+def workers(fixed: list[float], per_example: list[float]) -> TimingModel:
+    return TimingModel(fixed, per_example)
 
 
 @few_examples
@@ -43,7 +43,7 @@ def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, 
         data.draw(st.lists(TIMES, min_size=world, max_size=world)),
     )
     batch = least * world + more
-    got = best_shares(cost, batch, least)
+    got = best_batch_sizes(cost, batch, least)
     assert sum(got) == batch
     assert min(got) >= least
     every = (s for s in itertools.product(range(least, batch + 1), repeat=world) if sum(s) == batch)
@@ -52,7 +52,7 @@ def test_no_other_shares_are_better(data: st.DataObject, world: int, more: int, 
 
 def test_too_few_examples_are_refused() -> None:
     with pytest.raises(ValueError, match="5 examples is too small to give 2 to each of 3 ranks"):
-        best_shares(workers([0.0] * 3, [1.0] * 3), 5, least=2)
+        best_batch_sizes(workers([0.0] * 3, [1.0] * 3), 5, least=2)
 
 
 def test_no_share_falls_below_the_least() -> None:
@@ -116,9 +116,9 @@ def test_shares_come_to_rest_near_the_best_whatever_part_is_fixed(cost: list[tup
     seconds: Seconds = lambda r, n: model.fixed[r] + model.per_example[r] * n  # noqa: E731
     changes = run(balancer, seconds, 40 * (2 * HALF + 1))
     assert run(balancer, seconds, 5 * HALF) == []
-    slowest = [model.slowest_s(equal_shares(batch, world)), *(model.slowest_s(d.shares) for d in changes)]
+    slowest = [model.slowest_s(equal_batch_sizes(batch, world)), *(model.slowest_s(d.shares) for d in changes)]
     assert slowest[-1] <= min(slowest) * (1 + GAIN)
-    best = model.slowest_s(best_shares(model, batch))
+    best = model.slowest_s(best_batch_sizes(model, batch))
     resting = balancer.shares
     one_example = max(seconds(r, n) / n for r, n in enumerate(resting))  # shares are whole: with few, each is much
     assert slowest[-1] <= best * 1.2 + one_example
@@ -173,7 +173,7 @@ def test_a_change_must_promise_enough() -> None:
 
 def test_the_fixed_part_is_learned_from_a_change_and_bounded() -> None:
     before, after = ((10, 10, 10), [15.0, 10.0, 20.0]), ((5, 11, 14), [10.0, 11.0, 20.5])
-    a = learn_fixed([0.0, 0.7, 0.0], before, after)
+    a = estimate_fixed_costs([0.0, 0.7, 0.0], before, after)
     assert a[0] == pytest.approx(5.0)  # 5 + n
     assert a[1] == 0.7  # a change of a tenth tells nothing
     assert a[2] == MAX_FIXED * 20.5  # 18.75 by the line
@@ -203,6 +203,6 @@ def test_the_record_of_another_world_is_not_taken() -> None:
 @few_examples
 @given(st.integers(1, 500), st.integers(1, 50))
 def test_equal_shares_are_equal(batch: int, world: int) -> None:
-    shares = equal_shares(batch, world)
+    shares = equal_batch_sizes(batch, world)
     assert sum(shares) == batch
     assert set(shares) <= {math.floor(batch / world), math.ceil(batch / world)}

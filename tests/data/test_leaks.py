@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 from weft import AllReduce
 from weft.config import Config, TaskRef
 from weft.data import train_test_overlap
-from weft.data.train_test_overlap import leaked
+from weft.data.train_test_overlap import count_leaked
 from weft.patterns.preflight.trial import preflight
 
 
@@ -25,7 +25,7 @@ def test_copies_are_counted(copied: list[int], new: int, shape: tuple[int, ...])
     train = torch.randn(50, *shape)
     test = torch.cat([train[copied], torch.randn(new, *shape)])[torch.randperm(len(copied) + new)]
     labels = torch.zeros(len(test))  # theirs may differ
-    assert leaked(TensorDataset(train, torch.ones(50)), TensorDataset(test, labels)) == len(copied)
+    assert count_leaked(TensorDataset(train, torch.ones(50)), TensorDataset(test, labels)) == len(copied)
 
 
 @pytest.mark.parametrize(
@@ -37,13 +37,13 @@ def test_copies_are_counted(copied: list[int], new: int, shape: tuple[int, ...])
     ],
 )
 def test_what_may_well_be_alike_is_not_counted(alike: torch.Tensor) -> None:
-    assert leaked(TensorDataset(alike), TensorDataset(alike)) == 0
+    assert count_leaked(TensorDataset(alike), TensorDataset(alike)) == 0
 
 
 def test_a_large_set_is_looked_at_all_over(monkeypatch: pytest.MonkeyPatch) -> None:
     train = torch.randn(1000, 8)
     monkeypatch.setattr(train_test_overlap, "MOST_BYTES", train.nbytes // 10)
-    assert leaked(TensorDataset(train), TensorDataset(train)) == 100
+    assert count_leaked(TensorDataset(train), TensorDataset(train)) == 100
 
 
 class Copied(Regression):

@@ -14,7 +14,7 @@ from tests.support.few_examples import few_examples
 
 from weft.data.formats import FileIndex
 from weft.data.sampler import Draw
-from weft.data.shard_sampler import ShardSampler, seats
+from weft.data.shard_sampler import ShardSampler, apportion
 from weft.data.shards import GROUP, Index
 from weft.errors import ConfigError, DataError
 
@@ -150,10 +150,10 @@ def test_seats_are_those_of_the_sort_by_fraction(sizes: list[int]) -> None:
     """Against the definition: sort all (j + 1/2) / size, ties to the lower rank, in exact fractions."""
     order = sorted((Fraction(2 * j + 1, 2 * m), rank) for rank, m in enumerate(sizes) for j in range(m))
     counts = [0] * len(sizes)
-    assert seats(sizes, 0) == counts
+    assert apportion(sizes, 0) == counts
     for drawn, (_, rank) in enumerate(order, 1):
         counts[rank] += 1
-        assert seats(sizes, drawn) == counts
+        assert apportion(sizes, drawn) == counts
 
 
 @pytest.mark.full

@@ -18,7 +18,7 @@ from tests.support.tiers import rest_full
 import weft
 from weft.comparison.entries import parse_entries
 from weft.events import Event, read_events
-from weft.report.audience import Audience
+from weft.report.audience import ApiObserver
 from weft.tasks.digits import DigitsMLP
 from weft.testing import raise_error
 
@@ -68,7 +68,7 @@ def test_silence(
 @pytest.mark.parametrize("quiet", [False, True])
 def test_warnings_stay_pythons(quiet: bool) -> None:
     with redirect_stderr(Screen()) as screen, pytest.warns(UserWarning, match="look out") as caught:
-        Audience(None, quiet).on_event(event("warning", 0.0, text="look out"))
+        ApiObserver(None, quiet).on_event(event("warning", 0.0, text="look out"))
     assert (caught[0].filename, screen.getvalue()) == (__file__, "")
 
 

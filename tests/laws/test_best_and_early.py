@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 import weft
 from weft.cli import app
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
 from weft.driver.supervision.stopping import Interrupts
@@ -298,7 +298,7 @@ def test_a_schedule_watches_the_metric_that_the_task_names(tmp_path: Path) -> No
             return ReduceLROnPlateau(optimizer, "max", factor=0.5, patience=0)
 
     weft.run(Named(1, 0, 0, 0, 2), steps=5, cluster="inprocess", check_equivalence=2, run_dir=tmp_path / "run")
-    state = checkpoint.load(tmp_path / "run/checkpoints/step-00000005").parts[FIRST_PART]
+    state = checkpoint.load(tmp_path / "run/checkpoints/step-00000005").parts[COMMON_PART]
     assert state["optimizer"]["param_groups"][0]["lr"] == 0.05 / 8
     for Named.schedule_metric, words in (("loss", "mode='min'"), ("auc", "Choose from: loss, score")):
         with pytest.raises(weft.TaskError, match=words):

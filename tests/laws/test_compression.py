@@ -258,7 +258,7 @@ def test_another_world_goes_on_with_what_was_left(tmp_path: Path, before: int, a
 
 def test_what_was_left_is_shared_out_whole() -> None:
     states = [{"0": {"residual": {"w": torch.full((2,), float(r))}}} for r in range(3)]
-    shared = compressed_buffers.shared_out(states, 2)
+    shared = compressed_buffers.divide_evenly(states, 2)
     assert torch.equal(2 * shared["0"]["residual"]["w"], torch.full((2,), 3.0))
 
 

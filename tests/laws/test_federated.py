@@ -32,7 +32,7 @@ from weft.patterns.federated.client.local_training import ROUND_BITS
 from weft.patterns.federated.compression import ClientCompression
 from weft.patterns.federated.device_simulation import Fleet, Round
 from weft.patterns.federated.rounds import draw_clients, draw_round
-from weft.patterns.training.client_data import held_out_of
+from weft.patterns.training.client_data import validation_indices
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import raise_error
 
@@ -438,7 +438,7 @@ def personal_loss(task: weft.Task, personal: Personal, sample: int = CLIENTS) ->
     optimizer = task.optimizer(params)
     schedule = task.schedule(optimizer, ROUNDS)
     owned = parse("random").split(len(train), CLIENTS, 3)
-    tests = held_out_of(
+    tests = validation_indices(
         train, test, task, Config(task="", pattern="federated", seed=3, partition="random"), CLIENTS, owned
     )
     parts = [len(params) - 2, len(params) - 1] if personal.rule == "head" else []

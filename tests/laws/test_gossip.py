@@ -40,7 +40,7 @@ def test_base_makes_any_number_of_peers_equal_with_few_partners(peers: int, most
         assert (matrix >= 0).all()
         mixed = matrix @ mixed
     np.testing.assert_allclose(mixed, values.mean(), atol=1e-12)
-    assert graph.rounds_to_equal == len(graph.rounds) <= 2 * np.log(peers) / np.log(most + 1) + 2
+    assert graph.rounds_to_exact_consensus == len(graph.rounds) <= 2 * np.log(peers) / np.log(most + 1) + 2
 
 
 @pytest.mark.parametrize("name", sorted(KINDS))
@@ -75,7 +75,7 @@ def test_what_one_peer_says_all_have_heard_after_so_many_rounds(name: str) -> No
                 heard |= {i for i in range(11) if heard & graph.takes(i, number).keys()}
                 number += 1
             latest = max(latest, number - begin)
-    assert graph.rounds_to_hear == latest
+    assert graph.rounds_to_spread == latest
 
 
 def test_edges_from_a_file(tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ def test_edges_from_a_file(tmp_path: Path) -> None:
     assert graph.takes(1, 0) == pytest.approx({0: 1 / 3, 1: 1 / 3, 2: 1 / 3})
     path.write_text("0 > 1\n1 > 2\n2 > 0\n0 > 2\n")
     graph = make_graph(f"file:{path}", 3, 1)
-    assert not graph.keeps_mean
+    assert not graph.is_doubly_stochastic
     assert graph.gives(0, 0) == [1, 2]
 
 
@@ -286,7 +286,10 @@ def test_the_table_of_graphs_in_the_docs_holds() -> None:
     rows = [row for row in rows if "," in row[4] and row[1].strip() != "`-o graph=`"]
     for _, name, _, sent, rounds, _ in rows:
         graphs = [make_graph(name.split("`")[1], peers) for peers in (6, 16, 64)]
-        told = [f"**{g.rounds_to_equal}**" if g.rounds_to_equal else str(g.rounds_to_agree) for g in graphs]
+        told = [
+            f"**{g.rounds_to_exact_consensus}**" if g.rounds_to_exact_consensus else str(g.rounds_to_agree)
+            for g in graphs
+        ]
         assert rounds.strip() == ", ".join(told), name
         assert max(int(word) for word in sent.replace("at most", "").split(",")) == max(g.sent[1] for g in graphs), name
     assert len(rows) == 8

@@ -25,7 +25,7 @@ from weft.comm.tls import make_key
 from weft.config import Config, TaskRef
 from weft.driver import join_client
 from weft.driver.supervision.job import Job
-from weft.driver.supervision.join_server import Place
+from weft.driver.supervision.join_server import Admission
 from weft.errors import CommError, ConfigError, DamagedCheckpoint, DataError, Incompatible
 
 WAIT_S = 120.0
@@ -143,11 +143,11 @@ def test_a_key_file_is_found_from_where_one_joins(tmp_path: Path) -> None:
 def printed_by_signpost(join_at: str, pattern: str = "gossip", insecure: bool = False) -> str:
     said: list[str] = []
     job = Job(config=Config(task=TaskRef("mine"), pattern=pattern, insecure=insecure), run_dir="")
-    place = Place(2, "worker", job, LinkSpec("tcp", 1, 1.0, open_from=2 if pattern == "gossip" else None), "run")
+    place = Admission(2, "worker", job, LinkSpec("tcp", 1, 1.0, open_from=2 if pattern == "gossip" else None), "run")
     with (
         socket.create_server(("127.0.0.1", 0)) as run,
         socket.create_connection(run.getsockname(), 5) as to_run,
-        contextlib.closing(join_client.Signpost(join_at, "", said.append)) as signpost,
+        contextlib.closing(join_client.JoinRedirector(join_at, "", said.append)) as signpost,
     ):
         signpost.open(Pipe(to_run), place)
     return "".join(said)

@@ -158,7 +158,7 @@ def test_lost_messages_leave_the_rule_as_it_is(tmp_path: Path, rule: Any, graph:
     truth = mean_of(train_peers(Regression("plain"), lossy, rule), list(weights / 5))
     got = train(tmp_path, Regression("plain"), 5, Gossip(graph=graph, rule=rule, drop=0.3, delay=1.0))
     assert distance(got, truth) <= EQUAL
-    assert lossy.keeps_mean == (rule != "push-sum")
+    assert lossy.is_doubly_stochastic == (rule != "push-sum")
     told = np.diag(np.diag(sum(lossy.rounds)))
     for event in events_of(tmp_path / "run", "mixed"):
         for giver, _, weight in event.values["taken"]:

@@ -322,7 +322,7 @@ def test_the_smaller_half_does_not_speak_for_the_run_however_often_it_regroups()
     alone = Membership(mock.Mock(elastic=ElasticContext(endpoints[2], mock.Mock()), world=3))
     for _ in range(2):
         alone._regroup(alone.group)
-        assert (alone.group.members, alone.speaks) == ((2,), False)
+        assert (alone.group.members, alone.is_primary) == ((2,), False)
 
 
 def wait_for(condition: Callable[[], bool]) -> None:

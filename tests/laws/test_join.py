@@ -24,10 +24,10 @@ import weft
 from weft import ParameterServer
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, TaskRef
-from weft.driver.join_client import Visit
-from weft.driver.supervision.entrance import Hello, Refusal
+from weft.driver.join_client import JoinAttempt
 from weft.driver.supervision.job import Job
-from weft.driver.supervision.join_server import JoinServer, Offer, Place
+from weft.driver.supervision.join_listener import Hello, Refusal
+from weft.driver.supervision.join_server import Admission, JoinServer, Offer
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, DataError, Incompatible, MemberFailed, WeftError
@@ -253,7 +253,7 @@ def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> Non
         else:
             pytest.fail("The join server did not answer.")
         (answer,) = pipe.read()
-        assert msgspec.convert(answer["place"], Place, strict=False).member == 2
+        assert msgspec.convert(answer["place"], Admission, strict=False).member == 2
 
 
 def ask(server: JoinServer, hello: Any) -> Any:
@@ -317,7 +317,7 @@ def unused_address() -> Iterator[str]:
 
 
 def test_nothing_that_the_run_says_is_unpickled(unused_address: str) -> None:
-    visit = Visit(cast(Any, None), unused_address, None, None, print, Interrupts())
+    visit = JoinAttempt(cast(Any, None), unused_address, None, None, print, Interrupts())
     config = Config(task=TaskRef("mine", target="mine.py:Mine", pickled=b"cos\nsystem\n"), pattern="ps")
     assert visit.own(config).task == TaskRef("mine", target="mine.py:Mine")
     with pytest.raises(ConfigError, match="does not specify where to import its task from"):

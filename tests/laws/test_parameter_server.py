@@ -38,9 +38,9 @@ from weft.finished_run.difference import final_parameters
 from weft.patterns.facts import OptimizerFacts, ParamFact
 from weft.patterns.parameter_server import messages, worker
 from weft.patterns.parameter_server.compression import ShardCompressor
-from weft.patterns.parameter_server.shard import Pushed, ShardCopy, moved
+from weft.patterns.parameter_server.shard import Pushed, ShardCopy, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.report.html import write_report
 from weft.tasks.digits import Digits, DigitsMLP
 from weft.testing import delay, freeze, kill, slow
@@ -218,7 +218,7 @@ def test_a_slow_worker_makes_others_late_and_loses_nothing(tmp_path: Path, stale
 
 def test_rate_divides_by_lateness_and_dc_moves_to_where_the_parameters_are() -> None:
     """By the papers' formulas, on one late share and one that is not."""
-    flat = Flat([Piece("w", 0, 3)], {"w": torch.float64}, [])
+    flat = ShardLayout([Piece("w", 0, 3)], {"w": torch.float64}, [])
     read, now, late, fresh = torch.tensor(
         [[1.0, 2.0, 3.0], [1.5, -9.0, 2.0], [0.1, 0.2, -0.3], [1.0, -1.0, 0.5]], dtype=torch.float64
     )
@@ -242,15 +242,15 @@ def test_rate_divides_by_lateness_and_dc_moves_to_where_the_parameters_are() -> 
 
 def test_dc_is_the_same_however_a_batch_is_cut_and_turns_nothing_round() -> None:
     grad, way = torch.randn(100, dtype=torch.float64), 10 * torch.randn(100, dtype=torch.float64)
-    whole = moved(grad, way, 32.0)
-    assert torch.allclose(moved(grad / 4, way, 32.0) * 4, whole, rtol=1e-12), (
+    whole = compensate_delay(grad, way, 32.0)
+    assert torch.allclose(compensate_delay(grad / 4, way, 32.0) * 4, whole, rtol=1e-12), (
         "a quarter of a batch is corrected as much as all of it"
     )
     assert bool((whole * grad >= 0).all())
     assert bool((whole.abs() <= 2 * grad.abs()).all())
 
 
-def memory_of(flat: Flat, values: Tensor) -> Any:
+def memory_of(flat: ShardLayout, values: Tensor) -> Any:
     memory = flat.memory()
     flat.views(memory)[0][0].copy_(values)
     return memory
@@ -469,7 +469,7 @@ def test_pushes_are_made_small_and_still_learn(tmp_path: Path, compress: str, se
 
 def test_a_worker_sends_its_residual_with_the_next_push() -> None:
     """Two pushes at half rate deliver all of the first gradient, if the second is zero."""
-    flat = Flat([Piece("w", 0, 10_000)], {"w": torch.float64}, [])
+    flat = ShardLayout([Piece("w", 0, 10_000)], {"w": torch.float64}, [])
     compressor = ShardCompressor(flat, {"w": (100, 100)}, parse_codec("topk:0.5:full"), total_steps=0, seed=0)
     gradient, received = torch.randn(10_000, dtype=torch.float64), []
     for batch, values in enumerate([gradient, torch.zeros_like(gradient)]):

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 import weft
 from weft.cli import app
 from weft.finished_run.difference import final_parameters
-from weft.patterns.preflight.model import about_eval_mode
+from weft.patterns.preflight.model import eval_mode_warning
 from weft.patterns.registry import PATTERNS
 
 pytestmark = pytest.mark.full
@@ -140,9 +140,9 @@ def test_a_model_that_is_trained_without_its_dropout_is_told() -> None:
     import transformers
 
     model = transformers.AutoModel.from_pretrained("bert", hidden_dropout_prob=0.1)
-    assert "BertModel in eval mode" in about_eval_mode(model, "Mine")
-    assert not about_eval_mode(model.train(), "Mine")
-    assert not about_eval_mode(model.eval().requires_grad_(False), "Mine")
+    assert "BertModel in eval mode" in eval_mode_warning(model, "Mine")
+    assert not eval_mode_warning(model.train(), "Mine")
+    assert not eval_mode_warning(model.eval().requires_grad_(False), "Mine")
 
 
 def test_the_default_texts_are_many_and_none_is_both_trained_on_and_held_out() -> None:

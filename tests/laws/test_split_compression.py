@@ -133,7 +133,7 @@ def test_what_several_workers_hold_alike_travels_whole() -> None:
         (Mesh(data=2, pipeline=2, tensor=2), {"blocks.0.weight", "blocks.7.weight"}),
         (Sharded(replicas=2), set()),
     ):
-        assert pattern.split(facts, 8 if len(several) == 2 else 4).held_by_several == several
+        assert pattern.split(facts, 8 if len(several) == 2 else 4).duplicated_params == several
 
 
 # -- refusals

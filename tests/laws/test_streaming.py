@@ -24,9 +24,9 @@ from weft.errors import ConfigError, DataError, Incompatible, MemberFailed, Task
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.facts import Casting
-from weft.patterns.training.batches import Batches
-from weft.patterns.training.data_feed import Streamed
-from weft.patterns.training.rng_state import host_state, seed_everything, set_host_state
+from weft.patterns.training.batches import BatchLoader
+from weft.patterns.training.data_feed import StreamFeed
+from weft.patterns.training.rng_state import host_rng_state, seed_everything, set_host_rng_state
 from weft.testing import kill, raise_error
 
 CPU = torch.device("cpu")
@@ -39,7 +39,7 @@ TASK = f"{Path(__file__).parents[1] / 'support' / 'streaming_task.py'}:Watched"
 def seeded(value: int) -> torch.Tensor:
     """The state of Python's and numpy's generators after such a seed."""
     seed_everything(value)
-    return host_state()
+    return host_rng_state()
 
 
 class Notes:
@@ -185,15 +185,17 @@ def test_a_file_that_changes_during_a_run_is_named(tmp_path: Path) -> None:
 
 def test_ranks_that_are_seeded_apart_see_a_shuffled_stream_alike() -> None:
     """Its order comes from torch's global generator; and the ranks' own generators are left as they were."""
-    feeds = [Streamed(Shuffled(30), 8, rank, 3, 0, Batches(None, Given(None), CPU, Casting())) for rank in range(3)]
+    feeds = [
+        StreamFeed(Shuffled(30), 8, rank, 3, 0, BatchLoader(None, Given(None), CPU, Casting())) for rank in range(3)
+    ]
     states = [seeded(100 + rank) for rank in range(3)]
     drawn: list[int] = []
     for _ in range(8):
         for rank, feed in enumerate(feeds):
-            set_host_state(states[rank])
+            set_host_rng_state(states[rank])
             torch.manual_seed(rank)
             drawn += feed.batch(feed.next().indices).tolist()
-            assert torch.equal(host_state(), states[rank])
+            assert torch.equal(host_rng_state(), states[rank])
     assert sorted(drawn) == sorted([*range(30)] * 2)
 
 
@@ -211,7 +213,8 @@ def test_a_stream_is_drawn_once_an_epoch_over_any_stops_and_resizes(
     saved: tuple[Any, Any] | None = None
     for world, steps in [*legs, (2, n)]:
         feeds = [
-            Streamed(stream(n), batch, r, world, 0, Batches(None, Given(None), CPU, Casting())) for r in range(world)
+            StreamFeed(stream(n), batch, r, world, 0, BatchLoader(None, Given(None), CPU, Casting()))
+            for r in range(world)
         ]
         if saved is not None:
             for feed in feeds:

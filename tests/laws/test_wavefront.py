@@ -19,11 +19,11 @@ from weft.errors import ConfigError, Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.mesh import Mesh
-from weft.patterns.model_parallel.pipeline.backward import passed
+from weft.patterns.model_parallel.pipeline.backward import as_received
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.schedules import program
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, rebuilt
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, rebuild_output
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave, learn
 
 EQUAL = 1e-9
@@ -61,7 +61,7 @@ def by_hand(
         for chunk in range(chunks):
             made: list[Tensor] = []
             for wave in waves:
-                given = passed(rebuilt(known.made_of[wave.items.start - 1], made)) if made else None
+                given = as_received(rebuild_output(known.made_of[wave.items.start - 1], made)) if made else None
                 made = wave.forward(chunk, given, lambda: task.loss(model, batch))
         (loss,) = made
         for chunk in reversed(range(chunks)):

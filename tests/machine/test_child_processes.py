@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from weft.machine.child_processes import company
+from weft.machine.child_processes import background_load
 
 
 def is_gone(pid: int, within_s: float = 5.0) -> bool:
@@ -79,5 +79,5 @@ def test_one_that_fails_is_no_harm(tmp_path: Path) -> None:
 
 def test_nobody_beside_us_is_no_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("forked"))
-    with company(0, lambda: None):
+    with background_load(0, lambda: None):
         pass

@@ -14,19 +14,19 @@ from rich.console import Console
 from tests.support.few_examples import few_examples
 from tests.support.live_view import Clock, make_plan
 
-from weft.clusters.worker_output import Printed, output_pipe
-from weft.report.lines import Lines
+from weft.clusters.worker_output import OutputDecoder, output_pipe
+from weft.report.lines import LineBuffer
 from weft.report.terminal import LINE_EVERY_S, LiveView, Printout
 
 
 def through(pieces: Iterable[bytes]) -> str:
     """As the process that forks workers passes on what one has written."""
-    printed = Printed()
+    printed = OutputDecoder()
     return "".join([*map(printed.add, pieces), printed.end()])
 
 
 def lines_of(text: str) -> list[str]:
-    lines = Lines()
+    lines = LineBuffer()
     return [*lines.add(0, text), *lines.finish().values()]
 
 
@@ -45,7 +45,7 @@ def test_lines_are_whole_however_they_are_cut(lines: list[str], data: st.DataObj
 
 
 def test_workers_do_not_break_each_other_s_lines() -> None:
-    lines = Lines()
+    lines = LineBuffer()
     assert [lines.add(0, "epoch "), lines.add(1, "loss"), lines.add(0, "3\nep"), lines.add(1, " 2\n")] == [
         [],
         [],
@@ -75,7 +75,7 @@ def test_progress_bars_and_text_stay_apart(pieces: list[str], lines: list[str]) 
 
 def test_the_pipe_keeps_writes_apart() -> None:
     read, write = output_pipe()
-    printed = Printed()
+    printed = OutputDecoder()
     for piece in (b"\r 10%", b"skipped\n"):
         os.write(write, piece)
     assert printed.read(read) == "\r 10%\nskipped\n"
@@ -88,7 +88,7 @@ def test_the_pipe_keeps_writes_apart() -> None:
 
 
 def test_a_line_without_end_is_bounded() -> None:
-    lines = Lines()
+    lines = LineBuffer()
     for k in range(10_000):
         assert lines.add(0, f"\r{k:100}") == []
     assert sum(map(len, lines.finish().values())) <= 101

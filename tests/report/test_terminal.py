@@ -225,7 +225,7 @@ def test_a_run_below_min_workers_shows_that_it_waits() -> None:
         view.on_event(ticks(0, step))
     for present, waits in ((1, True), (3, False)):
         view.on_event(Event(kind="quorum", values={"present": present, "needed": 3}))
-        for shown in (view._line(), text_of(view._picture())):
+        for shown in (view._line(), text_of(view._render())):
             assert ("waiting for 2 more workers" in shown) == waits
             assert ("examples/s" in shown) != waits
             assert "left" not in shown
@@ -235,8 +235,8 @@ def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
     clock = Clock()
     drawn: list[float] = []
     view = LiveView(make_plan(), Console(file=io.StringIO(), force_terminal=True), interactive=True, clock=clock)
-    picture = view._picture
-    view._picture = lambda: drawn.append(clock.now) or picture()  # type: ignore[func-returns-value,method-assign]
+    picture = view._render
+    view._render = lambda: drawn.append(clock.now) or picture()  # type: ignore[func-returns-value,method-assign]
     with view:
         drawn.clear()
         for step in range(1, 101):
@@ -249,14 +249,14 @@ def test_the_picture_is_redrawn_at_most_four_times_a_second() -> None:
 def test_the_picture_shows_progress_loss_evaluation_speed_and_every_member() -> None:
     clock = Clock()
     view = LiveView(make_plan(), Console(file=io.StringIO()), interactive=False, clock=clock)
-    assert "starting: 0 of 2 processes are up" in text_of(view._picture())
+    assert "starting: 0 of 2 processes are up" in text_of(view._render())
     for step in range(1, 151):
         view.on_event(ticks(0, step))
         view.on_event(ticks(1, step, compute_s=0.9, wait_s=0.0))
     view.on_event(Event(kind="eval", step=100, values={"loss": 2.5, "accuracy": 0.9672}))
     clock.now = 65.0
     for width in (80, 120):
-        text = text_of(view._picture(), width)
+        text = text_of(view._render(), width)
         lines = text.splitlines()
         assert max(map(len, lines)) <= width
         assert "1 min 05 s elapsed" in text
@@ -273,7 +273,7 @@ def test_of_many_members_the_mean_and_those_who_wait_least_are_shown() -> None:
     for member in range(64):
         wait_s = 0.0 if member == 40 else 0.2
         view.on_event(ticks(member, 1, wait_s=wait_s))
-    shown = re.findall(r"^(mean of 64|worker \d+)", text_of(view._picture()), flags=re.MULTILINE)
+    shown = re.findall(r"^(mean of 64|worker \d+)", text_of(view._render()), flags=re.MULTILINE)
     assert len(shown) == MAX_ROWS
     assert shown[:2] == ["mean of 64", "worker 40"]
 

@@ -11,7 +11,7 @@ from tests.support.reference import Regression
 from torch import Tensor, nn
 
 from weft.resilience import task_faults
-from weft.resilience.task_faults import own_time, strike_task
+from weft.resilience.task_faults import inject_task_faults, uncontended_time
 from weft.testing import kill, slow, slow_loading
 
 
@@ -47,7 +47,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(task_faults, "own_time", lambda: clock.now)
+    monkeypatch.setattr(task_faults, "uncontended_time", lambda: clock.now)
     monkeypatch.setattr(time, "sleep", clock.slept.append)
     return clock
 
@@ -68,7 +68,7 @@ def test_it_sleeps_for_forward_backward_and_update_and_computes_the_same(clock: 
     truth = train(Timed(clock))
     assert clock.slept == []
     task = Timed(clock)
-    strike_task(task, [slow(rank=0, factor=3), kill(rank=0, step=1)], lambda: 1)
+    inject_task_faults(task, [slow(rank=0, factor=3), kill(rank=0, step=1)], lambda: 1)
     assert all(torch.equal(a, b) for a, b in zip(train(task), truth, strict=True))
     assert clock.slept == [2 * 3.0, 2 * 4.0] * 3
 
@@ -76,7 +76,7 @@ def test_it_sleeps_for_forward_backward_and_update_and_computes_the_same(clock: 
 def test_of_one_step_only(clock: Clock) -> None:
     steps = [1]
     task = Timed(clock)
-    strike_task(task, [slow(rank=0, factor=2, step=2)], lambda: steps[-1])
+    inject_task_faults(task, [slow(rank=0, factor=2, step=2)], lambda: steps[-1])
     for step in (1, 2, 3):
         steps.append(step)
         train(task, steps=1)
@@ -85,7 +85,7 @@ def test_of_one_step_only(clock: Clock) -> None:
 
 def test_evaluation_is_not_slowed(clock: Clock) -> None:
     task = Timed(clock)
-    strike_task(task, [slow(rank=0, factor=2)], lambda: 1)
+    inject_task_faults(task, [slow(rank=0, factor=2)], lambda: 1)
     with torch.no_grad():
         loss = task.loss(task.model(), (torch.zeros(2, 6), torch.zeros(2, 1)))
     assert not loss.requires_grad
@@ -95,7 +95,7 @@ def test_evaluation_is_not_slowed(clock: Clock) -> None:
 def test_slow_loading_sleeps_once_a_batch(clock: Clock) -> None:
     steps = [1]
     task = Regression()
-    strike_task(task, [slow_loading(rank=0, seconds=0.5, step=2)], lambda: steps[-1])
+    inject_task_faults(task, [slow_loading(rank=0, seconds=0.5, step=2)], lambda: steps[-1])
     assert task.collate is not None
     examples = [(torch.ones(2), torch.zeros(1))] * 4
     for step in (1, 2, 3):
@@ -108,6 +108,6 @@ def test_slow_loading_sleeps_once_a_batch(clock: Clock) -> None:
 @pytest.mark.full
 def test_own_time_goes_on_while_a_thread_sleeps() -> None:
     """Work that waits for a device or a disk is work."""
-    begun = own_time()
+    begun = uncontended_time()
     time.sleep(0.5)
-    assert own_time() - begun > 0.25
+    assert uncontended_time() - begun > 0.25

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import count, permutations
 
-from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, culprit
+from weft.resilience.failure_policy import Failure, FailureRecord, RestartBudget, root_cause
 
 KILLED = Failure(0, signal=9, signal_name="SIGKILL")
 
@@ -35,7 +35,7 @@ def test_who_was_spared_speaks_when_it_is_blamed_and_once() -> None:
     for server in (2, 3):
         toll.spares(Failure(server, "server", kind="PeerLost", blames=(0,)), may_go=False)
     assert [f.member for f in toll.failures] == [0, 2, 3]
-    assert culprit(toll.failures) == KILLED
+    assert root_cause(toll.failures) == KILLED
 
 
 def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
@@ -46,7 +46,7 @@ def test_whoever_is_heard_first_a_server_that_is_cut_off_is_named() -> None:
         for member in order:
             workers.discard(member)
             toll.spares(said[member], may_go=member < 2 and bool(workers))
-        assert culprit(toll.failures).member in (2, 3), order
+        assert root_cause(toll.failures).member in (2, 3), order
 
 
 def test_who_is_killed_again_and_again_is_given_up_for_a_while() -> None:
@@ -69,8 +69,8 @@ def test_how_one_ended_is_not_how_its_successor_does() -> None:
     """It was killed, another came, and that one is not heard any more."""
     toll = FailureRecord()
     toll.spares(Failure(3, "server", signal=9, signal_name="SIGKILL"), may_go=True)
-    toll.is_back(3)
+    toll.mark_replaced(3)
     toll.spares(Failure(0, kind="DeadlineExceeded", message="server 3 gave no sign of life", blames=(3,)), may_go=False)
-    assert culprit(toll.failures, roles={3: "server"}) == Failure(
+    assert root_cause(toll.failures, roles={3: "server"}) == Failure(
         3, "server", kind="DeadlineExceeded", message="server 3 gave no sign of life"
     )

@@ -18,8 +18,8 @@ from weft.config import RunFolder
 from weft.errors import ConfigError, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
-from weft.scripts.loss_check import about_loss
-from weft.scripts.request import PATTERN, POSSIBLE, Request, make_config, of_environment
+from weft.scripts.loss_check import loss_warning
+from weft.scripts.request import PATTERN, SUPPORTED_OPTIONS, Request, make_config, request_from_environment
 
 SCRIPT = """
 import numpy as np, torch, weft
@@ -261,14 +261,14 @@ def test_what_may_be_wrong_is_told(tmp_path: Path, lines: dict[str, str], said: 
 def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
     loss_of: Callable[[Tensor], Tensor], sums: bool, is_weighed: bool, message: str
 ) -> None:
-    warning = about_loss(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed, examples=2)
+    warning = loss_warning(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed, examples=2)
     assert message in warning if message else not warning
 
 
 @pytest.mark.parametrize(
     ("pattern", "said"),
     [
-        *((name, r"Task\.") for name in PATTERNS if name not in POSSIBLE),
+        *((name, r"Task\.") for name in PATTERNS if name not in SUPPORTED_OPTIONS),
         ("allreduce clip_norm=1", "clip_grad_norm_"),
         ("localsgd island=2", "supports every"),
         ("gossip rule=adpsgd", "Task.loss"),
@@ -277,7 +277,7 @@ def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
 )
 def test_is_refused_before_anything_starts(pattern: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
-        make_config(of_environment({PATTERN: pattern}), ["train.py"], 2)
+        make_config(request_from_environment({PATTERN: pattern}), ["train.py"], 2)
 
 
 def test_command_and_script_must_not_contradict_each_other() -> None:

@@ -413,7 +413,7 @@ def run(
                 link=SoloLink(),
                 stop_requested=lambda: net.now >= stop_s,
                 save_every=save_every,
-                tell=told.send,
+                emit=told.send,
                 elastic=ElasticContext(
                     endpoint=net.wires[rank],
                     remember=lambda data: net.kept.update({rank: data}),

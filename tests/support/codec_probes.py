@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from weft.codecs.selection import (
     Choice,
+    ExchangeOption,
     LinkRow,
     Probe,
-    Way,
 )
 from weft.cost import LinkSpeed
 
-WHOLE = Way(compress="none", bytes_sent=25e6, rounds=2)
-BF16 = Way(compress="bf16", bytes_sent=12.5e6, rounds=2, encode_s=1e-3, decode_s=1e-3)
-TOPK = Way(compress="topk:0.01", bytes_sent=25e4, rounds=2, encode_s=20e-3, decode_s=5e-3)
+WHOLE = ExchangeOption(compress="none", bytes_sent=25e6, rounds=2)
+BF16 = ExchangeOption(compress="bf16", bytes_sent=12.5e6, rounds=2, encode_s=1e-3, decode_s=1e-3)
+TOPK = ExchangeOption(compress="topk:0.01", bytes_sent=25e4, rounds=2, encode_s=20e-3, decode_s=5e-3)
 
 
 def probe_of(speed: LinkSpeed, choice: Choice, step_s: float = 0.0) -> Probe:

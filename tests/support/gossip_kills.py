@@ -29,7 +29,7 @@ from weft.driver.supervision import restarts
 from weft.errors import Interrupted
 from weft.events import Event
 from weft.report.exporters import Silent
-from weft.report.lines import Lines
+from weft.report.lines import LineBuffer
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import RestartBudget
 
@@ -104,7 +104,7 @@ class Killer(Silent):
         self.started: list[psutil.Process] = []
         self.processes: dict[int, psutil.Process] = {}
         self.mixed: set[int] = set()  # processes that have taken a mean of all
-        self.lines = Lines()
+        self.lines = LineBuffer()
         self.rounds: dict[int, list[float]] = defaultdict(list)
         self.single_kills: list[tuple[int, float]] = []
         self.rss_bytes: list[int] = []

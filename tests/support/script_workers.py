@@ -21,7 +21,7 @@ from weft.events import read_events
 from weft.patterns.registry import build
 from weft.scripts.api import this_process
 from weft.scripts.processes import file_in_memory
-from weft.scripts.request import LAUNCH, PATTERN, Launched, Note, TrialSettings, of_environment
+from weft.scripts.request import LAUNCH, PATTERN, Launched, Note, TrialSettings, request_from_environment
 
 
 def on_workers(script: Callable[[], Any], folder: Path, workers: int = 2, pattern: str = "allreduce") -> list[Any]:
@@ -63,7 +63,7 @@ def _fork(
     script: Callable[[], Any], folder: Path, workers: int, pattern: str, trial: TrialSettings | None = None
 ) -> tuple[list[int | None], list[Note]]:
     folder.mkdir(exist_ok=True)
-    request = msgspec.structs.replace(of_environment({PATTERN: pattern}), deadline_s=60.0)
+    request = msgspec.structs.replace(request_from_environment({PATTERN: pattern}), deadline_s=60.0)
     build("allreduce", {})  # imports the option checks once, and not in each worker
 
     def work(launched: Launched) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from weft.driver.request import refer
+from weft.driver.request import make_task_ref
 from weft.errors import TaskError, UnknownName, WeftError
 from weft.task_loading import load_class
 from weft.task_loading.task_source import task_names
@@ -65,9 +65,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_a_file_or_module_with_one_task_needs_no_class(folder: Path) -> None:
     for task in ("sine.py", "sine.py:", "sine.py:Sine", "./sine.py", str(folder / "sine.py")):
-        found = refer(task, {"width": 3})
+        found = make_task_ref(task, {"width": 3})
         assert (found.name, found.target, found.options) == ("Sine", f"{folder.resolve()}/sine.py:Sine", {"width": 3})
-    assert refer("package.tasks", {}).target == "package.tasks:Sine"
+    assert make_task_ref("package.tasks", {}).target == "package.tasks:Sine"
     assert "package" not in sys.modules
 
 
@@ -125,7 +125,7 @@ def test_a_task_may_derive_from_one_in_another_file(folder: Path, file: str, sou
 )
 def test_what_holds_no_single_task_is_refused(folder: Path, task: str, kind: type[WeftError], words: list[str]) -> None:
     with pytest.raises(kind) as caught:
-        refer(task, {})
+        make_task_ref(task, {})
     for word in words:
         assert word in str(caught.value), str(caught.value)
     assert "task_source" not in str(caught.value)  # no frame of ours

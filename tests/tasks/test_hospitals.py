@@ -11,7 +11,7 @@ from sklearn.metrics import roc_auc_score
 import weft
 from weft import Federated, Personal
 from weft.errors import ConfigError
-from weft.tasks.hospitals import NUM_SITES, Hospitals, area, deal, read_records
+from weft.tasks.hospitals import NUM_SITES, Hospitals, deal, read_records, roc_auc
 
 
 def test_reads_what_scikit_learn_reads() -> None:
@@ -43,7 +43,7 @@ def test_area_is_scikit_learns() -> None:
     ill = torch.arange(400) % 3 == 0
     places = (torch.rand(400) * 50 + 5 * ill).long()  # many ties
     scores = torch.stack([torch.bincount(places[ill == which], minlength=60) for which in (False, True)])
-    assert area(scores) == pytest.approx(roc_auc_score(ill, places))
+    assert roc_auc(scores) == pytest.approx(roc_auc_score(ill, places))
 
 
 @pytest.mark.soak

@@ -14,7 +14,7 @@ from tests.support.few_examples import few_examples
 import weft
 from weft.errors import ConfigError, TaskError, UnknownName
 from weft.finished_run.difference import final_parameters
-from weft.tasks.recommend import LEAST_FILES, LEAST_NAMES, Recommend, called, read_calls, read_table, recall, split
+from weft.tasks.recommend import MIN_FILES, MIN_NAMES, Recommend, called, read_calls, read_table, recall, split
 
 # -- who calls what
 
@@ -60,9 +60,9 @@ CALLS = st.dictionaries(
 @given(CALLS)
 def test_the_split_keeps_every_call_that_counts_on_one_side(calls: dict[str, set[str]]) -> None:
     table = split(calls)
-    names = sorted(n for n in "klmnopqrst" if sum(n in own for own in calls.values()) >= LEAST_FILES)
+    names = sorted(n for n in "klmnopqrst" if sum(n in own for own in calls.values()) >= MIN_FILES)
     assert table.names == names
-    assert table.files == [f for f, own in calls.items() if len(own & set(names)) >= LEAST_NAMES]
+    assert table.files == [f for f, own in calls.items() if len(own & set(names)) >= MIN_NAMES]
     for file, known, held in zip(table.files, table.known, table.held, strict=True):
         parts = [{n for n, is_in in zip(names, row.tolist(), strict=True) if is_in} for row in (known, held)]
         assert parts[0] | parts[1] == calls[file] & set(names)

@@ -20,7 +20,7 @@ import weft
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.finished_run.difference import final_parameters
 from weft.tasks.codelm import is_held_out, read_packages
-from weft.tasks.wordvec import LEAST, WORD, Noise, WordVec, kept, pairs, prepare, read_corpus, won, words_of
+from weft.tasks.wordvec import MIN_COUNT, WORD, Noise, WordVec, kept, pairs, prepare, read_corpus, win_rate, words_of
 
 TEXT = str(argparse.__file__)  # 10,000 words
 SMALL: dict[str, Any] = {"text": TEXT, "dim": 8}
@@ -46,7 +46,7 @@ def test_the_end_of_a_file_is_held_out_and_tells_nothing_of_itself() -> None:
     counts = Counter(words[:cut])
     corpus = WordVec(**SMALL).corpus()
     assert dict(zip(corpus.words, corpus.counts.tolist(), strict=True)) == {
-        word: count for word, count in counts.items() if count >= LEAST
+        word: count for word, count in counts.items() if count >= MIN_COUNT
     }
     assert sorted(corpus.counts, reverse=True) == corpus.counts.tolist()
     (train,), (test,) = corpus.train, corpus.test
@@ -182,7 +182,7 @@ def test_a_model_that_knows_nothing_has_the_loss_in_the_notes() -> None:
 
 def test_who_wins_over_how_many() -> None:
     true, false = torch.tensor([[2.0], [0.0]]), torch.tensor([[1.0, 2.0, 3.0, -1.0], [1, 1, 1, 1]])
-    assert won(true, false).tolist() == [0.625, 0]
+    assert win_rate(true, false).tolist() == [0.625, 0]
 
 
 def test_the_note_is_the_auc_of_scoring_by_frequency() -> None:

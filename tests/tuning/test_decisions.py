@@ -14,7 +14,7 @@ from tests.support.few_examples import few_examples
 
 import weft
 from weft.config import Config, TaskRef
-from weft.driver.request import refer
+from weft.driver.request import make_task_ref
 from weft.driver.task_digest import code_of
 from weft.errors import ConfigError
 from weft.task_loading import load_task
@@ -98,7 +98,7 @@ def test_trials_receive_the_choices_that_were_given(name: str, choices: list[Any
 
 
 def test_a_string_from_python_stays_a_string() -> None:
-    assert load_task(refer(f"{__name__}:Loose", {"untyped": "5"})).options["untyped"] == "5"
+    assert load_task(make_task_ref(f"{__name__}:Loose", {"untyped": "5"})).options["untyped"] == "5"
 
 
 @pytest.mark.multiprocess

@@ -280,7 +280,7 @@ def test_a_page_that_cannot_be_written_hides_no_result(tmp_path: Path, monkeypat
     def no_room(*_: Any) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("weft.tuning.page.write_whole", no_room)
+    monkeypatch.setattr("weft.tuning.page.write_atomically", no_room)
     with pytest.warns(UserWarning, match="--show writes it again"):
         assert weft.tune("digits-mlp", SPACE, trials=1, study=tmp_path, **SHORT).best is not None
 
@@ -324,4 +324,4 @@ def test_a_pruned_trial_goes_on_when_the_better_one_fails(tmp_path: Path) -> Non
 
     found = weft.tune(BreaksLate, {"lr": [1e-6, 0.1]}, goal="loss", halving=True, study=tmp_path, **SHORT)
     assert [(trial.state, trial.steps) for trial in found.trials] == [("finished", 20), ("failed", 8)]
-    assert not Storage(tmp_path).untold()
+    assert not Storage(tmp_path).unreported_trials()

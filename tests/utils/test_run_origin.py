@@ -15,7 +15,7 @@ from tests.support.origin import TASK, two_folders
 import weft
 from weft.config import RunFolder
 from weft.driver.request import make_config
-from weft.driver.restarted_jobs import find_place
+from weft.driver.restarted_jobs import find_run_folder
 from weft.errors import RunFolderError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -50,8 +50,8 @@ RESTARTED = Launch(agents=("here 7 123",), rendezvous="job")
     ],
 )
 def test_a_launch_is_known_again(before: Launch, now: Launch, unfinished: bool, finished: bool) -> None:
-    assert now.is_again(before, finished=False) == unfinished
-    assert now.is_again(before, finished=True) == finished
+    assert now.is_restart_of(before, finished=False) == unfinished
+    assert now.is_restart_of(before, finished=True) == finished
 
 
 def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,14 +65,16 @@ def test_only_the_command_that_began_a_run_takes_it_up(tmp_path: Path, monkeypat
     folder.write("origin.json", Origin(begun_by=first, command=command))
 
     def find(run_dir: Path | None, now: Launch, command: dict[str, str]) -> tuple[Path, bool]:
-        path, origin = find_place(config, run_dir, old.name, now, command)
+        path, origin = find_run_folder(config, run_dir, old.name, now, command)
         return path, origin is not None
 
     assert find(None, again, command) == (old, True)
     assert find(None, first, command) == (old.with_name(f"{old.name}-2"), False), "the same command a second time"
     assert find(None, again, {"seed": "2"}) == (old.with_name(f"{old.name}-2"), False)
     assert find(old, again, command) == (old, True)
-    with pytest.raises(RunFolderError, match=r"already contains a run, started by another command .*\(seed 1, here 2\)"):
+    with pytest.raises(
+        RunFolderError, match=r"already contains a run, started by another command .*\(seed 1, here 2\)"
+    ):
         find(old, again, {"seed": "2"})
     with pytest.raises(RunFolderError, match=r"already contains a run\. Choose"):
         find(old, first, command)

@@ -17,12 +17,12 @@ from torch import Tensor
 INNER_PRODUCT = 0.5  # scale of the negated honest mean
 
 
-def opposite(honest: Tensor, liars: int) -> Tensor:
+def sign_flip_attack(honest: Tensor, liars: int) -> Tensor:
     """Return an update that makes the overall mean equal to the negated honest mean."""
     return -(2 * len(honest) + liars) / liars * honest.mean(0)
 
 
-def inner_product(honest: Tensor, liars: int) -> Tensor:
+def inner_product_attack(honest: Tensor, liars: int) -> Tensor:
     """Return a scaled-down negation of the honest mean (inner product manipulation).
 
     With enough attackers, the aggregate is no longer a descent direction (Xie et al. 2020, arXiv 1903.03936).
@@ -30,7 +30,7 @@ def inner_product(honest: Tensor, liars: int) -> Tensor:
     return -INNER_PRODUCT * honest.mean(0)
 
 
-def a_little(honest: Tensor, liars: int) -> Tensor:
+def alie_attack(honest: Tensor, liars: int) -> Tensor:
     """Return the honest mean, shifted so little that some honest updates remain further from it.
 
     This is "A little is enough" (Baruch et al. 2019, arXiv 1902.06156). With few attackers, the paper's formula gives
@@ -43,14 +43,14 @@ def a_little(honest: Tensor, liars: int) -> Tensor:
     return honest.mean(0) - NormalDist().inv_cdf(share) * spread
 
 
-def no_numbers(honest: Tensor, liars: int) -> Tensor:
+def nan_attack(honest: Tensor, liars: int) -> Tensor:
     return torch.full_like(honest[0], math.nan)
 
 
 #: The attacks, keyed by their `--attack` name.
 ATTACKS: dict[str, Callable[[Tensor, int], Tensor]] = {
-    "sign_flip": opposite,
-    "ipm": inner_product,
-    "alie": a_little,
-    "nan": no_numbers,
+    "sign_flip": sign_flip_attack,
+    "ipm": inner_product_attack,
+    "alie": alie_attack,
+    "nan": nan_attack,
 }

@@ -117,7 +117,7 @@ class Combine:
             "geometric": robust.geometric_median,
             "clip": partial(robust.centered_clip, radius=self.radius),
         }
-        return rules[self.rule](robust.means_of_nearest(rows, liars) if self.nearest else rows)
+        return rules[self.rule](robust.nearest_neighbor_mixing(rows, liars) if self.nearest else rows)
 
     def __str__(self) -> str:
         mixing = " with nearest-neighbor mixing" * self.nearest

@@ -74,7 +74,7 @@ def centered_clip(rows: Tensor, radius: float = 1.0) -> Tensor:
     return point
 
 
-def means_of_nearest(rows: Tensor, liars: int) -> Tensor:
+def nearest_neighbor_mixing(rows: Tensor, liars: int) -> Tensor:
     """Replace each row with the mean of its ``K - liars`` nearest rows, including itself.
 
     This is nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772). It brings together honest updates that

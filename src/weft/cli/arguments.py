@@ -72,8 +72,8 @@ def data_option(data: str) -> str:
 
     Checks that the file exists, which is possible for any task before it is imported.
     """
-    from weft.data.shards import check_there
+    from weft.data.shards import check_files_exist
 
     path = os.path.abspath(data)  # the run may be resumed from another directory
-    check_there(path)
+    check_files_exist(path)
     return f"data={path}"

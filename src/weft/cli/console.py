@@ -14,7 +14,7 @@ from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
 from weft.utils.safe_text import escape_controls
 
-READER_GONE = 141  # the exit status that shells report for SIGPIPE
+SIGPIPE_STATUS = 141  # the exit status that shells report for SIGPIPE
 
 
 class PipedConsole(SafeConsole):
@@ -24,7 +24,7 @@ class PipedConsole(SafeConsole):
         self.quiet = True
         discard_output()
         if not callable(signal.getsignal(signal.SIGTERM)):
-            raise SystemExit(READER_GONE)
+            raise SystemExit(SIGPIPE_STATUS)
         # Not SIGINT: if a signal to the whole job killed the reader, a second one would skip the checkpoint.
         signal.raise_signal(signal.SIGTERM)
 

@@ -10,12 +10,12 @@ import time
 
 import typer
 
-from weft.cli.console import READER_GONE, PipedConsole, discard_output, print_json
-from weft.errors import ConfigError, RunFolderError, WeftError, cure_of
+from weft.cli.console import SIGPIPE_STATUS, PipedConsole, discard_output, print_json
+from weft.errors import ConfigError, RunFolderError, WeftError, remedy_for
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
 
-FIRST_WORD_S = 5.0  # how long other ranks wait, so that rank 0 reports an error first
+RANK_0_GRACE_S = 5.0  # how long other ranks wait, so that rank 0 reports an error first
 
 
 def exit_status_of(app: typer.Typer) -> int:
@@ -28,10 +28,10 @@ def exit_status_of(app: typer.Typer) -> int:
         sys.stdout.flush()
         return int(status)
     except typer.TyperException as error:  # a usage error
-        return _refuse(error)
+        return _report_usage_error(error)
     except WeftError as error:
-        if not error.told:
-            _tell(error)
+        if not error.already_reported:
+            _report_error(error)
         else:
             _let_speak()
         _print_error(error.message, type(error).__name__)
@@ -40,21 +40,23 @@ def exit_status_of(app: typer.Typer) -> int:
         return 130
     except BrokenPipeError:
         discard_output()
-        return READER_GONE
+        return SIGPIPE_STATUS
     except OSError as error:
-        cure = "Fix its permissions, or choose another path" if isinstance(error, PermissionError) else cure_of(error)
+        cure = (
+            "Fix its permissions, or choose another path" if isinstance(error, PermissionError) else remedy_for(error)
+        )
         if not cure:
             raise
         what = f"{error.strerror}: {error.filename}" if error.filename else error.strerror
         told = RunFolderError(f"{what}. {cure}.")
-        _tell(told)
+        _report_error(told)
         _print_error(told.message, type(told).__name__)
         return told.code
 
 
-def _refuse(error: typer.TyperException) -> int:
+def _report_usage_error(error: typer.TyperException) -> int:
     """Print a usage error that names the invalid value, and return the exit status."""
-    from weft.settings.options import wanted
+    from weft.settings.options import as_remedy
 
     if len(sys.argv) == 1 or sys.argv[1:] == ["ckpt"]:  # without a command, the message is the help text
         print(error.format_message(), file=sys.stderr)
@@ -63,12 +65,12 @@ def _refuse(error: typer.TyperException) -> int:
     names = [*getattr(getattr(error, "param", None), "opts", ())]
     given = _value_of(names)
     if given is not None:
-        text = f"{names[0]} {given!r} is invalid. {wanted(error.message)}"
+        text = f"{names[0]} {given!r} is invalid. {as_remedy(error.message)}"
     command, context = list[str](), getattr(error, "ctx", None)
     while context is not None and context.parent is not None:
         command, context = [context.info_name, *command], context.parent
     text += "" if text.endswith("?") else "."
-    _tell(ConfigError(f"{text} For usage, run: {weft_command(*command, '--help')}"))
+    _report_error(ConfigError(f"{text} For usage, run: {weft_command(*command, '--help')}"))
     _print_error(sanitize(text), "UsageError")
     return error.exit_code
 
@@ -95,12 +97,12 @@ def _print_error(message: str, kind: str) -> None:
 
 def _follows() -> bool:
     """Return True if another torchrun process prints the output of this run."""
-    from weft.clusters import follows
+    from weft.clusters import is_follower
 
-    return follows("torchrun")
+    return is_follower("torchrun")
 
 
-def _tell(error: WeftError) -> None:
+def _report_error(error: WeftError) -> None:
     """Print an error, normally once per run.
 
     Under torchrun, all ranks often hit the same error, and torchrun kills them when the first one exits. Ranks other
@@ -120,4 +122,4 @@ def _let_speak() -> None:
     """Give rank 0 time to print its error, because torchrun kills it as soon as another rank exits."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
-    time.sleep(FIRST_WORD_S)
+    time.sleep(RANK_0_GRACE_S)

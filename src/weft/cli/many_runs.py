@@ -16,11 +16,11 @@ from weft.cli.arguments import (
     data_option,
 )
 from weft.cli.console import PipedConsole, print_json
-from weft.config import COMPARED
+from weft.config import COMPARISON_SETTINGS
 from weft.settings.run_settings import takes_settings
 
 
-@takes_settings(COMPARED, unset={"workers": "2"})
+@takes_settings(COMPARISON_SETTINGS, unset={"workers": "2"})
 def compare(
     task: TaskArgument,
     t: TaskSettings,
@@ -126,7 +126,9 @@ def compare(
 
 
 @takes_settings(
-    COMPARED, left_open=COMPARED, unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes"}
+    COMPARISON_SETTINGS,
+    left_open=COMPARISON_SETTINGS,
+    unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes"},
 )
 def tune(
     t: TaskSettings,

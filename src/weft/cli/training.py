@@ -60,14 +60,14 @@ def _training_command(act: Callable[[Config, Session, Terminal, Path | None], No
         json_: Json = False,
         **settings: Any,
     ) -> None:
-        from weft.clusters import follows
+        from weft.clusters import is_follower
 
         if data is not None:
             t = [*t, data_option(data)]
         if compress is not None:
             o = [*o, f"compress={compress}"]
         session, config = _open(task, t, pattern, o, cluster, settings)
-        with session, open_terminal(json_, follows(config.cluster)) as terminal:
+        with session, open_terminal(json_, is_follower(config.cluster)) as terminal:
             act(config, session, terminal, run_dir)
 
     command.__doc__ = act.__doc__
@@ -121,13 +121,13 @@ def resume(
     The pattern and many settings can be changed. Settings that are not given keep their values.
     """
     from weft import driver
-    from weft.clusters import follows
+    from weft.clusters import is_follower
     from weft.settings.options import parse_assignments
 
     if compress is not None:
         o = [*o, f"compress={compress}"]
     options = parse_assignments(o, "pattern")
-    with open_terminal(json_, cluster in (None, "auto", "torchrun") and follows("torchrun")) as terminal:
+    with open_terminal(json_, cluster in (None, "auto", "torchrun") and is_follower("torchrun")) as terminal:
         result = driver.resume(
             run_dir,
             pattern=pattern,
@@ -219,10 +219,10 @@ def probe(
 
     Reports how long an exchange takes, and which --compress codec is worthwhile on this setup.
     """
-    from weft.clusters import PRELOAD, follows, pick_cluster
+    from weft.clusters import PRELOAD, is_follower, pick_cluster
 
     place = pick_cluster(cluster)
-    with place.open(PRELOAD) as session, open_terminal(json_, follows(place.name)) as terminal:
+    with place.open(PRELOAD) as session, open_terminal(json_, is_follower(place.name)) as terminal:
         from weft import driver
         from weft.driver.request import make_probe_config
         from weft.settings.options import parse_assignments

@@ -80,6 +80,6 @@ def rank_here() -> int:
     return int(rank) if rank.isdecimal() else 0
 
 
-def follows(cluster: str) -> bool:
+def is_follower(cluster: str) -> bool:
     """Return True if another process, rank 0, reports progress to the user."""
     return cluster == "torchrun" and rank_here() != 0

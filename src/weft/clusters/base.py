@@ -16,13 +16,13 @@ from weft.comm.flight_recorder import LastCall
 from weft.comm.link import WORLD
 from weft.cost import AUTO, LinkSpeed, all_reduce_bytes
 from weft.errors import Interrupted
-from weft.utils.run_origin import Surroundings
+from weft.utils.run_origin import ProcessEnvironment
 
 if TYPE_CHECKING:
     from weft.comm.endpoint import Endpoint
     from weft.comm.link import Link
 
-PATIENCE_S = 1e7  # effectively unlimited, for calls that are bounded by another timeout
+NO_TIMEOUT_S = 1e7  # effectively unlimited, for calls that are bounded by another timeout
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class LinkSpec:
     @property
     def call_s(self) -> float:
         """The timeout of each call on this link, in seconds."""
-        return PATIENCE_S if self.aside else self.deadline_s
+        return NO_TIMEOUT_S if self.aside else self.deadline_s
 
     def rank_of(self, member: int) -> int | None:
         """Return the rank of process ``member``, or None if it is not in this group."""
@@ -161,7 +161,7 @@ class Exited:
 
 
 @dataclass(frozen=True)
-class Asked:
+class ProcessSnapshot:
     """A snapshot of a process, taken by ``Session.ask``.
 
     Attributes:
@@ -188,20 +188,20 @@ class Asked:
 
 
 @dataclass(frozen=True)
-class StopAsked:
+class StopRequested:
     """A notice that another process of the run received a stop signal."""
 
     rank: int
 
 
 @dataclass(frozen=True)
-class Listens:
+class ListenAddresses:
     """The listening addresses of a group that other processes may join later."""
 
     addresses: dict[int, tuple[str, int]]
 
 
-SessionEvent = Message | Output | Exited | Asked | StopAsked | Listens
+SessionEvent = Message | Output | Exited | ProcessSnapshot | StopRequested | ListenAddresses
 
 
 class Session(ABC):
@@ -218,7 +218,7 @@ class Session(ABC):
     apart: bool = False  # all workers are on one machine but communicate over a virtual network
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
-    def surround(self, wanted: Surroundings) -> list[str]:
+    def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         """Give processes started from now on the working directory and hash seed of the original run.
 
         Returns plan notes about anything that could not be restored. Call this only while no process is running.
@@ -245,7 +245,7 @@ class Session(ABC):
     @abstractmethod
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None: ...
 
-    def start_again(self, member: MemberSpec) -> bool:
+    def respawn_process(self, member: MemberSpec) -> bool:
         """Respawn an exited process of the latest ``start`` while the others run. Return False if unsupported."""
         return False
 
@@ -257,7 +257,7 @@ class Session(ABC):
     def ask(self) -> None:
         """Request a snapshot of every process of the latest ``start``, including those that have exited.
 
-        An ``Asked`` event arrives for each within a second, unless its host is gone. The processes are not disturbed.
+        An ``ProcessSnapshot`` event arrives for each within a second, unless its host is gone. The processes are not disturbed.
         """
 
     @abstractmethod
@@ -300,7 +300,7 @@ class Cluster(ABC):
 
 
 @dataclass
-class Call:
+class WorkerCall:
     """A callable that runs one entry point in a temporary worker and collects its messages."""
 
     session: Session
@@ -320,7 +320,7 @@ class Call:
                     self.reply.update(event.data)
                 elif isinstance(event, Output):
                     self.on_output(event)
-                elif isinstance(event, StopAsked):
+                elif isinstance(event, StopRequested):
                     raise Interrupted(
                         f"Stopped by a signal to rank {event.rank} before training began. Nothing was lost."
                     )
@@ -328,7 +328,7 @@ class Call:
                     return event
 
 
-def bytes_by(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
+def all_reduce_bytes_fn(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
     """Return a function from (nbytes, world) to the bytes that one rank sends in an all-reduce of that size."""
     by_world = {spec.world: spec for spec in reversed(specs)}
 

@@ -29,10 +29,10 @@ import msgspec
 
 from weft.clusters.base import LinkSpec, MemberSpec, ProcessHandle, resolve
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.clusters.network_namespace import Standing
-from weft.clusters.respawn_state import Kept
-from weft.clusters.worker_output import Printed, output_pipe
-from weft.comm.flight_recorder import Board, LastCall
+from weft.clusters.network_namespace import NetworkNamespace
+from weft.clusters.respawn_state import RespawnState
+from weft.clusters.worker_output import OutputDecoder, output_pipe
+from weft.comm.flight_recorder import CallBoard, LastCall
 from weft.comm.link import WORLD
 from weft.errors import WeftError, to_wire
 from weft.machine.child_processes import die_with_parent, survive_sigterm
@@ -54,10 +54,10 @@ NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 class GroupTransport:
     """The resources that must exist before a group is forked: shared memory, listening sockets or a store.
 
-    See ``where_stands`` for ``standings``.
+    See ``namespace_for`` for ``standings``.
     """
 
-    def __init__(self, spec: LinkSpec, standings: Sequence[Standing] = ()) -> None:
+    def __init__(self, spec: LinkSpec, standings: Sequence[NetworkNamespace] = ()) -> None:
         self.spec, self.standings = spec, standings
         self.region: Any = None
         self.listeners: list[socket.socket] = []
@@ -86,8 +86,8 @@ class GroupTransport:
             return standing.listen(port)
         return listen(host, port, insecure=self.spec.insecure or bool(self.spec.key))
 
-    def _standing(self, rank: int) -> Standing | None:
-        return where_stands(self.spec.members[rank] if self.spec.members else rank, self.standings)
+    def _standing(self, rank: int) -> NetworkNamespace | None:
+        return namespace_for(self.spec.members[rank] if self.spec.members else rank, self.standings)
 
     def link(self, rank: int) -> Link:
         link = self._join(rank)
@@ -183,7 +183,7 @@ class GroupTransport:
             self.store = -1
 
 
-def where_stands(member: int, standings: Sequence[Standing]) -> Standing | None:
+def namespace_for(member: int, standings: Sequence[NetworkNamespace]) -> NetworkNamespace | None:
     """Return the network namespace of process ``member``, assigned round-robin.
 
     Returns None for the fork server's own network, which the preflight process always uses.
@@ -191,9 +191,15 @@ def where_stands(member: int, standings: Sequence[Standing]) -> Standing | None:
     return standings[member % len(standings)] if standings and member >= 0 else None
 
 
-class ForkedSeat(ProcessHandle):
+class ForkedProcessHandle(ProcessHandle):
     def __init__(
-        self, spec: MemberSpec, pipe: Pipe, transports: Sequence[GroupTransport], board: Board, kept: Kept, answers: int
+        self,
+        spec: MemberSpec,
+        pipe: Pipe,
+        transports: Sequence[GroupTransport],
+        board: CallBoard,
+        kept: RespawnState,
+        answers: int,
     ) -> None:
         self.spec, self._pipe, self._transports, self._board, self._kept = spec, pipe, transports, board, kept
         self._stop = False
@@ -243,7 +249,7 @@ class Child:
     pipe: Pipe
     output: int  # read end of its stdout and stderr
     answers: int  # read end of the pipe for stack dumps
-    printed: Printed = field(default_factory=Printed)
+    printed: OutputDecoder = field(default_factory=OutputDecoder)
     error: dict[str, Any] | None = None
 
 
@@ -252,8 +258,8 @@ class ForkServer:
         self.launcher = launcher
         self.children: dict[int, Child] = {}
         self.transports: list[GroupTransport] = []
-        self.standings: list[Standing] = []
-        self.board, self.kept = Board([]), Kept([])
+        self.standings: list[NetworkNamespace] = []
+        self.board, self.kept = CallBoard([]), RespawnState([])
         self.pids: dict[int, int] = {}  # processes of the latest start, including those that have exited
         self.preload: list[str] = []
         self.selector = selectors.DefaultSelector()
@@ -298,7 +304,7 @@ class ForkServer:
             if command["do"] == "start":
                 self._start(command)
             elif command["do"] == "start again":
-                self._start_again(MemberSpec(**command["member"]))
+                self._respawn_child(MemberSpec(**command["member"]))
             elif command["do"] == "path":
                 sys.path[:] = command["path"]
                 importlib.invalidate_caches()
@@ -306,7 +312,7 @@ class ForkServer:
                 with contextlib.suppress(OSError):  # if the folder was removed, stay in the current one
                     os.chdir(command["folder"])
             elif command["do"] == "spread":
-                self.standings = msgspec.convert(command["standings"], list[Standing])
+                self.standings = msgspec.convert(command["standings"], list[NetworkNamespace])
             elif command["do"] == "signal":
                 for child in self.children.values():
                     with contextlib.suppress(ProcessLookupError):
@@ -330,13 +336,13 @@ class ForkServer:
             if transport.spec.open_from is not None:
                 self.launcher.send({"event": "listens", "addresses": transport.addresses()})
         numbers = [member["member"] for member in command["members"]]
-        self.board, self.kept, self.pids = Board(numbers), Kept(numbers), {}
+        self.board, self.kept, self.pids = CallBoard(numbers), RespawnState(numbers), {}
         members = [MemberSpec(**member) for member in command["members"]]
         self._import(*(module for member in members for module in member.imports))
         for member in members:
             self._fork(member)
 
-    def _start_again(self, spec: MemberSpec) -> None:
+    def _respawn_child(self, spec: MemberSpec) -> None:
         try:
             for transport in self.transports:
                 transport.listen_again(spec.member)
@@ -373,7 +379,7 @@ class ForkServer:
                 os.close(child.answers)
             self.launcher.close()
             self.selector.close()
-            standing = where_stands(spec.member, self.standings)
+            standing = namespace_for(spec.member, self.standings)
             run_child(spec, Pipe(theirs), self.transports, self.board, self.kept, answers_write, standing)
         theirs.close()
         os.close(out_write)
@@ -436,12 +442,12 @@ class ForkServer:
     def _on_output(self, child: Child) -> bool:
         """Forward the child's output. Return True if more may be available."""
         if text := child.printed.read(child.output):
-            self._tell_output(child, text)
+            self._send_output(child, text)
         if child.printed.ended:
             self.selector.unregister(child.output)
         return bool(text) and not child.printed.ended
 
-    def _tell_output(self, child: Child, text: str) -> None:
+    def _send_output(self, child: Child, text: str) -> None:
         self.launcher.send({"event": "output", "member": child.member, "text": text})
 
     def _on_child_ended(self) -> None:
@@ -455,9 +461,9 @@ class ForkServer:
             if pid == 0:
                 return
             if pid in self.children:
-                self._bury(self.children.pop(pid), status)
+                self._reap(self.children.pop(pid), status)
 
-    def _bury(self, child: Child, status: int) -> None:
+    def _reap(self, child: Child, status: int) -> None:
         for transport in self.transports:
             transport.mark_dead(child.member)
         self._forward(child, child.pipe.drain())
@@ -466,7 +472,7 @@ class ForkServer:
             while self._on_output(child):
                 pass
         if text := child.printed.end():
-            self._tell_output(child, text)
+            self._send_output(child, text)
         for source in (child.pipe, child.output):
             if source in self.selector.get_map():
                 self.selector.unregister(source)
@@ -514,10 +520,10 @@ def run_child(
     spec: MemberSpec,
     pipe: Pipe,
     transports: Sequence[GroupTransport],
-    board: Board,
-    kept: Kept,
+    board: CallBoard,
+    kept: RespawnState,
     answers: int,
-    standing: Standing | None,
+    standing: NetworkNamespace | None,
 ) -> NoReturn:
     """Run a forked child's entry point. Exit with ``os._exit`` to skip the fork server's exit handlers."""
     code = 1
@@ -529,7 +535,7 @@ def run_child(
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
         if standing is not None:
             standing.enter()
-        resolve(spec.entry)(ForkedSeat(spec, pipe, transports, board, kept, answers))
+        resolve(spec.entry)(ForkedProcessHandle(spec, pipe, transports, board, kept, answers))
         code = 0
     except Closed:
         pass  # the fork server is gone, so there is nowhere to report to

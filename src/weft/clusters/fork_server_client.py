@@ -15,12 +15,22 @@ from typing import Any
 import msgspec
 import psutil
 
-from weft.clusters.base import Asked, Exited, LinkSpec, Listens, MemberSpec, Message, Output, Session, SessionEvent
+from weft.clusters.base import (
+    Exited,
+    LinkSpec,
+    ListenAddresses,
+    MemberSpec,
+    Message,
+    Output,
+    ProcessSnapshot,
+    Session,
+    SessionEvent,
+)
 from weft.clusters.fork_server import STOP, encode_start
 from weft.clusters.message_pipe import Closed, Pipe
-from weft.clusters.network_namespace import Standing
+from weft.clusters.network_namespace import NetworkNamespace
 from weft.errors import MemberFailed, from_wire
-from weft.utils.run_origin import HASH_SEED, Surroundings, hash_seed_for
+from weft.utils.run_origin import HASH_SEED, ProcessEnvironment, hash_seed_for
 
 CLOSE_S = 1.0
 REST_S = 10.0  # the server replies only after its imports, which a new server would have to repeat
@@ -33,7 +43,7 @@ class ProcessSession(Session):
         self._preload, self._env = preload, env or {}
         self._spawn(hash_seed_for(os.environ))
         # Share our sys.path, so that a task passed as an object can be imported there.
-        self._send(path_now(preload))
+        self._send(path_command(preload))
 
     def _spawn(self, hash_seed: int) -> None:
         """Start the fork server. Its hash seed is fixed at startup, and its children inherit it."""
@@ -58,13 +68,13 @@ class ProcessSession(Session):
         theirs.close()
         self._pipe = Pipe(ours)
 
-    def surround(self, wanted: Surroundings) -> list[str]:
+    def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         if wanted.hash_seed not in (None, self.hash_seed):
             self._pipe.close()
             self._kill()
             self._spawn(wanted.hash_seed)
         is_here = os.path.isdir(wanted.folder)
-        self._send(path_now(self._preload, wanted.folder if is_here else ""))
+        self._send(path_command(self._preload, wanted.folder if is_here else ""))
         if is_here or not wanted.folder:
             return []
         return [
@@ -74,7 +84,7 @@ class ProcessSession(Session):
             )
         ]
 
-    def spread(self, standings: Sequence[Standing]) -> None:
+    def spread(self, standings: Sequence[NetworkNamespace]) -> None:
         """Place processes started from now on in these network namespaces, round-robin. Empty means no namespaces."""
         self._send({"do": "spread", "standings": msgspec.to_builtins(standings)})
         self.apart = bool(standings)
@@ -86,7 +96,7 @@ class ProcessSession(Session):
     def start(self, members: Sequence[MemberSpec], links: Sequence[LinkSpec]) -> None:
         self._send(encode_start(members, links))
 
-    def start_again(self, member: MemberSpec) -> bool:
+    def respawn_process(self, member: MemberSpec) -> bool:
         self._send({"do": "start again", "member": msgspec.to_builtins(member)})
         return True
 
@@ -145,7 +155,7 @@ class ProcessSession(Session):
         if self.hash_seed != hash_seed_for(os.environ):
             return False
         try:
-            self._pipe.send(path_now(preload))
+            self._pipe.send(path_command(preload))
         except Closed:
             return False
         return self._process.poll() is None
@@ -169,7 +179,7 @@ class ProcessSession(Session):
         return MemberFailed(f"The supervisor of the workers (pid {self._process.pid}) died: {cause}.", cause=cause)
 
 
-def path_now(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
+def path_command(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
     """Return the command that sets the workers' ``sys.path`` and working directory (``folder``, or else ours)."""
     place = here()
     path = [entry or place for entry in sys.path]
@@ -200,9 +210,9 @@ def translate(message: dict[str, Any]) -> SessionEvent:
     if kind == "output":
         return Output(message["member"], message["text"])
     if kind == "asked":
-        return msgspec.convert({"member": message["member"]} | message["data"], Asked)
+        return msgspec.convert({"member": message["member"]} | message["data"], ProcessSnapshot)
     if kind == "listens":
-        return Listens({int(member): (host, port) for member, (host, port) in message["addresses"].items()})
+        return ListenAddresses({int(member): (host, port) for member, (host, port) in message["addresses"].items()})
     if kind == "refused":
         raise from_wire(message["error"])
     return Exited(message["member"], message["code"], message["signal"], message["error"])

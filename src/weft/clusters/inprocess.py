@@ -19,13 +19,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from weft.clusters.base import (
-    Asked,
     Cluster,
     Exited,
     LinkSpec,
     MemberSpec,
     Message,
     ProcessHandle,
+    ProcessSnapshot,
     Session,
     SessionEvent,
     resolve,
@@ -35,7 +35,7 @@ from weft.comm.flight_recorder import LastCall
 from weft.comm.inproc import inproc_endpoints
 from weft.comm.link import WORLD, Link, SoloLink
 from weft.errors import CommError, Incompatible, to_wire
-from weft.utils.run_origin import HASH_SEED, Surroundings
+from weft.utils.run_origin import HASH_SEED, ProcessEnvironment
 
 GIVE_UP_S = 5.0  # how long to wait for a thread that was told to stop
 TRANSPORTS = ("inproc", "none")
@@ -127,7 +127,7 @@ def _set_num_threads(number: int) -> None:
     torch.set_num_threads(number)
 
 
-class ThreadSeat(ProcessHandle):
+class ThreadHandle(ProcessHandle):
     def __init__(self, spec: MemberSpec, session: InProcessSession, links: Mapping[str, Link | Endpoint]) -> None:
         self.spec, self._session, self._links = spec, session, links
 
@@ -165,7 +165,7 @@ class InProcessSession(Session):
         self.hash_seed = int(given) if given.isdecimal() and not sys.flags.ignore_environment else None
         self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # restored on close
 
-    def surround(self, wanted: Surroundings) -> list[str]:
+    def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         """Report a different working directory. It belongs to the calling program, so it is left unchanged."""
         if not wanted.folder or os.path.realpath(wanted.folder) == os.path.realpath("."):
             return []
@@ -209,7 +209,7 @@ class InProcessSession(Session):
         error: dict[str, Any] | None = None
         baton.begin(spec.member)
         try:
-            resolve(spec.entry)(ThreadSeat(spec, self, links))
+            resolve(spec.entry)(ThreadHandle(spec, self, links))
         except BaseException as raised:
             error = to_wire(raised, traceback.format_exc())
         finally:
@@ -232,7 +232,7 @@ class InProcessSession(Session):
             began_s = now - call.began if call is not None else 0.0
             ended_s = now - call.ended if call is not None and call.ended else None
             state = "" if thread.is_alive() else "X"
-            self.events.put(Asked(member, os.getpid(), state, "".join(lines), call, began_s, ended_s))
+            self.events.put(ProcessSnapshot(member, os.getpid(), state, "".join(lines), call, began_s, ended_s))
 
     def kill(self) -> None:
         """Make every thread's communication fail, because threads cannot be killed.

@@ -23,7 +23,9 @@ MPI = (
     ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
     ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
 )
-BY_HAND = 2**32 - 16  # Slurm step IDs from here up are implicit steps, such as a batch script or salloc's shell
+FIRST_IMPLICIT_STEP = (
+    2**32 - 16
+)  # Slurm step IDs from here up are implicit steps, such as a batch script or salloc's shell
 PORTS = range(20000, 32000)  # below the kernel's ephemeral port range
 ALONE = "To train in each process independently, add --cluster local."
 
@@ -41,7 +43,7 @@ def torchrun_variables(environ: Mapping[str, str]) -> Mapping[str, str]:
             continue  # srun --mpi=pmi2 sets these too, but Slurm's own variables are more complete
         if rank in environ and size in environ:
             numbers = (_number(environ, name) for name in (rank, size, local_rank, local_size))
-            return _of_mpi(environ, environ.get("PMIX_NAMESPACE") or starter(rank), *numbers)
+            return _of_mpi(environ, environ.get("PMIX_NAMESPACE") or ancestor_id(rank), *numbers)
     if "SLURM_PROCID" in environ:
         return _of_srun(environ)
     if _number(environ, "PMIX_RANK"):
@@ -76,7 +78,7 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
     tasks.
     """
     rank, node = _number(environ, "SLURM_PROCID"), _number(environ, "SLURM_NODEID")
-    is_task = _number(environ, "SLURM_STEP_ID", BY_HAND) < BY_HAND or rank > 0
+    is_task = _number(environ, "SLURM_STEP_ID", FIRST_IMPLICIT_STEP) < FIRST_IMPLICIT_STEP or rank > 0
     size = _number(environ, "SLURM_STEP_NUM_TASKS", _number(environ, "SLURM_NTASKS", 1) if is_task else 1)
     if size <= 1 and not rank:
         return {}
@@ -118,7 +120,7 @@ def _variables(
     return {name: str(value) for name, value in told.items()}
 
 
-def starter(variable: str) -> str:
+def ancestor_id(variable: str) -> str:
     """Return a unique ID of the ancestor process that put ``variable`` in this process's environment."""
     for process in psutil.Process().parents():  # skip wrapper scripts, which inherit the variable
         with contextlib.suppress(psutil.Error):  # another user's process cannot be our wrapper script

@@ -80,7 +80,7 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
     if isinstance(preload, str):
         raise ConfigError(f"preload={preload!r} is invalid. Use a list of module names: preload=[{preload!r}].")
     for module in preload:
-        if not is_there(module):
+        if not module_exists(module):
             raise ConfigError(f"Cannot find the module {module!r} listed in preload. Check its name, or install it.")
     POOLS.append(pool := ForkServerPool(preload))
     try:
@@ -90,7 +90,7 @@ def warm(preload: Sequence[str] = ()) -> Iterator[None]:
         pool.close()
 
 
-def is_there(module: str) -> bool:
+def module_exists(module: str) -> bool:
     """Return True if ``module`` can be found. This imports its parent package, but not the module itself."""
     try:
         return importlib.util.find_spec(module) is not None
@@ -142,7 +142,7 @@ class WarmSession(ProcessSession):
         super().__init__(preload)
 
     def _spawn(self, hash_seed: int) -> None:
-        starter(os.getpid()).submit(super()._spawn, hash_seed).result()
+        spawner_thread(os.getpid()).submit(super()._spawn, hash_seed).result()
 
     def close(self) -> None:
         if self.lent:
@@ -157,7 +157,7 @@ POOLS: list[ForkServerPool] = []  # one per active ``warm`` block, innermost las
 
 
 @cache
-def starter(pid: int) -> ThreadPoolExecutor:
+def spawner_thread(pid: int) -> ThreadPoolExecutor:
     """Return a thread that lives as long as process ``pid``. Fork servers die with the thread that started them."""
     return ThreadPoolExecutor(1, "fork-servers")
 

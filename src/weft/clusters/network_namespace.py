@@ -19,7 +19,7 @@ _libc = ctypes.CDLL(None, use_errno=True)  # loaded at import, because loading i
 
 
 @dataclass(frozen=True)
-class Standing:
+class NetworkNamespace:
     """A network namespace with the IP ``address``. ``files`` are the namespace files to enter, in order."""
 
     address: str

@@ -9,7 +9,7 @@ HALF = 32 << 10  # bytes per buffer; pages are allocated on first write
 _LENGTH = 4
 
 
-class Kept:
+class RespawnState:
     """A double buffer per process, with one byte that selects the valid half. Create it before forking."""
 
     def __init__(self, members: Sequence[int]) -> None:

@@ -29,27 +29,27 @@ import psutil
 
 from weft.clusters import network_interfaces
 from weft.clusters.base import (
-    Call,
     Cluster,
     Exited,
     LinkSpec,
-    Listens,
+    ListenAddresses,
     MemberSpec,
     Message,
     ProcessHandle,
     SessionEvent,
-    StopAsked,
+    StopRequested,
     StoreSpec,
+    WorkerCall,
 )
 from weft.clusters.fork_server import STOP, encode_start
 from weft.clusters.fork_server_client import ProcessSession, here, translate
-from weft.clusters.launchers import MARK, WHO, starter, torchrun_variables
+from weft.clusters.launchers import MARK, WHO, ancestor_id, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Closed, Pipe
 from weft.cost import HIERARCHICAL
 from weft.errors import CommError, ConfigError, DeadlineExceeded, Incompatible, MemberFailed, from_wire, to_wire
 from weft.machine.child_processes import die_with_parent
 from weft.machine.descriptors import allow_open_files, wait_ready
-from weft.utils.run_origin import Surroundings
+from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
 NUMBERS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT")
@@ -61,14 +61,14 @@ HELLO_S = 5.0  # timeout of one attempt to connect to rank 0
 LINGER_S = 2.0  # how long rank 0 waits for followers to receive the outcome
 WAKE_S = 0.5  # interval at which a follower checks for a stop signal
 MAX_HELLO = 1 << 20
-MAX_STRANGERS = 64
+MAX_UNIDENTIFIED = 64
 OTHER_FILES = 1024  # descriptors that rank 0 may need besides its connection to each rank
 
 _opened = itertools.count(1)  # numbers this program's runs, which repeat in the same order after a restart
 
 
 @dataclass(frozen=True)
-class Place:
+class TorchrunEnv:
     """This process's position in the launch, as described by torchrun's variables.
 
     ``job`` identifies the job and is stable across restarts. ``group`` identifies the host, which ``local_rank`` cannot
@@ -88,7 +88,7 @@ class Place:
     launcher: str = "torchrun"  # or srun, mpirun
 
     @classmethod
-    def read(cls, environ: Mapping[str, str]) -> Place:
+    def read(cls, environ: Mapping[str, str]) -> TorchrunEnv:
         """Parse torchrun's variables. Raise ConfigError if they are missing or inconsistent."""
         if MARK not in environ:
             raise ConfigError(
@@ -126,7 +126,7 @@ class Place:
         return cls(*known, environ.get(WHO, "torchrun"))
 
     @property
-    def how_many(self) -> str:
+    def process_count_hint(self) -> str:
         """A hint for error messages that names the launcher options that set the process count."""
         return " (--nnodes times --nproc-per-node)" if self.launcher == "torchrun" else f" ({self.launcher} -n)"
 
@@ -169,7 +169,7 @@ class Place:
 
 def agents() -> tuple[str, ...]:
     """Return the ID of this host's torchrun agent. There is none under srun or mpirun, which never restart us."""
-    return (starter(MARK),) if MARK in os.environ else ()
+    return (ancestor_id(MARK),) if MARK in os.environ else ()
 
 
 def publish(seat: ProcessHandle) -> None:
@@ -198,7 +198,7 @@ def look_up(seat: ProcessHandle) -> None:
 class TorchrunSession(ProcessSession):
     """The base class of the leader's and the followers' sessions."""
 
-    def __init__(self, place: Place, preload: Sequence[str]) -> None:
+    def __init__(self, place: TorchrunEnv, preload: Sequence[str]) -> None:
         # The parent may be a wrapper script that dies of the job's SIGTERM at once, so save before exiting.
         die_with_parent(os.getppid(), by=signal.SIGTERM)
         self.place = place
@@ -228,7 +228,7 @@ class TorchrunSession(ProcessSession):
 class Leader(TorchrunSession):
     """Rank 0's session. The driver uses it like a local session, and it forwards commands to the followers."""
 
-    def __init__(self, place: Place, preload: Sequence[str]) -> None:
+    def __init__(self, place: TorchrunEnv, preload: Sequence[str]) -> None:
         super().__init__(place, preload)
         self._others: dict[int, Pipe] = {}
         self._alive: set[int] = set()  # ranks whose worker is running
@@ -246,14 +246,16 @@ class Leader(TorchrunSession):
         until = time.monotonic() + deadline_s
         with listen(self.host, insecure=insecure) as listener:
             answer = secrets.token_hex(16)
-            where = Where(self.host, listener.getsockname()[1], self._token, answer)
+            where = LeaderAddress(self.host, listener.getsockname()[1], self._token, answer)
             self._publish(msgspec.json.encode(where).decode(), deadline_s)
             requests = self._gather(listener, answer, until, deadline_s)
         if words := differences(request, requests):
             raise ConfigError(words)
         by_host = itertools.groupby(sorted(self._groups), key=lambda rank: self._groups[rank])
         self.hosts = tuple(tuple(ranks) for _, ranks in by_host)
-        self.surround(Surroundings(hash_seed=self.hash_seed))  # the user may have set it on one host only
+        self.restore_environment(
+            ProcessEnvironment(hash_seed=self.hash_seed)
+        )  # the user may have set it on one host only
         return True
 
     def _publish(self, where: str, deadline_s: float) -> None:
@@ -299,7 +301,7 @@ class Leader(TorchrunSession):
                         self.agents = tuple({*self.agents, *hello.agents})
                         self._tell(stranger, {"answer": answer})
                 if listener in ready:
-                    if len(strangers) == MAX_STRANGERS:
+                    if len(strangers) == MAX_UNIDENTIFIED:
                         strangers.pop(0).close()
                     strangers.append(Pipe(_ready(listener.accept()[0], deadline_s), limit=MAX_HELLO))
             return requests
@@ -329,7 +331,7 @@ class Leader(TorchrunSession):
         if len(members) != self.place.world:
             raise ConfigError(
                 f"The pattern needs {len(members)} processes, but {self.place.launcher} started {self.place.world}. "
-                f"Start {len(members)}{self.place.how_many}."
+                f"Start {len(members)}{self.place.process_count_hint}."
             )
         prefix = f"weft/{self._token}/{next(self._starts)}"
         links = [
@@ -345,33 +347,35 @@ class Leader(TorchrunSession):
         for rank, pipe in self._others.items():
             self._tell(pipe, encode_start([_without_task(members[rank])], links))
 
-    def surround(self, wanted: Surroundings) -> list[str]:
+    def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
         keeps_store = bool(self._others) and not self.place.agent_store
         before = self.pid
-        notes = super().surround(wanted)
+        notes = super().restore_environment(wanted)
         if keeps_store and self.pid != before:
             self._publish(self._where, self._store_s)
         told = {"hash_seed": self.hash_seed, "folder": wanted.folder}
-        self._tell_all({"do": "surround", "wanted": told, "here": here()})
+        self._send_to_followers({"do": "surround", "wanted": told, "here": here()})
         return notes
 
     def request_stop(self) -> None:
         super().request_stop()
-        self._tell_all({"do": "signal", "signal": int(STOP)})
+        self._send_to_followers({"do": "signal", "signal": int(STOP)})
 
     def ask(self) -> None:
         super().ask()
-        self._tell_all({"do": "ask"})
+        self._send_to_followers({"do": "ask"})
 
     def kill(self) -> None:
         super().kill()
-        self._tell_all({"do": "signal", "signal": int(signal.SIGKILL)})
+        self._send_to_followers({"do": "signal", "signal": int(signal.SIGKILL)})
 
     def poll(self, timeout_s: float) -> list[SessionEvent]:
         events: list[SessionEvent] = []
         ready = wait_ready([self._pipe, *self._others.values()], timeout_s)
         if self._pipe in ready:
-            events += [e for e in super().poll(0) if isinstance(e, StopAsked | Listens) or e.member != STORE_KEEPER]
+            events += [
+                e for e in super().poll(0) if isinstance(e, StopRequested | ListenAddresses) or e.member != STORE_KEEPER
+            ]
         for rank, pipe in list(self._others.items()):
             if pipe in ready:
                 events += self._hear(rank, pipe)
@@ -382,7 +386,9 @@ class Leader(TorchrunSession):
 
     def _hear(self, rank: int, pipe: Pipe) -> list[SessionEvent]:
         try:
-            return [StopAsked(rank) if m["event"] == "stop" else translate(m | {"member": rank}) for m in pipe.read()]
+            return [
+                StopRequested(rank) if m["event"] == "stop" else translate(m | {"member": rank}) for m in pipe.read()
+            ]
         except Closed:
             self._others.pop(rank).close()
             lost = MemberFailed(
@@ -393,7 +399,7 @@ class Leader(TorchrunSession):
             return [Exited(rank, 1, 0, to_wire(lost))]
 
     def finish(self, outcome: dict[str, Any]) -> None:
-        self._tell_all({"do": "end", "outcome": outcome})
+        self._send_to_followers({"do": "end", "outcome": outcome})
         until = time.monotonic() + LINGER_S  # closing with unread data would reset the connection and lose the outcome
         while self._others and (left := until - time.monotonic()) > 0:
             for pipe in wait_ready(self._others.values(), left):
@@ -409,7 +415,7 @@ class Leader(TorchrunSession):
         self._others.clear()
         super().close()
 
-    def _tell_all(self, command: dict[str, Any]) -> None:
+    def _send_to_followers(self, command: dict[str, Any]) -> None:
         for pipe in self._others.values():
             self._tell(pipe, command)
 
@@ -419,7 +425,7 @@ class Leader(TorchrunSession):
             pipe.send(command)
 
 
-class Where(msgspec.Struct, frozen=True):
+class LeaderAddress(msgspec.Struct, frozen=True):
     """The store entry that holds rank 0's address and the secrets for mutual authentication."""
 
     host: str
@@ -458,11 +464,11 @@ class Follower(TorchrunSession):
     def _meet(self, request: Mapping[str, str], until: float, deadline_s: float) -> Pipe:
         """Try once to connect to rank 0. This fails if the store still holds the address of an earlier attempt."""
         left = max(0.1, until - time.monotonic())
-        ask = Call(self, lambda output: print(output.text, end="", file=sys.stderr))
+        ask = WorkerCall(self, lambda output: print(output.text, end="", file=sys.stderr))
         ended = ask(f"{__name__}:look_up", self.place.store(left))
         if ended.failed:
             raise _unreachable(ended, self.place)
-        where = msgspec.json.decode(ask.reply["where"], type=Where)
+        where = msgspec.json.decode(ask.reply["where"], type=LeaderAddress)
         if _is_loopback(self.host) and not _is_loopback(where.host):
             raise Closed(f"the store lists {where.host}, but this run is restricted to loopback")
         pipe = Pipe(_ready(socket.create_connection((where.host, where.port), timeout=HELLO_S), deadline_s))
@@ -513,10 +519,10 @@ class Follower(TorchrunSession):
             for member in command["members"]:
                 member["payload"]["config"]["task"] = task
         elif command["do"] == "surround":
-            wanted = msgspec.convert(command["wanted"], Surroundings)
+            wanted = msgspec.convert(command["wanted"], ProcessEnvironment)
             if command["here"] != here():  # this host was started in a different directory, so keep it
                 wanted = msgspec.structs.replace(wanted, folder="")
-            for note in self.surround(wanted):
+            for note in self.restore_environment(wanted):
                 print(f"rank {self.place.rank}: {escape_controls(note)}", file=sys.stderr)
             return
         else:
@@ -532,7 +538,7 @@ class Follower(TorchrunSession):
 def _outcome(outcome: dict[str, Any]) -> dict[str, Any]:
     if "error" in outcome:
         error = from_wire(outcome["error"])
-        error.told = True
+        error.already_reported = True
         raise error
     result: dict[str, Any] = outcome["result"]
     return result
@@ -544,7 +550,7 @@ def _without_task(spec: MemberSpec) -> MemberSpec:
     return dataclasses.replace(spec, payload={**spec.payload, "config": config})
 
 
-def _unreachable(ended: Exited, place: Place) -> CommError:
+def _unreachable(ended: Exited, place: TorchrunEnv) -> CommError:
     cause = ended.error["message"] if ended.error else f"its process exited with {ended.signal or ended.code}"
     whose, hint = "torchrun's store", ""
     if place.launcher != "torchrun":
@@ -610,14 +616,14 @@ class Torchrun(Cluster):
     name = "torchrun"
 
     def __init__(self) -> None:
-        self.place = Place.read(torchrun_variables(os.environ))
+        self.place = TorchrunEnv.read(torchrun_variables(os.environ))
         self.agents = agents()
 
     def world(self, workers: int | None) -> int:
         if workers not in (None, self.place.world):
             raise ConfigError(
                 f"workers={workers} conflicts with {self.place.launcher}, which started {self.place.world} processes. "
-                f"Omit --workers, or start {workers}{self.place.how_many}."
+                f"Omit --workers, or start {workers}{self.place.process_count_hint}."
             )
         return self.place.world
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import psutil
 
-from weft.clusters.network_namespace import Standing
+from weft.clusters.network_namespace import NetworkNamespace
 from weft.errors import ConfigError
 
 UNITS = {"bit": 1.0, "kbit": 1e3, "mbit": 1e6, "gbit": 1e9}  # the units of ``tc``
@@ -73,7 +73,7 @@ class Host:
 
     def __init__(self, address: str, keeper: subprocess.Popen[bytes]) -> None:
         self.address = address
-        self.standing = Standing(address, _files(keeper.pid))  # for processes that are not started by ``popen``
+        self.standing = NetworkNamespace(address, _files(keeper.pid))  # for processes that are not started by ``popen``
         self._keeper = keeper
         self._started: list[subprocess.Popen[Any]] = []
 

@@ -22,7 +22,7 @@ def output_pipe() -> tuple[int, int]:
     return read, write
 
 
-class Printed:
+class OutputDecoder:
     def __init__(self) -> None:
         self.ended = False  # all write ends are closed
         self._decode = codecs.getincrementaldecoder("utf-8")("replace").decode  # a character may span two writes

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 
 from weft.codecs.base import Gather, Keys, Segments
-from weft.codecs.error_feedback import Momentum, Plain
+from weft.codecs.error_feedback import CodecWrapper, Momentum
 from weft.codecs.factory import build
 from weft.codecs.spec import parse
 
@@ -79,7 +79,7 @@ def _values(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tenso
     return (x * x * x).to(device)
 
 
-def _run(feedback: Plain, x: torch.Tensor, keys: Keys, world: int) -> CodecSpeed:
+def _run(feedback: CodecWrapper, x: torch.Tensor, keys: Keys, world: int) -> CodecSpeed:
     """Time one exchange. The work before its last communication request counts as encoding, the rest as decoding."""
     arrivals, gathers = 1, False
     exchanging = feedback.exchange(x, keys, world)

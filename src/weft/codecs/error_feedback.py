@@ -30,7 +30,7 @@ def fill(flat: Tensor, segments: Segments, state: Mapping[str, Any], what: str) 
         view.copy_(state[name])
 
 
-class Plain:
+class CodecWrapper:
     """A wrapper that applies a codec without error feedback, for unbiased codecs."""
 
     def __init__(self, codec: Codec) -> None:
@@ -54,7 +54,7 @@ class Plain:
         self.codec.load_state_dict(state.get("codec", {}))
 
 
-class ErrorFeedback(Plain):
+class ErrorFeedback(CodecWrapper):
     """A wrapper that encodes ``residual + x`` and keeps the compression error as the new residual.
 
     The codec compresses less during the first ``warmup`` exchanges (see ``Codec.warm_up``).

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from weft.codecs.base import Codec, Segments
-from weft.codecs.error_feedback import ErrorFeedback, Momentum, MomentumCorrection, Plain
+from weft.codecs.error_feedback import CodecWrapper, ErrorFeedback, Momentum, MomentumCorrection
 from weft.codecs.half_precision import Cast
 from weft.codecs.powersgd import PowerSgd
 from weft.codecs.quantize import Int8, Qsgd, Sign
@@ -40,7 +40,7 @@ def build_codec(spec: Spec, segments: Segments, seed: int = 0) -> Codec:
 
 def build(
     spec: Spec, segments: Segments, like: Tensor, *, seed: int = 0, momentum: Momentum | None = None, warmup: int = 0
-) -> Plain:
+) -> CodecWrapper:
     """Build the codec for ``spec``, with error feedback if it needs it.
 
     Args:
@@ -50,7 +50,7 @@ def build(
     """
     codec = build_codec(spec, segments, seed)
     if not codec.biased:
-        return Plain(codec)
+        return CodecWrapper(codec)
     if momentum is not None and spec.takes_momentum:
         return MomentumCorrection(codec, momentum, warmup, segments, like)
     return ErrorFeedback(codec, segments, like, warmup)

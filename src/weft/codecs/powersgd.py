@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, Exchanging, Keys, Scratch, Segments, Sum
-from weft.codecs.spec import warmed
+from weft.codecs.spec import warmup_value
 
 
 class Matrix(NamedTuple):
@@ -64,7 +64,7 @@ class PowerSgd(Codec):
 
     def warm_up(self, done: float) -> None:
         """Lower the rank. Keep the rows of Q with the largest norms, which approximate the singular values."""
-        rank = round(warmed(max(self.numel, self.rank), self.rank, done))
+        rank = round(warmup_value(max(self.numel, self.rank), self.rank, done))
         before = list(self.matrices)
         self._lay_out(dict.fromkeys((name for name, _ in self.segments), rank))
         if self._q is None or self.matrices == before:

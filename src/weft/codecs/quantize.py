@@ -18,7 +18,7 @@ from torch import Tensor
 from weft.codecs.base import Codec, Keys, Scratch, Segments
 
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its temporaries stay in the cache
-WORTH = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
+MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
 BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -210,7 +210,7 @@ class Qsgd(Blocks):
             now.view(-1).copy_(torch.stack([codes & 15, codes >> 4], 1).view(-1)[: now.numel()]).sub_(self.levels)
 
 
-class Table(NamedTuple):
+class MatrixLayout(NamedTuple):
     """A tensor viewed as a matrix, with its number of row and column scales.
 
     Rows and columns get their own scales only if each scale covers at least WORTH elements.
@@ -223,10 +223,16 @@ class Table(NamedTuple):
     column_factors: int
 
     @classmethod
-    def of(cls, shape: torch.Size, start: int) -> Table:
+    def of(cls, shape: torch.Size, start: int) -> MatrixLayout:
         rows = shape[0] if len(shape) > 1 else 1
         columns = shape.numel() // rows
-        return cls(start, rows, columns, rows if columns >= WORTH else 1, columns if rows >= WORTH else 0)
+        return cls(
+            start,
+            rows,
+            columns,
+            rows if columns >= MIN_ELEMENTS_PER_SCALE else 1,
+            columns if rows >= MIN_ELEMENTS_PER_SCALE else 0,
+        )
 
     @property
     def numel(self) -> int:
@@ -268,11 +274,11 @@ class Sign(Codec):
     name = "sign"
 
     def __init__(self, segments: Segments) -> None:
-        self.tables: list[Table] = []
+        self.tables: list[MatrixLayout] = []
         self.numel = 0
         for _, shape in segments:
             if shape.numel():
-                self.tables.append(Table.of(shape, self.numel))
+                self.tables.append(MatrixLayout.of(shape, self.numel))
             self.numel += shape.numel()
         self.scratch = Scratch()
 

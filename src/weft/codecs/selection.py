@@ -18,7 +18,7 @@ from weft.cost import LinkSpeed
 MIN_GAIN = 1.2
 
 
-class Way(msgspec.Struct, frozen=True, kw_only=True):
+class ExchangeOption(msgspec.Struct, frozen=True, kw_only=True):
     """The cost of one exchange for one worker, with a given codec or without compression."""
 
     compress: str
@@ -66,7 +66,7 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
     nbytes: int
     compressible: int
     step_s: float  # compute time between two exchanges; 0 if unknown
-    ways: list[Way]
+    ways: list[ExchangeOption]
     choice: Choice
 
     @property
@@ -74,7 +74,9 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
         return self.links[-1].speed
 
 
-def choose(whole: Way, ways: Sequence[Way], speed: LinkSpeed, nbytes: int, between_s: float = 0.0) -> Choice:
+def choose(
+    whole: ExchangeOption, ways: Sequence[ExchangeOption], speed: LinkSpeed, nbytes: int, between_s: float = 0.0
+) -> Choice:
     """Choose a codec. Each candidate must make a step MIN_GAIN times faster than the best option before it.
 
     Args:
@@ -98,7 +100,7 @@ def choose(whole: Way, ways: Sequence[Way], speed: LinkSpeed, nbytes: int, betwe
     return Choice(best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup")
 
 
-def break_even(whole: Way, way: Way, latency_s: float) -> float:
+def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> float:
     """Return the bandwidth, in bytes per second, below which ``way`` is faster than ``whole``.
 
     The result is 0 if it is never faster, and infinity if it always is.

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, Keys, Scratch
-from weft.codecs.spec import warmed
+from weft.codecs.spec import warmup_value
 
 BLOCK = 1 << 16  # an offset within a block fits in 16 bits
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its masks stay in the cache
@@ -37,7 +37,7 @@ class Sparsifier(Codec):
         self._scratch = Scratch()
 
     def warm_up(self, done: float) -> None:
-        self.ratio = warmed(1.0, self.final_ratio, done)
+        self.ratio = warmup_value(1.0, self.final_ratio, done)
 
 
 class TopK(Sparsifier):

@@ -38,7 +38,7 @@ class CodecInfo:
         )
 
 
-def whole_number(text: str) -> int:
+def parse_strict_int(text: str) -> int:
     """Parse an integer strictly. Unlike ``int``, reject whitespace, underscores and non-ASCII digits."""
     if not re.fullmatch(r"-?[0-9]+", text):
         raise ValueError(text)
@@ -62,7 +62,7 @@ CODECS: dict[str, CodecInfo] = {
     "int8": CodecInfo("8 bits per element, scaled in blocks of 1024"),
     "qsgd": CodecInfo(
         "unbiased stochastic rounding to LEVELS (default 127); 4 bits per element for 7 levels or fewer",
-        (Argument("levels", "an integer from 1 to 127", whole_number, lambda n: 1 <= n <= 127, 127),),
+        (Argument("levels", "an integer from 1 to 127", parse_strict_int, lambda n: 1 <= n <= 127, 127),),
         biased=False,
     ),
     "sign": CodecInfo("1 bit per element, scaled by the mean magnitudes of its row and column"),
@@ -82,13 +82,13 @@ CODECS: dict[str, CodecInfo] = {
     "powersgd": CodecInfo(
         "low-rank approximation of each matrix; reaches RANK after the first WARMUP (default 0.8) of the run",
         (
-            Argument("rank", "an integer of 1 or more", whole_number, lambda n: n >= 1),
+            Argument("rank", "an integer of 1 or more", parse_strict_int, lambda n: n >= 1),
             Argument("warmup", "a number from 0 to 1", number, lambda share: 0 <= share <= 1, 0.8),
         ),
     ),
 }
 #: The codecs that one worker or client can apply alone, without other ranks or the server's momentum.
-ALONE = tuple(name for name in CODECS if name not in ("dgc", "powersgd"))
+STANDALONE_CODECS = tuple(name for name in CODECS if name not in ("dgc", "powersgd"))
 
 
 @dataclass(frozen=True)
@@ -138,7 +138,7 @@ def is_compressed(shape: Sequence[int]) -> bool:
 WARMUP = 0.2
 
 
-def warmed(whole: float, final: float, done: float) -> float:
+def warmup_value(whole: float, final: float, done: float) -> float:
     """Return ``final / done``, capped at ``whole``, for a warm-up progress ``done`` from 0 to 1.
 
     The schedule starts without compression because delayed updates hurt most in the first steps, when gradients change

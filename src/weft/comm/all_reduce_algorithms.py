@@ -21,7 +21,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 ALIGN = 64  # chunk alignment, a multiple of every dtype's size and of the cache line
-NOBODY = -1
+NO_RANK = -1
 
 Span = tuple[int, int]  # (start, stop) in bytes
 NOTHING: Span = (0, 0)
@@ -39,7 +39,7 @@ class Step(NamedTuple):
     @property
     def overlaps(self) -> bool:
         """Whether the received span overlaps the sent span, which must not change while it is in flight."""
-        both = self.to != NOBODY and self.source != NOBODY
+        both = self.to != NO_RANK and self.source != NO_RANK
         return both and max(self.gives[0], self.takes[0]) < min(self.gives[1], self.takes[1])
 
 
@@ -115,17 +115,17 @@ def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[St
     num_aside, whole = world - size, (0, nbytes)
     paired = rank < 2 * num_aside
     if paired and rank % 2:
-        yield Step(rank - 1, whole, NOBODY, NOTHING, adds=False)
-        yield Step(NOBODY, NOTHING, rank - 1, whole, adds=False)
+        yield Step(rank - 1, whole, NO_RANK, NOTHING, adds=False)
+        yield Step(NO_RANK, NOTHING, rank - 1, whole, adds=False)
         return
     if paired:
-        yield Step(NOBODY, NOTHING, rank + 1, whole, adds=True)
+        yield Step(NO_RANK, NOTHING, rank + 1, whole, adds=True)
     place = rank // 2 if paired else rank - num_aside
     for step in within(place, size, nbytes):
         partner = 2 * step.to if step.to < num_aside else step.to + num_aside
         yield step._replace(to=partner, source=partner)
     if paired:
-        yield Step(rank + 1, whole, NOBODY, NOTHING, adds=False)
+        yield Step(rank + 1, whole, NO_RANK, NOTHING, adds=False)
 
 
 def _span(bounds: list[int], chunks: tuple[int, int]) -> Span:
@@ -151,4 +151,4 @@ def broadcast_tree(rank: int, world: int, root: int) -> tuple[int, list[int]]:
     lowest = place & -place if place else 1 << (world - 1).bit_length()
     distances = [1 << k for k in reversed(range(lowest.bit_length() - 1))]
     children = [(place + d + root) % world for d in distances if place + d < world]
-    return ((place & (place - 1)) + root) % world if place else NOBODY, children
+    return ((place & (place - 1)) + root) % world if place else NO_RANK, children

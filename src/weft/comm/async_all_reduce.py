@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     import torch
 
 
-class Hidden(NamedTuple):
+class OverlappedTime(NamedTuple):
     """The part of a step's communication time that overlapped with the caller's other work."""
 
     busy_s: float
     wait_s: float
 
 
-class Background:
+class AsyncAllReduce:
     """A queue that runs one rank's all-reduces in a background thread.
 
     All ranks must queue the same buffers in the same order. The thread owns the buffers until ``join``.
@@ -47,20 +47,20 @@ class Background:
             traffic = self.link.traffic
             self._before = (traffic.busy_s, traffic.wait_s)
             self._carried_s = 0.0
-            self._thread = threading.Thread(target=self._carry_out, name=SECOND_THREAD, daemon=True)
+            self._thread = threading.Thread(target=self._run_queue, name=SECOND_THREAD, daemon=True)
             self._thread.start()
         self._queue.put(buffers)
 
-    def join(self) -> Hidden:
+    def join(self) -> OverlappedTime:
         """Wait for all queued all-reduces and hand the link back to the caller. Re-raise the first error."""
         begin = time.monotonic()
         if not self._end():
-            return Hidden(0.0, 0.0)
+            return OverlappedTime(0.0, 0.0)
         if self._error is not None:
             raise self._error
         stood_s, traffic = time.monotonic() - begin, self.link.traffic
         share = max(0.0, 1 - stood_s / self._carried_s) if self._carried_s else 0.0
-        return Hidden(share * (traffic.busy_s - self._before[0]), share * (traffic.wait_s - self._before[1]))
+        return OverlappedTime(share * (traffic.busy_s - self._before[0]), share * (traffic.wait_s - self._before[1]))
 
     def close(self) -> None:
         """Discard queued all-reduces after a caller's error, and wait for the running one to finish or time out."""
@@ -76,7 +76,7 @@ class Background:
         self._thread = None
         return True
 
-    def _carry_out(self) -> None:
+    def _run_queue(self) -> None:
         while (buffers := self._queue.get()) is not None:
             if self._error is not None or self._dropped:
                 continue

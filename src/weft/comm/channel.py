@@ -22,7 +22,7 @@ import msgspec
 import torch
 
 from weft.comm.collectives import byte_view
-from weft.comm.link import Link, late_error
+from weft.comm.link import Link, timeout_error
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
 
@@ -100,7 +100,7 @@ class Channel:
         try:
             self._queue.put(work, timeout=self.deadline_s)
         except queue.Full:
-            raise late_error([self.peer], self.deadline_s, "the delivery of queued messages") from None
+            raise timeout_error([self.peer], self.deadline_s, "the delivery of queued messages") from None
 
     def _wait(self, ready: Any, what: str) -> Any:
         begin = since = time.monotonic()  # ``since`` is the time of the last progress
@@ -112,7 +112,7 @@ class Channel:
                     under_way, since = self._under_way, time.monotonic()
                 left = self.deadline_s - (time.monotonic() - since)
                 if left <= 0:
-                    raise late_error([self.peer], self.deadline_s, what)
+                    raise timeout_error([self.peer], self.deadline_s, what)
                 self._change.wait(left)
         self._check()
         self.waited_s += time.monotonic() - begin
@@ -144,8 +144,8 @@ class Channel:
 
     def _exchange(self, work: tuple[Tag, Message] | int) -> tuple[Tag, Message] | None:
         if isinstance(work, int):
-            return unpacked(self.link.receive())
-        self.link.send(packed(*work))
+            return unpack_message(self.link.receive())
+        self.link.send(pack_message(*work))
         return None
 
 
@@ -172,7 +172,7 @@ def close_all(channels: Sequence[Channel], why: CommError) -> None:
         channel.join(until)
 
 
-def packed(tag: Tag, message: Message) -> torch.Tensor:
+def pack_message(tag: Tag, message: Message) -> torch.Tensor:
     """Serialize a message as the header length, the header and the tensors, each aligned to ALIGN bytes."""
     kinds = [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
     head = msgspec.msgpack.encode((tag, kinds))
@@ -188,8 +188,8 @@ def packed(tag: Tag, message: Message) -> torch.Tensor:
     return flat
 
 
-def unpacked(flat: torch.Tensor) -> tuple[Tag, Message]:
-    """Deserialize the output of ``packed``. The tensors are views of ``flat``."""
+def unpack_message(flat: torch.Tensor) -> tuple[Tag, Message]:
+    """Deserialize the output of ``pack_message``. The tensors are views of ``flat``."""
     length = int(flat[:8].view(torch.int64).item())
     at = aligned(8)
     tag, kinds = msgspec.msgpack.decode(flat[at : at + length].numpy().tobytes())

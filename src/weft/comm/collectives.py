@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
-from weft.comm.all_reduce_algorithms import ALIGN, NOBODY, SCHEDULES, Span, Step, broadcast_tree, bytes_sent
+from weft.comm.all_reduce_algorithms import ALIGN, NO_RANK, SCHEDULES, Span, Step, broadcast_tree, bytes_sent
 from weft.comm.call_site import call_site
 from weft.comm.endpoint import Endpoint, Place, Receiving, Sending
 from weft.comm.framing import Head, Meta, decode_meta
@@ -84,8 +84,8 @@ class RingLink(Link):
         self._seq = 0
         self._now: _Call | None = None
         self._error: CommError | None = None
-        self._staging = _Kept()
-        self._scratch = _Kept()
+        self._staging = _ReusableBuffer()
+        self._scratch = _ReusableBuffer()
         endpoint.on_unclaimed = self._see_unclaimed
 
     # Collectives
@@ -111,8 +111,8 @@ class RingLink(Link):
         self, call: _Call, steps: Iterable[Step], stream: memoryview, runs: Sequence[Run], combine: Combine
     ) -> None:
         for step in steps:
-            sends = {} if step.to == NOBODY else {step.to: [stream[slice(*step.gives)]]}
-            if step.source == NOBODY:
+            sends = {} if step.to == NO_RANK else {step.to: [stream[slice(*step.gives)]]}
+            if step.source == NO_RANK:
                 self._step(call, sends, {})
                 continue
             lo, hi = step.takes
@@ -433,7 +433,7 @@ def _add_up(total: torch.Tensor, values: Mapping[int, torch.Tensor], weights: Ma
     total.copy_(result)
 
 
-class _Kept:
+class _ReusableBuffer:
     """A reusable, uninitialized buffer that grows to the largest size requested."""
 
     def __init__(self) -> None:

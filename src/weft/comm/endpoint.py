@@ -25,7 +25,7 @@ import numpy as np
 
 from weft.comm import framing
 from weft.comm.framing import Head, Kind, Meta
-from weft.comm.link import DEADLINE_S, late_error, name_ranks
+from weft.comm.link import DEADLINE_S, name_ranks, timeout_error
 from weft.errors import CommError, DeadlineExceeded, Incompatible, PeerFailed, PeerLost, from_wire, to_wire
 from weft.serialization.bounded_json import decode_json
 
@@ -157,7 +157,7 @@ class Endpoint(ABC):
         self._asked: dict[int, float] = {}  # time of each unanswered PING from recv_any
         self._silent: set[int] = set()  # peers already reported as silent
         self._silent_since: dict[int, float] = {}
-        self._signed = 0.0  # time of our last heartbeat to the watched peers
+        self._last_heartbeat_sent = 0.0  # time of our last heartbeat to the watched peers
         self._look_again = 0.0
         self._place_any: Place | None = None
         self._interruption: CommError | None = None
@@ -330,10 +330,12 @@ class Endpoint(ABC):
                 now = time.monotonic()
                 if now >= until:
                     raise self._late({h.peer for h in pending}, watch, until, doing)
-                if watch and now - self._signed >= self._sign_every_s:
-                    self._give_sign(watch)
-                    self._signed = now
-                self._progress(min(until, self._signed + self._sign_every_s if watch else until) - now)
+                if watch and now - self._last_heartbeat_sent >= self._heartbeat_interval_s:
+                    self._send_heartbeats(watch)
+                    self._last_heartbeat_sent = now
+                self._progress(
+                    min(until, self._last_heartbeat_sent + self._heartbeat_interval_s if watch else until) - now
+                )
         except BaseException:
             for posted in self._posted.values():  # canceled receives must not claim later frames
                 for receiving in set(posted).intersection(handles):
@@ -381,11 +383,11 @@ class Endpoint(ABC):
         self._interruption = error
 
     @property
-    def _sign_every_s(self) -> float:
+    def _heartbeat_interval_s(self) -> float:
         """The heartbeat interval. A peer is silent only after four intervals, because a busy machine delays some."""
         return min(0.5, self.deadline_s / 8)
 
-    def _give_sign(self, watch: Collection[int]) -> None:
+    def _send_heartbeats(self, watch: Collection[int]) -> None:
         for peer in set(watch).intersection(self.peers):
             if not self._num_queued(peer):  # a heartbeat behind queued frames would add nothing
                 self._send(peer, self._control(Kind.PONG), ())
@@ -397,12 +399,14 @@ class Endpoint(ABC):
         raise_for(gone, needed, doing)
 
     def _late(self, needed: Collection[int], watch: Collection[int], until: float, doing: object) -> DeadlineExceeded:
-        silent = {p for p in watch if p in self.peers and self._heard.get(p, 0.0) < until - 4 * self._sign_every_s}
+        silent = {
+            p for p in watch if p in self.peers and self._heard.get(p, 0.0) < until - 4 * self._heartbeat_interval_s
+        }
         not_ahead = {p for p in silent if not self._is_ahead(p)}  # their heartbeats may be behind an unclaimed frame
         ranks = tuple(sorted(not_ahead or silent or needed))
         if watch and not silent:
-            return late_error(ranks, self.deadline_s, doing, "responsive, but too slow to finish")
-        return late_error(ranks, self.deadline_s, doing)
+            return timeout_error(ranks, self.deadline_s, doing, "responsive, but too slow to finish")
+        return timeout_error(ranks, self.deadline_s, doing)
 
     def _wait_until(self, ready: Callable[[], bool], peer: int) -> None:
         until = time.monotonic() + self.deadline_s
@@ -426,7 +430,7 @@ class Endpoint(ABC):
         text = msgspec.json.encode(to_wire(short)).decode()
         return self._control(Kind.GOODBYE, Meta("goodbye", tag=text).encode())
 
-    def _taker(self, peer: int, head: Head) -> Receiving | None:
+    def _claim_frame(self, peer: int, head: Head) -> Receiving | None:
         """Start and return the receive that claims this data frame, or return None if there is none yet."""
         if not self._posted.get(peer) and self._place_any is None and self.on_unclaimed is not None:
             self.on_unclaimed(peer, head)
@@ -444,12 +448,12 @@ class Endpoint(ABC):
         if head.kind is Kind.PING and self._num_queued(peer) < MAX_QUEUED:
             self._send(peer, self._control(Kind.PONG), ())
 
-    def _has_joined(self, peer: int, incarnation: int) -> None:
+    def _on_peer_joined(self, peer: int, incarnation: int) -> None:
         self._lost.pop(peer, None)
         self._heard[peer] = time.monotonic()
         self._events.append(Joined(peer, incarnation))
 
-    def _has_lost(self, lost: Lost) -> None:
+    def _on_peer_lost(self, lost: Lost) -> None:
         self._lost[lost.peer] = lost
         self._asked.pop(lost.peer, None)
         self._silent.discard(lost.peer)

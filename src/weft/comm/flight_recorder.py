@@ -38,7 +38,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LastCall).decode
 
 
-class Board:
+class CallBoard:
     """Shared memory with one page per process. Create it before forking."""
 
     def __init__(self, members: Sequence[int]) -> None:

@@ -67,7 +67,7 @@ class HierarchicalLink(Link):
             self._inner.all_reduce(buffers, op)
             if leaders := self._leaders():
                 leaders.all_reduce(buffers, op)
-            self._hand_out(buffers)
+            self._broadcast_in_host(buffers)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
         if not 0 <= root < self.world:
@@ -80,7 +80,7 @@ class HierarchicalLink(Link):
                 self._inner.barrier()
             if leaders := self._leaders():
                 leaders.broadcast(buffers, home)
-            self._hand_out(buffers)
+            self._broadcast_in_host(buffers)
 
     def barrier(self) -> None:
         with self._call("barrier"):
@@ -88,7 +88,7 @@ class HierarchicalLink(Link):
             if leaders := self._leaders():
                 leaders.barrier()
             if len(self.hosts) > 1:
-                self._before_handing_out()
+                self._set_broadcast_timeout()
                 self._inner.barrier()
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -108,10 +108,10 @@ class HierarchicalLink(Link):
                     whole = torch.cat(leaders.all_gather(torch.cat(parts)))
                 else:
                     lengths = torch.empty(self.world, dtype=torch.int64)
-                self._hand_out([lengths])
+                self._broadcast_in_host([lengths])
                 if not leaders:
                     whole = rows.new_empty((int(lengths.sum()), *rows.shape[1:]))
-                self._hand_out([whole])
+                self._broadcast_in_host([whole])
                 gathered = [part.clone() for part in torch.split(whole, lengths.tolist())]
         by_rank = dict(zip(order, gathered, strict=True))
         return [by_rank[k] if tensor.dim() else by_rank[k].reshape(()) for k in range(self.world)]
@@ -167,12 +167,12 @@ class HierarchicalLink(Link):
             self._outer.deadline_s = self._left(1)
         return self._outer
 
-    def _hand_out(self, buffers: Sequence[torch.Tensor]) -> None:
+    def _broadcast_in_host(self, buffers: Sequence[torch.Tensor]) -> None:
         if len(self.hosts) > 1:
-            self._before_handing_out()
+            self._set_broadcast_timeout()
             self._inner.broadcast(buffers, 0)
 
-    def _before_handing_out(self) -> None:
+    def _set_broadcast_timeout(self) -> None:
         self._inner.deadline_s = self._left(2)
 
     def _left(self, graces: int) -> float:

@@ -79,7 +79,7 @@ class InprocEndpoint(Endpoint):
             self._senders.add(head.sender)
             self._wake()
 
-    def _give_sign(self, watch: Collection[int]) -> None:
+    def _send_heartbeats(self, watch: Collection[int]) -> None:
         """Record a heartbeat directly, because sending a frame would wake every peer."""
         now = time.monotonic()
         for peer in self._others.keys() & watch:
@@ -127,19 +127,19 @@ class InprocEndpoint(Endpoint):
             inbox.popleft()
             self._heard[peer] = time.monotonic()
             if head.kind is Kind.GOODBYE:
-                self._has_lost(Lost(peer, head.incarnation, "it closed its link", True, error_in(head)))
+                self._on_peer_lost(Lost(peer, head.incarnation, "it closed its link", True, error_in(head)))
             else:
                 self._answer(peer, head)
             return True
         by_name = bool(self._posted.get(peer))
         try:
-            receiving = self._taker(peer, head)
+            receiving = self._claim_frame(peer, head)
         except CommError as refusal:
             if by_name or self._place_any is None:  # the error belongs to the current call
                 raise
             inbox.clear()
             self._others[peer]._put(self._goodbye(refusal), b"")
-            self._has_lost(Lost(peer, head.incarnation, f"its frame was rejected: {refusal}"))
+            self._on_peer_lost(Lost(peer, head.incarnation, f"its frame was rejected: {refusal}"))
             return True
         if receiving is None:
             return False

@@ -31,7 +31,7 @@ def name_ranks(ranks: Sequence[int]) -> str:
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
 
 
-def late_error(
+def timeout_error(
     ranks: Sequence[int], deadline_s: float, doing: object, why: str = "stopped, stuck, or much slower than the others"
 ) -> DeadlineExceeded:
     """Return the timeout error that all transports raise for ``ranks`` that keep the others waiting."""

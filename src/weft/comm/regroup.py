@@ -139,10 +139,10 @@ def regroup(endpoint: Endpoint, last: PeerGroup | None, patience_s: float) -> Pe
     ``last`` is this process's previous group, or None if it is new. ``patience_s`` is how long to wait for a connected
     but silent peer. Raises CommError if the processes cannot agree.
     """
-    return _Gathering(endpoint, last, patience_s).form()
+    return _Rendezvous(endpoint, last, patience_s).form()
 
 
-class Told(NamedTuple):
+class RendezvousMessage(NamedTuple):
     """The body of a rendezvous message.
 
     ``members`` is the sender's previous group in a CALL, and the new group in a FORM. ``there`` holds the addresses of
@@ -153,7 +153,7 @@ class Told(NamedTuple):
     there: dict[int, tuple[str, int]]
 
 
-class _Gathering:
+class _Rendezvous:
     def __init__(self, endpoint: Endpoint, last: PeerGroup | None, patience_s: float) -> None:
         self.endpoint, self.patience_s = endpoint, patience_s
         self.own = last.members if last is not None else ()
@@ -211,7 +211,7 @@ class _Gathering:
         return self.proposed is not None and set(self.proposed.members) <= self.heard.keys()
 
     def _send(self, peer: int, what: str, members: tuple[int, ...]) -> None:
-        told = Told(members, dict(self.endpoint.addresses))
+        told = RendezvousMessage(members, dict(self.endpoint.addresses))
         try:
             meta = Meta(what, tag=msgspec.json.encode(told).decode()).encode()
             self.endpoint.isend(peer, self.number << PLACE_BITS, meta)
@@ -227,7 +227,7 @@ class _Gathering:
         if not calls(head):
             return  # a stale frame of an earlier group
         meta = decode_meta(head.meta)
-        members, there = msgspec.json.decode(meta.tag, type=Told)
+        members, there = msgspec.json.decode(meta.tag, type=RendezvousMessage)
         self._reach(there)
         if meta.op == CALL and number > self.number:
             self._call(number)

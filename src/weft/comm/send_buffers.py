@@ -11,7 +11,7 @@ from weft.comm.endpoint import Endpoint, Sending
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
-class Buffers:
+class SendBufferPool:
     """A buffer pool that grows on demand. A buffer in flight to a lost peer is not reused, as it may still be read."""
 
     def __init__(self, endpoint: Endpoint, nbytes: int) -> None:

@@ -21,12 +21,12 @@ from weft.comm import framing
 from weft.comm.endpoint import Endpoint, Lost, Receiving, Sending, error_in
 from weft.comm.framing import Head, Kind
 from weft.comm.link import DEADLINE_S
-from weft.comm.tcp_connection import Connection, Queued, flush, garbage_is_a_broken_connection, is_from
+from weft.comm.tcp_connection import Connection, Queued, flush, is_from, reset_on_invalid_data
 from weft.comm.tls import secured
 from weft.errors import AddressInUse, CommError, ConfigError, DeadlineExceeded, PeerLost
 
 GLANCE_S = 0.25  # interval for reading slow connections below their wake-up threshold; any data counts as a heartbeat
-MAX_STRANGERS = 64  # maximum number of connections that have not sent HELLO yet
+MAX_UNIDENTIFIED = 64  # maximum number of connections that have not sent HELLO yet
 SO_MAX_PACING_RATE = 47  # Linux 3.13 and later; missing from Python 3.11's socket module
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 
@@ -124,7 +124,7 @@ class TcpEndpoint(Endpoint):
         self._open_from = math.inf if open_from is None else open_from
         self._selector = selectors.DefaultSelector()
         self._connected: dict[int, Connection] = {}
-        self._strangers: dict[Connection, None] = {}  # in order of arrival
+        self._unidentified: dict[Connection, None] = {}  # in order of arrival
         self._newest: dict[int, int] = {}  # latest incarnation of each process, including lost ones
         self._closed = False
         self._glanced = 0.0
@@ -176,7 +176,7 @@ class TcpEndpoint(Endpoint):
     @property
     def _dialled(self) -> set[int | None]:
         """The dialed peers that have not sent HELLO yet."""
-        return {connection.expected for connection in self._strangers}
+        return {connection.expected for connection in self._unidentified}
 
     def _dial(self, peer: int, address: Address, until: float, patient: bool) -> bool:
         """Connect to ``peer``. On failure, retry if ``patient`` (it may not be listening yet), or else return False."""
@@ -193,15 +193,15 @@ class TcpEndpoint(Endpoint):
                     ) from error
                 time.sleep(0.05)
             else:
-                self._welcome(sock, expected=peer)
+                self._add_connection(sock, expected=peer)
                 return True
 
-    def _welcome(self, sock: socket.socket, expected: int | None) -> None:
+    def _add_connection(self, sock: socket.socket, expected: int | None) -> None:
         """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
-        if len(self._strangers) == MAX_STRANGERS:
-            self._drop(next(iter(self._strangers)), "too many unidentified connections")
+        if len(self._unidentified) == MAX_UNIDENTIFIED:
+            self._drop(next(iter(self._unidentified)), "too many unidentified connections")
         connection = Connection(secured(sock, self._key, server_side=expected is None), expected)
-        self._strangers[connection] = None
+        self._unidentified[connection] = None
         self._selector.register(connection.sock, READ, connection)
         self._queue(connection, self._control(Kind.HELLO), ())
 
@@ -226,7 +226,7 @@ class TcpEndpoint(Endpoint):
     def _queue(self, connection: Connection, head: Head, payload: Sequence[memoryview]) -> Sending:
         sending = Sending(-1 if connection.peer is None else connection.peer)
         is_data = head.kind is Kind.DATA
-        if connection.deaf and not is_data:
+        if connection.write_failed and not is_data:
             return sending
         connection.out.append(Queued([memoryview(framing.encode_head(head)), *payload], sending, is_data))
         if len(connection.out) == 1:  # most frames fit in the kernel's buffer, so skip the selector
@@ -241,7 +241,7 @@ class TcpEndpoint(Endpoint):
         if glance:
             self._glanced = time.monotonic()
         waiting = [c for c in self._connected.values() if c.held or c.has_more or (glance and c.wakes_at > 1)]
-        for connection in (*waiting, *(c for c in self._strangers if c.has_more)):
+        for connection in (*waiting, *(c for c in self._unidentified if c.has_more)):
             with self._serving(connection):
                 connection.read(self._take_head, self._heard)
             if not connection.held:
@@ -250,7 +250,7 @@ class TcpEndpoint(Endpoint):
             connection = key.data
             if connection is None:
                 with suppress(OSError):  # the client may have disconnected already
-                    self._welcome(self._listener.accept()[0], expected=None)
+                    self._add_connection(self._listener.accept()[0], expected=None)
             elif not connection.dropped:
                 with self._serving(connection):
                     if mask & WRITE or (connection.out and connection.secure is not None):
@@ -291,10 +291,10 @@ class TcpEndpoint(Endpoint):
         if connection.interest:
             self._selector.unregister(connection.sock)
         connection.sock.close()
-        self._strangers.pop(connection, None)
+        self._unidentified.pop(connection, None)
         if connection.peer is not None:
             del self._connected[connection.peer]
-            self._has_lost(Lost(connection.peer, connection.incarnation, reason, left, error))
+            self._on_peer_lost(Lost(connection.peer, connection.incarnation, reason, left, error))
 
     def _write(self, connection: Connection) -> None:
         try:
@@ -302,7 +302,7 @@ class TcpEndpoint(Endpoint):
         except OSError:
             if connection.peer is not None and not any(queued.is_data for queued in connection.out):
                 connection.out.clear()  # only control frames are queued, and those can be dropped
-                connection.deaf = True
+                connection.write_failed = True
                 return
             with suppress(OSError):  # read the peer's goodbye, which the kernel may still have buffered
                 while not connection.dropped and connection.read(self._take_head, self._heard):
@@ -332,7 +332,7 @@ class TcpEndpoint(Endpoint):
         elif head.kind in (Kind.PING, Kind.PONG):
             self._answer(peer, head)
         elif head.kind is Kind.GOODBYE:
-            with garbage_is_a_broken_connection():
+            with reset_on_invalid_data():
                 error = error_in(head)
             self._drop(connection, "it closed its link", left=True, error=error)
         else:
@@ -343,7 +343,7 @@ class TcpEndpoint(Endpoint):
         """Return the receive that claims this frame, if any. A frame that ``recv_any`` rejects ends the connection."""
         by_name = bool(self._posted.get(peer))
         try:
-            return self._taker(peer, head)
+            return self._claim_frame(peer, head)
         except CommError as refusal:
             if by_name or self._place_any is None:  # the error belongs to the current call
                 raise
@@ -361,11 +361,11 @@ class TcpEndpoint(Endpoint):
             raise ConnectionResetError(f"process {peer} connected with stale incarnation {hello.incarnation}")
         if peer in self._connected:
             self._drop(self._connected[peer], f"replaced by its incarnation {hello.incarnation}")
-        del self._strangers[connection]
+        del self._unidentified[connection]
         connection.peer, connection.incarnation = peer, hello.incarnation
         self._newest[peer] = hello.incarnation
         self._connected[peer] = connection
-        self._has_joined(peer, hello.incarnation)
+        self._on_peer_joined(peer, hello.incarnation)
 
     def _incarnation_of(self, peer: int) -> int:
         return self._connected[peer].incarnation
@@ -385,10 +385,10 @@ class TcpEndpoint(Endpoint):
         for connection in self._connected.values():
             connection.out.append(Queued([memoryview(goodbye)], Sending(-1), False))
         flush(set(self._connected.values()), self.deadline_s)
-        for connection in (*self._connected.values(), *self._strangers):
+        for connection in (*self._connected.values(), *self._unidentified):
             connection.sock.close()
         self._connected.clear()
-        self._strangers.clear()
+        self._unidentified.clear()
         self._selector.close()
         self._listener.close()
 
@@ -398,12 +398,12 @@ class TcpEndpoint(Endpoint):
 _ENDPOINTS: weakref.WeakSet[TcpEndpoint] = weakref.WeakSet()
 
 
-def _let_go_of_what_is_the_parents() -> None:
+def _close_inherited_sockets() -> None:
     for endpoint in list(_ENDPOINTS):
-        for connection in (*endpoint._connected.values(), *endpoint._strangers):
+        for connection in (*endpoint._connected.values(), *endpoint._unidentified):
             connection.sock.close()
         endpoint._listener.close()
     _ENDPOINTS.clear()
 
 
-os.register_at_fork(after_in_child=_let_go_of_what_is_the_parents)
+os.register_at_fork(after_in_child=_close_inherited_sockets)

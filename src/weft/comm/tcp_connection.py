@@ -58,7 +58,7 @@ class Connection:
         self.held = False  # reading is paused until a receive claims the current header
         self.interest = selectors.EVENT_READ  # the events that the selector watches
         self.wakes_at = 1  # bytes that must be available before the selector wakes up
-        self.deaf = False  # writes fail, but data from the peer may still be readable
+        self.write_failed = False  # writes fail, but data from the peer may still be readable
         self.dropped = False
         self.secure = sock if isinstance(sock, SecureSocket) else None
 
@@ -130,7 +130,7 @@ class Connection:
             if self.peer is not None:
                 heard[self.peer] = time.monotonic()
             budget -= num_bytes
-            with garbage_is_a_broken_connection():
+            with reset_on_invalid_data():
                 reader.advance(num_bytes)
         return False
 
@@ -188,7 +188,7 @@ def is_from(head: Head, connection: Connection) -> bool:
 
 
 @contextmanager
-def garbage_is_a_broken_connection() -> Iterator[None]:
+def reset_on_invalid_data() -> Iterator[None]:
     try:
         yield
     except CommError as error:

@@ -13,12 +13,12 @@ from weft.comparison.results import Advice, Row, Spread
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
 from weft.report.measurement import Goal
 
-LEAST_NOISE = 0.05  # as a fraction of the time to the goal
-NOISE_OF_ONE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
-CLEAR = 1.15  # a smaller ratio is not reported as a reason for winning
+MIN_NOISE = 0.05  # as a fraction of the time to the goal
+SINGLE_RUN_NOISE, NOISE_S = 0.15, 0.4  # noise assumed for a single run: a fraction of its time, plus seconds
+MIN_NOTABLE_RATIO = 1.15  # a smaller ratio is not reported as a reason for winning
 
 
-class Racer(NamedTuple):
+class Contender(NamedTuple):
     row: Row
     seconds: Spread
     examples: float
@@ -27,8 +27,8 @@ class Racer(NamedTuple):
     def noise(self) -> float:
         """The run-to-run variation of the time to the goal, as a fraction of that time."""
         if len(self.row.trials) < 2:
-            return NOISE_OF_ONE + NOISE_S / max(self.seconds.middle, NOISE_S)
-        return max(LEAST_NOISE, (self.seconds.high - self.seconds.low) / self.seconds.middle)
+            return SINGLE_RUN_NOISE + NOISE_S / max(self.seconds.middle, NOISE_S)
+        return max(MIN_NOISE, (self.seconds.high - self.seconds.low) / self.seconds.middle)
 
 
 def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
@@ -41,10 +41,10 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
             text=f"No pattern is recommended, because none improved {goal.metric} after its first evaluation. "
             "Train for fewer steps, change the learning rate, or set --target on another metric.",
         )
-    racers = [Racer(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
+    racers = [Contender(row, row.seconds_to(goal), row.examples_to(goal).middle) for row in measured]
     arrived = sorted((r for r in racers if math.isfinite(r.seconds.high)), key=lambda r: r.seconds.middle)
     if not arrived:
-        return Advice(winner="", text=about_failure(measured, goal))
+        return Advice(winner="", text=describe_missed_goal(measured, goal))
     advice = _rank(arrived, measured, goal)
     # The default goal can get harder after a pattern was stopped, so the winner may have needed more time than the
     # stopped pattern was given.
@@ -63,7 +63,7 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
 
 
-def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advice:
+def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
     """Compare the two fastest patterns. ``arrived`` holds those that reached the goal, fastest first."""
     first, *others = arrived
     text = f"Use {first.row.entry}: it reaches {goal} in {format_seconds(first.seconds.middle)}"
@@ -73,9 +73,9 @@ def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advi
             alone = ", and no other pattern reached that goal before it finished or was stopped"
         return Advice(winner=first.row.entry, text=f"{text}{alone}.")
     second = others[0]
-    ahead = second.seconds.middle / first.seconds.middle
+    speedup = second.seconds.middle / first.seconds.middle
     runner_up_time = format_seconds(second.seconds.middle)
-    if ahead - 1 <= max(first.noise, second.noise):
+    if speedup - 1 <= max(first.noise, second.noise):
         why = (
             "With a single run, this difference may be noise. Use --rounds 3 to find out."
             if min(len(first.row.trials), len(second.row.trials)) < 2
@@ -86,11 +86,13 @@ def _rank(arrived: Sequence[Racer], measured: Sequence[Row], goal: Goal) -> Advi
             f"and {second.row.entry} in {runner_up_time}. {why}"
         )
         return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry, is_close=True)
-    text += f", {ahead:.3g}x faster than the runner-up, {second.row.entry} ({runner_up_time}). {reason(first, second)}"
+    text += (
+        f", {speedup:.3g}x faster than the runner-up, {second.row.entry} ({runner_up_time}). {reason(first, second)}"
+    )
     return Advice(winner=first.row.entry, text=text, runner_up=second.row.entry)
 
 
-def about_failure(rows: Sequence[Row], goal: Goal) -> str:
+def describe_missed_goal(rows: Sequence[Row], goal: Goal) -> str:
     ends = {row.entry: row.best(goal).middle for row in rows}
     known = {entry: end for entry, end in ends.items() if math.isfinite(end)}
     if not known:
@@ -103,21 +105,21 @@ def about_failure(rows: Sequence[Row], goal: Goal) -> str:
     )
 
 
-def reason(first: Racer, second: Racer) -> str:
+def reason(first: Contender, second: Contender) -> str:
     """Explain in one sentence why ``first`` was faster: it needs fewer examples, or it has a higher throughput."""
     name, other = first.row.entry, second.row.entry
     fewer = second.examples / first.examples if first.examples else 1.0
-    quicker = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
-    if fewer > max(quicker, CLEAR):
+    speedup = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)
+    if fewer > max(speedup, MIN_NOTABLE_RATIO):
         return f"It needs only {format_share(1 / fewer)} of the examples that {other} needs."
-    if quicker < CLEAR:
+    if speedup < MIN_NOTABLE_RATIO:
         return "The two differ little in throughput and in the number of examples they need."
-    text = f"Its throughput is {quicker:.2g}x as high"
+    text = f"Its throughput is {speedup:.2g}x as high"
     sent, others = (racer.row.spread("bytes_per_worker").middle for racer in (first, second))
-    spent, lost = (time_beside(racer.row) for racer in (first, second))
-    if others > (1 + quicker) / 2 * sent and lost > spent:
+    spent, lost = (overhead_fraction(racer.row) for racer in (first, second))
+    if others > (1 + speedup) / 2 * sent and lost > spent:
         text += f", because {other} sends {format_bytes(others)} per worker and {name} only {format_bytes(sent)}"
-    elif lost > CLEAR * spent:
+    elif lost > MIN_NOTABLE_RATIO * spent:
         text += (
             f", because {other} spends {format_share(lost)} of its time communicating and waiting, and {name} only "
             f"{format_share(spent)}"
@@ -125,6 +127,6 @@ def reason(first: Racer, second: Racer) -> str:
     return f"{text}."
 
 
-def time_beside(row: Row) -> float:
+def overhead_fraction(row: Row) -> float:
     """Return the fraction of the time that is spent communicating and waiting."""
     return row.time.get("communication", 0.0) + row.time.get("waiting", 0.0)

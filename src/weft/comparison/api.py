@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from weft.clusters.virtual_hosts import why_not
-from weft.comparison.checks import MBIT, with_checks, with_own
+from weft.comparison.checks import MBIT, add_own_measurements, check_predictions
 from weft.comparison.entries import ALL, parse_entries
 from weft.comparison.folder import make_folder, open_folder, save
 from weft.comparison.goal import parse_target
 from weft.comparison.results import Comparison
-from weft.comparison.shaped_network import ShapedNetwork, place_for
+from weft.comparison.shaped_network import ShapedNetwork, trial_environment
 from weft.comparison.trials import Request, Trials, Watcher
-from weft.config import COMPARED
+from weft.config import COMPARISON_SETTINGS
 from weft.driver import Interrupts
 from weft.driver.task_digest import code_of
 from weft.driver.unknown_arguments import explains_unknown_arguments
@@ -91,7 +91,7 @@ def compare(
         >>> print(comparison.advice.text)
         >>> print([row.seconds_to(comparison.goal) for row in comparison])
     """
-    given = {name: value for name, value in locals().items() if name in COMPARED and name != "workers"}
+    given = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and name != "workers"}
     settings = {name: value for name, value in given.items() if value not in (None, DEFAULTS[name])}
     settings |= length_of(seconds=seconds, examples=examples, steps=steps, epochs=epochs)
     if rounds < 0:
@@ -110,7 +110,7 @@ def compare(
         raise ConfigError("max_slowdown has no effect with a single pattern. Add patterns, or remove it.")
     name = task if isinstance(task, str) else type(task).__name__
     options = task_options if isinstance(task_options, dict) else dict(task_options or {})  # keeps CommandLineOptions
-    place = place_for(network, task, options, workers)
+    place = trial_environment(network, task, options, workers)
     code = code_of(task)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
     interrupts = interrupts or Interrupts()
@@ -128,10 +128,10 @@ def compare(
         save(trials.result(), folder)
         try:
             trials.run()
-            found = with_own(trials.result(), trials, network)
+            found = add_own_measurements(trials.result(), trials, network)
             if checks and found.predictions and network is None and workers > 1 and not why_not():
                 with ShapedNetwork(task, options, workers, f"{MBIT}mbit") as slower:
-                    found = with_checks(found, trials, slower)
+                    found = check_predictions(found, trials, slower)
         except Interrupted as error:
             raise Interrupted(
                 f"Stopped. The results so far are saved in {str(folder)!r}. To resume, repeat the command with "

@@ -16,26 +16,26 @@ from weft.comparison.trials import Trials
 from weft.errors import Interrupted, WeftError
 
 MBIT = 100  # a much faster emulated link would be limited by this machine's CPUs
-LEAST_S, MEETINGS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
+MIN_CHECK_S, MIN_SYNCS = 2.0, 3  # minimum length of a check: predicted seconds, and model synchronizations
 
 
-def with_checks(found: Comparison, trials: Trials, place: ThisMachine) -> Comparison:
+def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> Comparison:
     """Run each pattern briefly at ``MBIT`` on ``place``, and add the measured times to the matching predictions."""
     assert found.goal is not None
     measured = dict[str, float]()
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
         trials.watcher.on_check(entry)
         try:
-            trial = trials.try_out(trials.entry(entry), steps_of(forecast), place)
+            trial = trials.time_short_run(trials.entry(entry), steps_of(forecast), place)
         except Interrupted:
             raise
         except WeftError:  # the prediction stays unchecked
             continue
         measured[entry] = trial.seconds / trial.examples * forecast.examples
-    return _beside(found, MBIT, measured)
+    return _add_measurements(found, MBIT, measured)
 
 
-def with_own(found: Comparison, trials: Trials, network: str | None) -> Comparison:
+def add_own_measurements(found: Comparison, trials: Trials, network: str | None) -> Comparison:
     """Add the comparison's own times to the predictions for the network speed that it ran at, if there are any."""
     if network is None or found.goal is None:
         return found
@@ -43,10 +43,10 @@ def with_own(found: Comparison, trials: Trials, network: str | None) -> Comparis
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
         seconds, throughput = forecast.row.seconds_to(found.goal).middle, forecast.row.spread("examples_per_s").middle
         measured[entry] = seconds if math.isfinite(seconds) else forecast.examples / throughput
-    return _beside(found, bits_per_s(parse_rate(network)) / 1e6, measured)
+    return _add_measurements(found, bits_per_s(parse_rate(network)) / 1e6, measured)
 
 
-def _beside(found: Comparison, mbit: float, measured: Mapping[str, float]) -> Comparison:
+def _add_measurements(found: Comparison, mbit: float, measured: Mapping[str, float]) -> Comparison:
     predictions = [
         msgspec.structs.replace(each, measured=measured.get(each.entry))
         if (each.workers, each.mbit) == (found.workers, mbit)
@@ -60,5 +60,5 @@ def steps_of(forecast: Forecast) -> int:
     """Return the length of a check in global batches. It never exceeds the length of the entry's trials."""
     plan, config = forecast.prepared.plan, forecast.config
     updates_per_s = forecast.examples / plan.batch / forecast.seconds(config.workers, MBIT)
-    updates = max(MEETINGS * plan.period, math.ceil(LEAST_S * updates_per_s))
+    updates = max(MIN_SYNCS * plan.period, math.ceil(MIN_CHECK_S * updates_per_s))
     return max(1, math.ceil(min(updates, plan.steps) * plan.batch / config.batch))

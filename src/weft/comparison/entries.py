@@ -12,7 +12,7 @@ from weft.settings.options import parse_assignments
 
 ALL = "all"
 ASSIGNMENT = re.compile(r"\s*[\w.]+=")
-LEAST_FOR_MESH = 4  # workers
+MIN_MESH_WORKERS = 4  # workers
 
 
 class Entry(NamedTuple):
@@ -28,7 +28,7 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
     """Parse `--patterns`. Raise ConfigError if an entry is unknown or repeated."""
     texts = [t.strip() for t in (patterns.split(",") if isinstance(patterns, str) else patterns)]
     if texts == [ALL]:
-        return [suited(name, workers) for name in registry.PATTERNS]
+        return [default_entry(name, workers) for name in registry.PATTERNS]
     if ALL in texts:
         raise ConfigError("--patterns cannot combine 'all' with other names. Use 'all' alone, or list the patterns.")
     if not all(texts):
@@ -36,7 +36,7 @@ def parse_entries(patterns: str | Sequence[str], workers: int) -> list[Entry]:
             f"--patterns {patterns!r} has an empty name. Use 'all' or a comma-separated list of: "
             f"{', '.join(registry.PATTERNS)}."
         )
-    entries = [suited(t, workers) if t in registry.PATTERNS else parse_entry(t) for t in texts]
+    entries = [default_entry(t, workers) if t in registry.PATTERNS else parse_entry(t) for t in texts]
     for k, entry in enumerate(entries):
         if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
             raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
@@ -65,16 +65,16 @@ def parse_entry(text: str) -> Entry:
     return Entry(text, name, given)
 
 
-def suited(name: str, workers: int) -> Entry:
+def default_entry(name: str, workers: int) -> Entry:
     """Return the entry for a pattern without options. A mesh has no defaults, so it gets two sharded replicas."""
     if name != "mesh":
         return Entry(name, name, {})
-    if workers < LEAST_FOR_MESH or workers % 2:
-        why = f"it combines other patterns, so it needs an even number of workers, at least {LEAST_FOR_MESH}"
+    if workers < MIN_MESH_WORKERS or workers % 2:
+        why = f"it combines other patterns, so it needs an even number of workers, at least {MIN_MESH_WORKERS}"
         return Entry(
             name,
             name,
             {},
-            refusal=f"{why}. Use --workers {LEAST_FOR_MESH}, or set the degrees, such as mesh:sharded={workers}",
+            refusal=f"{why}. Use --workers {MIN_MESH_WORKERS}, or set the degrees, such as mesh:sharded={workers}",
         )
     return Entry(name, name, {"data": "2", "sharded": str(workers // 2)})

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from weft.comparison.results import Comparison
-from weft.config import RunFolder, write_whole
+from weft.config import RunFolder, write_atomically
 from weft.errors import RunFolderError
 from weft.serialization.bounded_json import decode_json
 
@@ -84,7 +84,7 @@ def is_done(path: Path) -> bool:
 def save(found: Comparison, folder: Path) -> None:
     target = folder / SAVED
     try:
-        write_whole(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
+        write_atomically(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
     except OSError as error:
         raise RunFolderError(
             f"Cannot write {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to resume."

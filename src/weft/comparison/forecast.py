@@ -15,7 +15,7 @@ import msgspec
 
 from weft.comparison.goal import is_meaningless
 from weft.comparison.results import Prediction, Row, Spread
-from weft.cost import GIGABIT, LinkSpeed, all_reduce_bytes, transport_of_frames
+from weft.cost import GIGABIT, LinkSpeed, all_reduce_bytes, endpoint_transport
 from weft.driver.planning.prepare import Prepared
 from weft.errors import ConfigError
 from weft.plan import LinkPlan
@@ -24,7 +24,9 @@ from weft.report.measurement import Goal
 MBIT = (100, 1_000, 10_000, 100_000)
 WORKERS = (2, 4, 8, 16, 32, 64)
 BETWEEN_HOSTS = "gloo"  # the transport between hosts, unless workers can join and leave
-TURNS = 3  # latencies per collective and per doubling of workers: the consistency check, reduce and broadcast
+LATENCIES_PER_DOUBLING = (
+    3  # latencies per collective and per doubling of workers: the consistency check, reduce and broadcast
+)
 BYTES_PER_MBIT = 1e6 / 8
 
 
@@ -41,11 +43,11 @@ class Forecast:
         here = self.config.workers
         comes_and_goes = any(group.frames for group in self.pattern.groups(self.facts, here))
         #: The transport that this pattern would use between hosts.
-        self.transport = transport_of_frames(BETWEEN_HOSTS) if comes_and_goes else BETWEEN_HOSTS
+        self.transport = endpoint_transport(BETWEEN_HOSTS) if comes_and_goes else BETWEEN_HOSTS
         #: Seconds per example. ``compute_s``: computation, summed over all workers. ``exchanging_s``: a lower bound on
         #: communication over any link, for patterns that communicate in every layer or answer messages one by one.
-        self.compute_s = median(t.seconds * here * computing(t.time) / t.examples for t in row.trials)
-        beside = median(t.seconds * (1 - computing(t.time)) / t.examples for t in row.trials)
+        self.compute_s = median(t.seconds * here * compute_fraction(t.time) / t.examples for t in row.trials)
+        beside = median(t.seconds * (1 - compute_fraction(t.time)) / t.examples for t in row.trials)
         self.exchanging_s = beside if self.pattern.capabilities.splits_model or comes_and_goes else 0.0
         sent = median(t.bytes_per_worker / t.steps for t in row.trials)
         #: Measured traffic divided by planned traffic. The plan cannot predict the size of sparse gradients.
@@ -57,14 +59,14 @@ class Forecast:
 
     def seconds(self, workers: int, mbit: float) -> float:
         """Return the time to the goal, or infinity if the pattern cannot run on that many workers."""
-        if not self.takes(workers):
+        if not self.supports_workers(workers):
             return math.inf
         config = msgspec.structs.replace(self.config, workers=workers)
         of_update = self.pattern.workload.examples_per_update(self.facts, config)
         of_example = self.compute_s / workers + max(self.exchanging_s, self.exchange_s(workers, mbit) / of_update)
         return self.examples * of_example
 
-    def takes(self, workers: int) -> bool:
+    def supports_workers(self, workers: int) -> bool:
         """Return True if the pattern can run on ``workers`` workers.
 
         Tensor and pipeline splits are valid only for the number of workers that was measured.
@@ -80,7 +82,9 @@ class Forecast:
     def exchange_s(self, workers: int, mbit: float) -> float:
         """Return the predicted seconds of communication per update."""
         speed = LinkSpeed(GIGABIT.latency_s, mbit * BYTES_PER_MBIT)
-        turns = TURNS * math.log2(workers) * self.pattern.costs.exchanges_per_step(self.facts, self.config)
+        turns = (
+            LATENCIES_PER_DOUBLING * math.log2(workers) * self.pattern.costs.exchanges_per_step(self.facts, self.config)
+        )
         sent = self.unplanned * self.bytes_of_busiest(workers, speed)
         return sent / speed.bytes_per_s + turns * speed.latency_s
 
@@ -104,7 +108,7 @@ def busiest(links: Sequence[LinkPlan]) -> Iterator[int]:
         yield max(link.bytes_per_step for link in links if link.group == group)
 
 
-def computing(time: dict[str, float]) -> float:
+def compute_fraction(time: dict[str, float]) -> float:
     return time.get("compute", 0.0) + time.get("data", 0.0)
 
 

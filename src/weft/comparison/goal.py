@@ -31,7 +31,7 @@ def parse_target(text: str) -> tuple[str, str, float]:
     return metric, direction, number
 
 
-def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal:
+def goal_from_target(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal:
     """Validate a parsed ``--target``. ``known`` maps the task's metrics to "min", "max" or an empty string."""
     metric, direction, value = target
     if metric not in known:
@@ -52,7 +52,7 @@ def asked_goal(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal
     return Goal(metric=metric, direction=cast(Direction, direction or known[metric]), value=value, asked=True)
 
 
-def implied_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
+def derive_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
     """Return a goal close to the best value of the task's main metric, or None if that was never finite.
 
     Only the best pattern sets the goal, so a pattern that diverges cannot make it easier.

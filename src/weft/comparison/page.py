@@ -20,7 +20,7 @@ from weft.comparison.goal import is_meaningless
 from weft.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.comparison.results import Comparison, Row
 from weft.comparison.table import MEASURED, STOPPED, time_to_goal
-from weft.config import RunFolder, write_whole
+from weft.config import RunFolder, write_atomically
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_bytes, format_count, format_metric, format_share
@@ -45,7 +45,7 @@ def write_page(found: Comparison, folder: Path) -> Path:
     """Write the page and return its path. Raise RunFolderError if it cannot be written."""
     target = folder / PAGE
     try:
-        write_whole(target, render(found).encode())
+        write_atomically(target, render(found).encode())
     except OSError as error:
         raise RunFolderError(
             f"Cannot write the page {str(target)!r}: {error.strerror}. Free some disk space and repeat the command to "
@@ -58,7 +58,7 @@ def render(found: Comparison) -> str:
     return render_template("weft.comparison", "comparison.html.j2", page=Page(found))
 
 
-class Part(NamedTuple):
+class PageSection(NamedTuple):
     """A section of the page."""
 
     key: str
@@ -119,27 +119,27 @@ class Page:
         return metric_over_seconds(self.found, goal) if goal and self.measured else None
 
     @functools.cached_property
-    def parts(self) -> list[Part]:
-        found, goal, parts = self.found, self.found.goal, list[Part]()
+    def parts(self) -> list[PageSection]:
+        found, goal, parts = self.found, self.found.goal, list[PageSection]()
         if self.measured:
             table = figures_table(self.measured, goal, found.advice.leaders)
-            parts.append(Part("table", "Results", table + note(MEASURED)))
+            parts.append(PageSection("table", "Results", table + note(MEASURED)))
         if self.measured and goal:
             sent = any(each.bytes for row in self.measured for trial in row.trials for each in trial.evaluations)
             chart = metric_over_bytes(found, goal) if sent else note("No data was sent.")
-            parts.append(Part("bytes", "Communication", chart))
+            parts.append(PageSection("bytes", "Communication", chart))
         if self.measured:
-            parts.append(Part("time", "Time breakdown", time_split(self.measured)))
+            parts.append(PageSection("time", "Time breakdown", time_split(self.measured)))
         entries = [row.entry for row in self.measured]
         winners = [map_of_winners(found.predictions, entries)] if found.predictions else []
         if predicted := [*winners, *map(note, found.prediction_notes())]:
-            parts.append(Part("map", "Predictions for other networks", Markup("").join(predicted)))
+            parts.append(PageSection("map", "Predictions for other networks", Markup("").join(predicted)))
         if self.measured:
             fates = [(", ".join(entries), fate) for fate, entries in found.fates()]
-            parts.append(Part("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
+            parts.append(PageSection("failures", "If a process fails", html_table(["patterns", "what happens"], fates)))
         if failures := [(row.entry, row.failure) for row in found if row.failure]:
-            parts.append(Part("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
-        return [*parts, Part("settings", "Settings", settings(found))]
+            parts.append(PageSection("left-out", "Failed or skipped", html_table(["pattern", "reason"], failures)))
+        return [*parts, PageSection("settings", "Settings", settings(found))]
 
 
 def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Markup:
@@ -212,7 +212,7 @@ def time_split(rows: list[Row]) -> Markup:
 def settings(found: Comparison) -> Markup:
     configs = {row.entry: config for row in found if row.trials and (config := _config(row))}
     parts = list[Markup]()
-    if command := repeat(found, configs):
+    if command := reproduce_command(found, configs):
         parts.append(Markup("<p>To reproduce this comparison:</p><pre>{}</pre>").format(command))
     given = {"task": found.task, **{f"task: {name}": value for name, value in hide_options(found.task_options).items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
@@ -255,7 +255,7 @@ def _config(row: Row) -> dict[str, Any]:
     return config
 
 
-def repeat(found: Comparison, configs: Mapping[str, Mapping[str, Any]]) -> str:
+def reproduce_command(found: Comparison, configs: Mapping[str, Mapping[str, Any]]) -> str:
     """Return the command that reproduces the comparison, or an empty string if the task was passed as an object."""
     if any(not config["task"]["target"] for config in configs.values()):
         return ""

@@ -9,14 +9,16 @@ from statistics import median
 
 from markupsafe import Markup
 
-from weft.comparison.results import Comparison, Prediction, Row, Spread, errors_of, format_link
+from weft.comparison.results import Comparison, Prediction, Row, Spread, format_link, relative_errors
 from weft.patterns.report_sections import Chart, Line
-from weft.report.charts import NUM_COLOURS, Flag, line_chart
+from weft.report.charts import NUM_COLORS, Flag, line_chart
 from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import html_table
 from weft.report.measurement import Evaluation, Goal, Trial
 
-FAR = 4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
+MAX_TIME_RATIO = (
+    4  # the time axis ends at this multiple of the winner's time, so that the fast patterns stay distinguishable
+)
 CALCULATED = (
     "These predictions use the compute time measured here and the traffic of each pattern. They assume that each "
     "worker has its own CPU cores, and that each pattern needs as many examples as it did here."
@@ -28,7 +30,7 @@ def metric_over_seconds(found: Comparison, goal: Goal) -> Markup:
     whole = max(trial.seconds for row in rows for trial in row.trials)
     arrivals = {row.entry: row.seconds_to(goal).middle for row in rows}
     first = min(arrivals.values())
-    end = min(whole, FAR * first) if math.isfinite(first) else whole
+    end = min(whole, MAX_TIME_RATIO * first) if math.isfinite(first) else whole
     return _picture("seconds", found, goal, lambda e: e.seconds, arrivals, format_seconds, "training time", end)
 
 
@@ -99,7 +101,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
     links = sorted({mbit for _, mbit in cells})
     counts = sorted({workers for workers, _ in cells}, reverse=True)
     colours = {
-        entry: n % NUM_COLOURS for n, entry in enumerate(dict.fromkeys([*entries, *(p.entry for p in predictions)]))
+        entry: n % NUM_COLORS for n, entry in enumerate(dict.fromkeys([*entries, *(p.entry for p in predictions)]))
     }
     head = Markup("").join(Markup('<th scope="col">{}</th>').format(format_link(mbit)) for mbit in links)
     body = Markup("").join(
@@ -115,7 +117,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str]) ->
         '<div class="scroll" tabindex="0" role="region" aria-label="predicted winners">'
         '<table class="map"><thead><tr><td></td>{}</tr></thead><tbody>{}</tbody></table></div>'
         '<p class="note">{}</p></figure><details><summary>Predicted times of all patterns</summary>{}</details>'
-    ).format(head, body, how_far_off(predictions), _all_predictions(cells, list(colours)))
+    ).format(head, body, accuracy_note(predictions), _all_predictions(cells, list(colours)))
 
 
 def _cell(predictions: Iterable[Prediction], colours: Mapping[str, int]) -> Markup:
@@ -147,8 +149,8 @@ def _with_measured(p: Prediction) -> str:
     return text if p.measured is None else f"{text} (measured: {format_seconds(p.measured)})"
 
 
-def how_far_off(predictions: Iterable[Prediction]) -> str:
-    if not (off := errors_of(predictions)):
+def accuracy_note(predictions: Iterable[Prediction]) -> str:
+    if not (off := relative_errors(predictions)):
         return f"{CALCULATED} No run has checked them."
     runs = "one run" if len(off) == 1 else f"{len(off)} runs"
     error = format_share(median(off)) + " (median)" * (len(off) > 1)

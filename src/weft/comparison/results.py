@@ -171,7 +171,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return whole
 
 
-def errors_of(predictions: Iterable[Prediction]) -> list[float]:
+def relative_errors(predictions: Iterable[Prediction]) -> list[float]:
     """Return the relative error of each prediction that was checked with a run."""
     return [abs(each.seconds - each.measured) / each.measured for each in predictions if each.measured]
 

@@ -20,10 +20,12 @@ from weft.patterns import registry
 if TYPE_CHECKING:
     from weft.task import Task
 
-MOST_PACED = 2**31 - 1  # the highest pacing rate that the kernel accepts for a socket, in bytes per second
+MAX_PACING_RATE = 2**31 - 1  # the highest pacing rate that the kernel accepts for a socket, in bytes per second
 
 
-def place_for(network: str | None, task: Task | str, task_options: Mapping[str, Any], workers: int) -> ThisMachine:
+def trial_environment(
+    network: str | None, task: Task | str, task_options: Mapping[str, Any], workers: int
+) -> ThisMachine:
     """Return the environment for the trials. ``network`` is the user's rate limit, or None for no limit."""
     if network is None:
         return ThisMachine(task, task_options, workers)
@@ -50,7 +52,7 @@ def parse_rate(text: str) -> str:
     return rate
 
 
-def in_words(rate: str) -> str:
+def describe_rate(rate: str) -> str:
     """Format a rate for display: "100mbit" becomes "100 Mbit/s"."""
     bits = bits_per_s(rate)
     unit = next(unit for unit in reversed(UNITS) if bits >= UNITS[unit])
@@ -63,7 +65,7 @@ class ShapedNetwork(ThisMachine):
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str) -> None:
         super().__init__(task, task_options, workers)
         self.rate = rate
-        self.network = f"{in_words(rate)} between workers (network namespaces)"
+        self.network = f"{describe_rate(rate)} between workers (network namespaces)"
         self._hosts = ExitStack()
 
     def __enter__(self) -> Self:
@@ -88,12 +90,12 @@ class PacedSockets(ThisMachine):
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str, why: str) -> None:
         super().__init__(task, task_options, workers)
         self.bytes_per_s = round(bits_per_s(rate) / 8)
-        if self.bytes_per_s > MOST_PACED:
+        if self.bytes_per_s > MAX_PACING_RATE:
             raise ConfigError(
-                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {in_words(rate)}. Use "
+                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {describe_rate(rate)}. Use "
                 "17gbit or less."
             )
-        self.network = f"paced to {in_words(rate)} by Weft itself, short messages less ({why})"
+        self.network = f"paced to {describe_rate(rate)} by Weft itself, short messages less ({why})"
 
     def __enter__(self) -> Self:
         super().__enter__()

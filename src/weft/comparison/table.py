@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from weft.comparison.checks import MBIT
-from weft.comparison.results import Comparison, Row, Spread, errors_of, format_link
+from weft.comparison.results import Comparison, Row, Spread, format_link, relative_errors
 from weft.comparison.trials import Watcher
 from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
 from weft.report.measurement import Goal, Trial
@@ -70,20 +70,20 @@ def render(found: Comparison) -> RenderableType:
     title = Text(f"\n{found.task} · {found.workers} workers · {found.budget} · {found.network}", style="bold")
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("pattern", overflow="fold", min_width=min(16, max(len(row.entry) for row in found)))
-    for name in heads(goal):
+    for name in column_headers(goal):
         table.add_column(name, justify="right", no_wrap=True)
     for row in found:
         if row.trials:
             style = "bold green" if row.entry in found.advice.leaders else ""
             entry = row.entry.replace(":", ":\n ", 1) if len(row.entry) > ENTRY_WIDTH else row.entry
             table.add_row(entry + f"\n{STOPPED}" * row.stopped, *cells(row, goal), style=style)
-    parts: list[RenderableType] = [title, Text(), table, Text(), Text(MEASURED), Text(fates(found))]
+    parts: list[RenderableType] = [title, Text(), table, Text(), Text(MEASURED), Text(failure_behavior(found))]
     parts += [Text(f"warning: {text}") for text in found.warnings]
-    parts += [Text(line) for line in elsewhere(found)]
-    return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *about_winner(found))
+    parts += [Text(line) for line in prediction_lines(found)]
+    return Group(*parts, Text(f"\n{found.advice.text}", style="bold"), *winner_line(found))
 
 
-def elsewhere(found: Comparison) -> Iterator[str]:
+def prediction_lines(found: Comparison) -> Iterator[str]:
     """Yield lines that name the predicted winner by link speed and worker count. Measured times take precedence."""
     predictions = found.predictions
     for mbit in dict.fromkeys(each.mbit for each in predictions):
@@ -96,12 +96,12 @@ def elsewhere(found: Comparison) -> Iterator[str]:
             f"{entry} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )
     yield from found.prediction_notes()
-    if off := errors_of(predictions):
+    if off := relative_errors(predictions):
         over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
         yield f"Checked {len(off)} predictions against {over}: the median error was {format_share(median(off))}."
 
 
-def about_winner(found: Comparison) -> list[RenderableType]:
+def winner_line(found: Comparison) -> list[RenderableType]:
     """Return a line with the validation metrics of the winner, or of both patterns in a tie."""
     results = [f"{entry}: validation {last_metrics(found[entry].trials[-1])}" for entry in found.advice.leaders]
     label = "tied" if found.advice.is_close else "winner"
@@ -112,7 +112,7 @@ def last_metrics(trial: Trial) -> str:
     return "  ".join(f"{name} {format_metric(value)}" for name, value in trial.evaluations[-1].metrics.items())
 
 
-def heads(goal: Goal | None) -> list[str]:
+def column_headers(goal: Goal | None) -> list[str]:
     to, metric = (f"{goal.value:.4g}", goal.metric) if goal else ("goal", "loss")
     return [
         f"time to\n{to}",
@@ -152,6 +152,6 @@ def with_spread(spread: Spread) -> str:
     return f"{text} ±{100 * half:.0f}%" if half and math.isfinite(half) else text
 
 
-def fates(found: Comparison) -> str:
+def failure_behavior(found: Comparison) -> str:
     """Describe what happens under each pattern when a process fails."""
     return "\n".join(f"If a process fails under {', '.join(entries)}: {fate}." for fate, entries in found.fates())

@@ -16,15 +16,15 @@ from weft.comparison.advice import advise
 from weft.comparison.entries import Entry
 from weft.comparison.folder import is_done, save
 from weft.comparison.forecast import predict
-from weft.comparison.goal import asked_goal, goal_warnings, implied_goal
-from weft.comparison.length import corrected, misses, steps_of, steps_within
+from weft.comparison.goal import derive_goal, goal_from_target, goal_warnings
+from weft.comparison.length import corrected_steps, misses_budget, steps_of, steps_within
 from weft.comparison.local import ThisMachine
 from weft.comparison.results import Comparison, Row
 from weft.comparison.time_limit import TimeLimit, is_far_behind, was_stopped
 from weft.config import RunFolder
 from weft.driver import Interrupts
 from weft.driver.planning.prepare import Prepared
-from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, kind_of
+from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftError, cause_of, normalize_cause
 from weft.patterns import registry
 from weft.patterns.base import describe_failure
 from weft.patterns.training.compression_plan import TOO_SMALL
@@ -34,10 +34,10 @@ from weft.report.measurement import Goal, Trial, trial_of
 from weft.report.progress import Progress
 
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than
-#: ``PART`` of the training time.
-EVALUATIONS, LEAST_EVALUATIONS, PART = 20, 3, 0.5
+#: ``MAX_EVAL_FRACTION`` of the training time.
+EVALUATIONS, MIN_EVALUATIONS, MAX_EVAL_FRACTION = 20, 3, 0.5
 FORWARD = 1 / 3  # the cost of a forward pass, relative to a training step on the same examples
-MOST_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
+MAX_AUTO_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
 
 
 class Watcher:
@@ -121,7 +121,7 @@ class Trials:
         for text, prepared in self.prepared.items():
             self.warnings += [f"{text}: {TOO_SMALL}." for note in prepared.plan.notes if TOO_SMALL in note][:1]
         if self.asked.target is not None:
-            asked_goal(self.asked.target, self.metrics)
+            goal_from_target(self.asked.target, self.metrics)
 
     def plan(self, entry: Entry) -> Prepared:
         found = self.place.plan(entry.pattern, entry.options, self.common)
@@ -142,8 +142,8 @@ class Trials:
     def run(self) -> None:
         """Run all rounds. If every entry fails, raise the first error."""
         begun, number = time.monotonic(), 0
-        while self.goes_on(number, max(time.monotonic() - begun, self.trained_s)):
-            todo = [entry for entry in self.entries if not self.is_out(entry)]
+        while self.needs_another_round(number, max(time.monotonic() - begun, self.trained_s)):
+            todo = [entry for entry in self.entries if not self.is_eliminated(entry)]
             at = number % max(1, len(todo))
             for k, entry in enumerate([*todo[at:], *todo[:at]], 1):
                 self.watcher.on_begin(entry.text, k, len(todo))
@@ -152,7 +152,7 @@ class Trials:
         if self.first_error is not None and not any(self.trials.values()):
             raise self.first_error
 
-    def is_out(self, entry: Entry) -> bool:
+    def is_eliminated(self, entry: Entry) -> bool:
         """Return True if the entry skips further rounds, because it failed or was far behind."""
         trials = self.trials[entry.text]
         is_behind = bool(trials) and all(t.stopped or self._is_far_behind(t, self._rows()) for t in trials)
@@ -175,12 +175,12 @@ class Trials:
         """The total training time so far, including runs from before a resume."""
         return sum(trial.seconds for trials in self.trials.values() for trial in trials)
 
-    def goes_on(self, done: int, seconds: float) -> bool:
+    def needs_another_round(self, done: int, seconds: float) -> bool:
         if len(self.failures) == len(self.entries):
             return False
         if self.asked.rounds:
             return done < self.asked.rounds
-        return done == 0 or (done < MOST_ROUNDS and seconds * (done + 1) / done <= ROUNDS_S)
+        return done == 0 or (done < MAX_AUTO_ROUNDS and seconds * (done + 1) / done <= ROUNDS_S)
 
     def run_once(self, entry: Entry, number: int) -> None:
         path = self.folder / f"{re.sub(r'[^A-Za-z0-9.=_-]+', '-', entry.text)}-{number + 1}"
@@ -191,7 +191,9 @@ class Trials:
         except Interrupted:
             raise
         except WeftError as error:
-            again = self.first_error is not None and kind_of(cause_of(error)) == kind_of(cause_of(self.first_error))
+            again = self.first_error is not None and normalize_cause(cause_of(error)) == normalize_cause(
+                cause_of(self.first_error)
+            )
             self.watcher.on_failure(entry.text, "it failed in the same way" if again else error.message)
             self.failures[entry.text] = error.message
             self.first_error = self.first_error or error
@@ -210,9 +212,9 @@ class Trials:
             self.set_length(entry, steps)
             return
         seconds, batch = self.asked.settings["seconds"], self.prepared[entry.text].config.batch
-        steps = steps_within(seconds, batch, lambda steps: self.try_out(entry, steps))
+        steps = steps_within(seconds, batch, lambda steps: self.time_short_run(entry, steps))
         self.set_length(entry, steps)
-        if (better := corrected(steps, self.train(entry, first).seconds, seconds)) != steps:
+        if (better := corrected_steps(steps, self.train(entry, first).seconds, seconds)) != steps:
             shutil.rmtree(first)
             self.set_length(entry, better)
 
@@ -220,7 +222,7 @@ class Trials:
         self.steps[entry.text] = steps
         self.prepared[entry.text] = self.place.plan(entry.pattern, entry.options, self.settings_of(entry))
 
-    def try_out(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
+    def time_short_run(self, entry: Entry, steps: int, place: ThisMachine | None = None) -> Trial:
         """Time a short run and delete its run folder."""
         path = self.folder / "trying"
         settings = {**self.common, "epochs": None, "steps": steps, "save_every": 0}
@@ -289,7 +291,7 @@ class Trials:
         if (seconds := self.asked.settings.get("seconds")) is None:
             return []
         took = {row.entry: row.spread("seconds").middle for row in rows if row.trials}
-        off = [f"{entry} trained for {format_seconds(s)}" for entry, s in took.items() if misses(s, seconds)]
+        off = [f"{entry} trained for {format_seconds(s)}" for entry, s in took.items() if misses_budget(s, seconds)]
         if not off:
             return []
         return [
@@ -309,15 +311,15 @@ class Trials:
         found = next(iter(self.prepared.values()), None)
         if "seconds" in self.asked.settings:
             return f"about {format_seconds(self.asked.settings['seconds'])} of training"
-        return in_words(found.plan) if found else ""
+        return describe_budget(found.plan) if found else ""
 
     def _goal(self, rows: Sequence[Row]) -> Goal | None:
         if not self.prepared:
             return None
         return (
-            implied_goal(rows, self.metrics)
+            derive_goal(rows, self.metrics)
             if self.asked.target is None
-            else asked_goal(self.asked.target, self.metrics)
+            else goal_from_target(self.asked.target, self.metrics)
         )
 
 
@@ -328,12 +330,12 @@ def eval_every(plan: Plan) -> int:
     """
     if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
         return int(every)
-    paid = PART * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
-    number = min(EVALUATIONS, max(LEAST_EVALUATIONS, paid))
+    paid = MAX_EVAL_FRACTION * plan.steps * plan.batch / (FORWARD * max(1, plan.test_examples))
+    number = min(EVALUATIONS, max(MIN_EVALUATIONS, paid))
     return max(1, round(plan.steps / number / plan.period)) * plan.period
 
 
-def in_words(plan: Plan) -> str:
+def describe_budget(plan: Plan) -> str:
     if plan.epochs is None or plan.epochs < 1:
         return f"{plan.steps * plan.batch:,} examples"
     return f"{plan.epochs:.3g} epochs"

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from weft.data.partition import Indices
-from weft.data.tables.column_types import REASON, ColumnTypes, TextColumns
+from weft.data.tables.column_types import ERROR_PREFIX, ColumnTypes, TextColumns
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO, is_valid, not_utf8
 from weft.data.tables.files import (
@@ -27,12 +27,12 @@ from weft.data.tables.files import (
     RAW,
     SPREADSHEETS,
     Content,
-    begin_of_text,
     check_no_sheet,
     identify,
     plain,
     shortened,
     temporary,
+    text_start,
 )
 from weft.data.tables.foreign_tables import uncalculated
 from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
@@ -203,7 +203,7 @@ class Windows(Format):
             content = identify(file, path, encoding=self.encoding, cure=cure)
             check_no_sheet(content, path)
             file = plain(file, path, content)
-            begin = begin_of_text(file)
+            begin = text_start(file)
         size = os.fstat(file.fileno()).st_size
         end = self.end(size) if self.end else size
         check_length(self.size, most, path, "a window")
@@ -242,7 +242,7 @@ class Lines(Format):
         content = identify(file, path, encoding=self.encoding)
         check_no_sheet(content, path)
         text = plain(file, path, content)
-        begin = begin_of_text(text)
+        begin = text_start(text)
         cuts, counts = [begin], []
         text.seek(begin)
         for part in pieces(record_ends(text, quoted=False, base=begin), begin, part_bytes, most, path):
@@ -330,7 +330,7 @@ class _Table(Format):
     """Base class for formats with named columns. Numeric columns become typed arrays, and others Python objects.
 
     The schema maps each column to its type. A trailing ``?`` marks an integer or boolean column with missing values,
-    which is read as float64. An unusable column has ``REASON`` followed by an error message instead of a type.
+    which is read as float64. An unusable column has ``ERROR_PREFIX`` followed by an error message instead of a type.
     """
 
     def join(self, one: dict[str, Any], other: dict[str, Any], paths: tuple[str, str]) -> dict[str, Any]:
@@ -345,10 +345,10 @@ class _Table(Format):
 
     def join_types(self, name: str, one: str, other: str, paths: tuple[str, str]) -> str:
         for this, that in ((one, other), (other, one)):
-            if this == that or this.startswith(REASON) or this == that + "?":
+            if this == that or this.startswith(ERROR_PREFIX) or this == that + "?":
                 return this
         return (
-            f"{REASON}The shards have different types: column {name!r} is {one} in {paths[0]} and {other} in "
+            f"{ERROR_PREFIX}The shards have different types: column {name!r} is {one} in {paths[0]} and {other} in "
             f"{paths[1]}. {self.cure(name)}"
         )
 
@@ -400,7 +400,7 @@ class Csv(_Table):
         )
         schema = types.result()
         if content.packed == "spreadsheet" and "null" in schema.values() and (why := uncalculated(file)):
-            told = {name: f"{REASON}{path}: column {name!r} is empty. {why}." for name in schema}
+            told = {name: f"{ERROR_PREFIX}{path}: column {name!r} is empty. {why}." for name in schema}
             schema = {name: told[name] if kind == "null" else kind for name, kind in schema.items()}
         return Scan(schema, cuts, counts, content.unless_plain(), kept)
 
@@ -441,7 +441,7 @@ class Parquet(_Table):
                 if column.statistics is not None and column.statistics.null_count
             }
             schema = {
-                f.name: f"{f.type}?" if f.name in missing and _knows_no_missing(f.type) else str(f.type)
+                f.name: f"{f.type}?" if f.name in missing and _lacks_nan(f.type) else str(f.type)
                 for f in opened.schema_arrow
             }
         filled = [k for k, group in enumerate(groups) if group.num_rows]
@@ -526,7 +526,7 @@ def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
         for count in entry.counts:
             while num < count:
                 if (table := next(tables, None)) is None:
-                    raise _shorter(entry)
+                    raise _truncated_error(entry)
                 waiting.append(table)
                 num += table.num_rows
             table = pa.concat_tables(waiting)
@@ -546,9 +546,9 @@ class ArrowRows:
 
     def _take(self, name: str, rows: Indices) -> npt.NDArray[Any]:
         kind, column = self.schema[name], self.table[name]
-        if kind.startswith(REASON):
-            raise DataError(kind.removeprefix(REASON))
-        if _knows_no_missing(column.type) or arrow().types.is_floating(column.type):
+        if kind.startswith(ERROR_PREFIX):
+            raise DataError(kind.removeprefix(ERROR_PREFIX))
+        if _lacks_nan(column.type) or arrow().types.is_floating(column.type):
             if name not in self._arrays:
                 self._arrays[name] = self._numbers(name, kind, column)
             return self._arrays[name][rows]
@@ -570,7 +570,7 @@ class ArrowRows:
                     f"{self.path}: column {name!r} has missing values, but its integers are too large to convert to "
                     f"float64 ({error}). Fill in the missing values, or store the column as text."
                 ) from error
-        elif column.null_count and _knows_no_missing(column.type):
+        elif column.null_count and _lacks_nan(column.type):
             row = int(np.flatnonzero(column.is_null().to_numpy())[0])
             raise DataError(
                 f"{self.path}, record {self.first + row + 1}: column {name!r} is empty, but {kind} cannot represent "
@@ -580,7 +580,7 @@ class ArrowRows:
         return values
 
 
-def _knows_no_missing(kind: Any) -> bool:
+def _lacks_nan(kind: Any) -> bool:
     types = arrow().types
     return bool(types.is_integer(kind) or types.is_boolean(kind))
 
@@ -639,16 +639,16 @@ def _read_span(file: BinaryIO, entry: FileIndex, part: int) -> bytes:
     file.seek(entry.cuts[part])
     data = file.read(entry.cuts[part + 1] - entry.cuts[part])
     if len(data) != entry.cuts[part + 1] - entry.cuts[part]:
-        raise _shorter(entry)
+        raise _truncated_error(entry)
     return data
 
 
 def _read_into(file: BinaryIO, out: npt.NDArray[Any], entry: FileIndex) -> None:
     if out.nbytes and file.readinto(out.reshape(-1).view(np.uint8).data) != out.nbytes:  # type: ignore[attr-defined]
-        raise _shorter(entry)
+        raise _truncated_error(entry)
 
 
-def _shorter(entry: FileIndex) -> DataError:
+def _truncated_error(entry: FileIndex) -> DataError:
     return DataError(f"{entry.path} ended unexpectedly. It had {entry.size} bytes when it was scanned.")
 
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 HALF = 8  # steps in each half of the measurement window
 GAIN = 0.05  # minimum predicted reduction of the slowest worker's time, as a fraction
 MAX_FIXED = 0.5  # upper bound on a / t; see `learn_fixed`
-TELLING = 0.25  # minimum relative change in n that is used to estimate a
+MIN_SIZE_CHANGE = 0.25  # minimum relative change in n that is used to estimate a
 
 
 class Decision(NamedTuple):
@@ -24,14 +24,14 @@ class Decision(NamedTuple):
     reason: str
 
 
-class Workers(NamedTuple):
+class TimingModel(NamedTuple):
     """A timing model in which rank r takes ``fixed[r] + per_example[r] * n`` seconds for n examples."""
 
     fixed: Sequence[float]
     per_example: Sequence[float]
 
     @classmethod
-    def seen(cls, shares: Sequence[int], seconds: Sequence[float], fixed: Sequence[float]) -> Workers:
+    def seen(cls, shares: Sequence[int], seconds: Sequence[float], fixed: Sequence[float]) -> TimingModel:
         """Fit the model to ``seconds`` measured at local batch sizes ``shares``, given estimated ``fixed`` costs."""
         a = [min(f, MAX_FIXED * t) for f, t in zip(fixed, seconds, strict=True)]
         return cls(a, [(t - f) / n for t, f, n in zip(seconds, a, shares, strict=True)])
@@ -40,11 +40,11 @@ class Workers(NamedTuple):
         return max(a + b * n for a, b, n in zip(self.fixed, self.per_example, shares, strict=True))
 
 
-def equal_shares(batch: int, world: int) -> tuple[int, ...]:
+def equal_batch_sizes(batch: int, world: int) -> tuple[int, ...]:
     return tuple(batch * (r + 1) // world - batch * r // world for r in range(world))
 
 
-def best_shares(workers: Workers, batch: int, least: int = 1) -> tuple[int, ...]:
+def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[int, ...]:
     """Return the local batch sizes that minimize the slowest worker's time.
 
     The sizes sum to ``batch`` and are at least ``least`` each. Each example goes to the worker that would finish it
@@ -74,8 +74,8 @@ def decide(
     mean, but must gain at least ``GAIN`` in each window separately, which filters out noise.
     """
     seconds = [(a + b) / 2 for a, b in zip(older, newer, strict=True)]
-    both, *each = (Workers.seen(shares, s, fixed) for s in (seconds, older, newer))
-    proposed = best_shares(both, sum(shares), least)
+    both, *each = (TimingModel.seen(shares, s, fixed) for s in (seconds, older, newer))
+    proposed = best_batch_sizes(both, sum(shares), least)
     if any(seen.slowest_s(proposed) > (1 - GAIN) * seen.slowest_s(shares) for seen in each):
         return None
     return Decision(proposed, _reason(shares, proposed, seconds, both.slowest_s(shares), both.slowest_s(proposed)))
@@ -94,7 +94,7 @@ def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], no
     )
 
 
-def learn_fixed(
+def estimate_fixed_costs(
     fixed: Sequence[float],
     before: tuple[Sequence[int], Sequence[float]],
     after: tuple[Sequence[int], Sequence[float]],
@@ -107,7 +107,7 @@ def learn_fixed(
     """
     learned = list(fixed)
     for r, (n0, t0, n1, t1) in enumerate(zip(*before, *after, strict=True)):
-        if abs(n1 - n0) >= TELLING * max(n0, n1):
+        if abs(n1 - n0) >= MIN_SIZE_CHANGE * max(n0, n1):
             slope = (t1 - t0) / (n1 - n0)
             learned[r] = min(max(t1 - slope * n1, 0.0), MAX_FIXED * t1)
     return learned
@@ -120,7 +120,7 @@ class Balancer:
     """
 
     def __init__(self, batch: int, world: int, least: int = 1) -> None:
-        self.shares = equal_shares(batch, world)
+        self.shares = equal_batch_sizes(batch, world)
         self.least = min(least, *self.shares)
         self._fixed = [0.0] * world
         self._before: tuple[Sequence[int], Sequence[float]] | None = None  # sizes and times before the last change
@@ -140,7 +140,7 @@ class Balancer:
         )
         self._window = []
         if self._before is not None:
-            self._fixed = learn_fixed(self._fixed, self._before, (self.shares, older))
+            self._fixed = estimate_fixed_costs(self._fixed, self._before, (self.shares, older))
             self._before = None
         decision = decide(self.shares, older, newer, self._fixed, self.least)
         if decision is not None:

@@ -110,7 +110,7 @@ class Random(Partitioner):
     name = "random"
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
-        return rng.permutation(_equal_cut(len(groups), shards))
+        return rng.permutation(_equal_split(len(groups), shards))
 
 
 @dataclass(frozen=True)
@@ -133,7 +133,7 @@ class Contiguous(Partitioner):
     name = "contiguous"
 
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
-        return _equal_cut(len(groups), shards)
+        return _equal_split(len(groups), shards)
 
 
 @dataclass(frozen=True)
@@ -191,7 +191,7 @@ class Dirichlet(Partitioner):
         check_shards(len(groups), shards, self.min_size)
         owner = np.empty_like(groups)
         for members in _shuffled_members(groups, rng):
-            owner[members] = _proportional_cut(len(members), rng.dirichlet(np.full(shards, float(self.alpha))))
+            owner[members] = _proportional_split(len(members), rng.dirichlet(np.full(shards, float(self.alpha))))
         return _top_up(owner, shards, self.min_size, rng)
 
 
@@ -237,7 +237,7 @@ class PowerLaw(Partitioner):
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
         check_shards(len(groups), shards, self.min_size)
         weights = np.arange(1.0, shards + 1) ** -float(self.exponent)
-        owner = rng.permutation(_proportional_cut(len(groups), weights / weights.sum()))
+        owner = rng.permutation(_proportional_split(len(groups), weights / weights.sum()))
         return _top_up(owner, shards, self.min_size, rng)
 
 
@@ -271,7 +271,7 @@ class Pathological(Partitioner):
         first = np.cumsum(num_pieces) - num_pieces
         owner = np.empty_like(groups)
         for label, members in enumerate(_shuffled_members(groups, rng)):
-            owner[members] = shard_of_piece[first[label] + _equal_cut(len(members), num_pieces[label])]
+            owner[members] = shard_of_piece[first[label] + _equal_split(len(members), num_pieces[label])]
         return owner
 
 
@@ -281,15 +281,17 @@ ALL: dict[str, type[Partitioner]] = {
 }
 
 
-class Listed(NamedTuple):
+class PartitionerInfo(NamedTuple):
     name: str
     doc: str
     options: list[Option]
 
 
-def partitioners() -> list[Listed]:
+def partitioners() -> list[PartitionerInfo]:
     """Return the name, summary and options of every partitioner, with the default first."""
-    return [Listed(name, (kind.__doc__ or "").partition("\n")[0], describe(kind)) for name, kind in ALL.items()]
+    return [
+        PartitionerInfo(name, (kind.__doc__ or "").partition("\n")[0], describe(kind)) for name, kind in ALL.items()
+    ]
 
 
 def parse(text: str) -> Partitioner:
@@ -366,12 +368,12 @@ def _shuffled_members(groups: Indices, rng: np.random.Generator) -> list[Indices
     return members(order, groups[order])
 
 
-def _equal_cut(n: int, parts: int) -> Indices:
+def _equal_split(n: int, parts: int) -> Indices:
     """Assign ``n`` items to ``parts`` consecutive runs of nearly equal length, and return the run of each item."""
     return np.arange(n) * parts // n
 
 
-def _proportional_cut(n: int, shares: npt.NDArray[np.float64]) -> Indices:
+def _proportional_split(n: int, shares: npt.NDArray[np.float64]) -> Indices:
     """Assign ``n`` items to consecutive runs in proportion to ``shares``, and return the run of each item."""
     cuts = np.rint(np.cumsum(shares[:-1]) * n)
     return np.searchsorted(cuts, np.arange(n), side="right")

@@ -48,7 +48,7 @@ class ShardSampler:
             raise ConfigError(f"Rank {rank} is invalid for world size {world}. Ranks range from 0 to world - 1.")
         self.batch, self.rank, self.world, self.seed = batch, rank, world, seed
         self._shards, self._sizes = index.shards(), index.part_sizes()
-        check_enough(index, world)
+        check_enough_shards(index, world)
         self._first = np.cumsum([0, *self._sizes])  # index of each part's first record
         self.num_examples = int(self._first[-1])
         self._digest = index.digest()
@@ -63,7 +63,7 @@ class ShardSampler:
         if self._groups is None:
             self._arrange()
         drawn = min(self._drawn + self.batch, self._left)
-        counts = seats(self._owned, drawn)
+        counts = apportion(self._owned, drawn)
         own = self._take(counts[self.rank] - self._own_drawn)
         total, last, epoch = drawn - self._drawn, drawn == self._left, self.epoch
         self._drawn, self._own_drawn = drawn, counts[self.rank]
@@ -85,7 +85,7 @@ class ShardSampler:
 
     def owned(self) -> list[int]:
         """Return the number of records that each rank reads in a full epoch."""
-        return [sum(size for size, _ in hand) for hand in dealt(self._pieces([], self._shards), self.world)]
+        return [sum(size for size, _ in hand) for hand in assign_to_ranks(self._pieces([], self._shards), self.world)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the format of ``Sampler.state_dict``. ``partition`` holds the digest of the index."""
@@ -121,13 +121,13 @@ class ShardSampler:
         begun: list[Group] = []
         fresh: Sequence[Sequence[int]] = self._shards
         for world, drawn in self._past:
-            begun, fresh = self._rest(self._hands(begun, fresh, world), drawn)
-        hands = self._hands(begun, fresh, self.world)
+            begun, fresh = self._rest(self._groups_by_rank(begun, fresh, world), drawn)
+        hands = self._groups_by_rank(begun, fresh, self.world)
         self._owned = [sum(map(self._remaining, groups)) for groups in hands]
         self._left = sum(self._owned)
         self._groups = hands[self.rank]
         self._next_group, self._order, self._at = 0, np.empty(0, np.int64), 0
-        self._own_drawn = seats(self._owned, self._drawn)[self.rank]
+        self._own_drawn = apportion(self._owned, self._drawn)[self.rank]
         self._skip(self._own_drawn)
 
     def _pieces(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]]) -> list[tuple[int, Group]]:
@@ -135,10 +135,10 @@ class ShardSampler:
         pieces = [*begun, *(Group(tuple(parts), 0) for parts in fresh)]
         return [(self._remaining(piece), piece) for piece in pieces]
 
-    def _hands(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]], world: int) -> list[list[Group]]:
+    def _groups_by_rank(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]], world: int) -> list[list[Group]]:
         """Return each rank's groups in reading order: partly consumed groups, then groups of its shuffled parts."""
         hands: list[list[Group]] = []
-        for hand in dealt(self._pieces(begun, fresh), world):
+        for hand in assign_to_ranks(self._pieces(begun, fresh), world):
             parts = sorted(
                 (p for _, piece in hand if not piece.drawn for p in piece.parts), key=self._place.__getitem__
             )
@@ -151,7 +151,7 @@ class ShardSampler:
         """Return the partly consumed groups and each shard's unread parts after all ranks consume ``drawn`` records."""
         begun: list[Group] = []
         untouched: set[int] = set()
-        counts = seats([sum(map(self._remaining, groups)) for groups in hands], drawn)
+        counts = apportion([sum(map(self._remaining, groups)) for groups in hands], drawn)
         for groups, count in zip(hands, counts, strict=True):
             for group in groups:
                 here = min(count, self._remaining(group))
@@ -194,7 +194,7 @@ class ShardSampler:
         self._next_group += 1
 
 
-def check_enough(index: Index, world: int) -> None:
+def check_enough_shards(index: Index, world: int) -> None:
     """Raise DataError if there are fewer shards than ranks."""
     shards = len(index.shards())
     if shards >= world:
@@ -208,7 +208,7 @@ def check_enough(index: Index, world: int) -> None:
     )
 
 
-def dealt(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[int, Group]]]:
+def assign_to_ranks(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[int, Group]]]:
     """Assign the pieces to ranks, largest first and each to the least loaded rank.
 
     The maximum load is at most 4/3 of the optimum (Graham 1969).
@@ -222,7 +222,7 @@ def dealt(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[in
     return hands
 
 
-def seats(sizes: Sequence[int], drawn: int) -> list[int]:
+def apportion(sizes: Sequence[int], drawn: int) -> list[int]:
     """Return how many of the first ``drawn`` records of the interleaved order belong to each rank.
 
     Record j of a rank with m records is placed at (j + 1/2) / m, and ties go to the lower rank. This is Webster's

@@ -22,7 +22,7 @@ from weft.data.formats import BY_SUFFIX, Block, FileIndex, Format
 from weft.data.partition import Indices
 from weft.data.tables.columns import Columns, Lazy
 from weft.data.tables.encodings import AUTO
-from weft.data.tables.files import open_file, packed_name
+from weft.data.tables.files import open_file, uncompressed_name
 from weft.data.tables.layout import TableOptions
 from weft.errors import ConfigError, DataError
 
@@ -196,7 +196,7 @@ class Shards:
         assert schema is not None
         index = Index(schema, self.split, entries, format.name, self.buffer_bytes)
         if index.num_records == 0:
-            raise DataError(f"{_these(paths)} contain{'s' * (len(paths) == 1)} no records.")
+            raise DataError(f"{_describe_paths(paths)} contain{'s' * (len(paths) == 1)} no records.")
         return index
 
     def same(self, known: Index) -> Index:
@@ -223,7 +223,7 @@ class Shards:
                 )
         for file in known.files:
             for option, said in self._said.items():
-                if (began := read_by(file, option)) not in ("", said):
+                if (began := recorded_option(file, option)) not in ("", said):
                     raise ConfigError(
                         f"Shards: the run started reading {file.path} with {option}={began!r}, which cannot be "
                         f"changed. Remove {option}={said!r}, or start a new run."
@@ -253,7 +253,7 @@ class Shards:
         return (self.format or self._format_by_name(paths)).options(self._said)
 
     def _format_by_name(self, paths: Sequence[str]) -> Format:
-        suffixes = sorted({Path(packed_name(path)).suffix.lower() for path in paths})
+        suffixes = sorted({Path(uncompressed_name(path)).suffix.lower() for path in paths})
         formats = [BY_SUFFIX.get(suffix) for suffix in suffixes]
         if any(format is None or format != formats[0] for format in formats[1:]):
             raise DataError(
@@ -268,7 +268,7 @@ class Shards:
         return formats[0]
 
     def __repr__(self) -> str:
-        return f"Shards({_these(self.paths)})"
+        return f"Shards({_describe_paths(self.paths)})"
 
 
 class Reader:
@@ -350,7 +350,7 @@ class Reader:
 open_shard = open_file
 
 
-def check_there(paths: str) -> None:
+def check_files_exist(paths: str) -> None:
     """Raise DataError if a file is missing or a glob matches nothing, so that a run can fail before it starts."""
     for path in Shards(paths).files():
         if not os.path.exists(path):
@@ -389,7 +389,7 @@ def each(columns: Columns) -> list[Any]:
     return list(columns)
 
 
-def read_by(file: FileIndex, option: str) -> str:
+def recorded_option(file: FileIndex, option: str) -> str:
     """Return the value of a table option that was used to scan ``file``, or "" if it was not recorded."""
     if option in ("separator", "decimal"):
         return str(file.table.get(option, {"separator": ",", "decimal": "."}[option]))
@@ -402,5 +402,5 @@ def _record(columns: Lazy, k: int) -> Lazy:
     return Lazy(columns, lambda name: columns[name][k], 1)
 
 
-def _these(paths: Sequence[str]) -> str:
+def _describe_paths(paths: Sequence[str]) -> str:
     return paths[0] if len(paths) == 1 else f"{paths[0]} and {len(paths) - 1} more"

@@ -9,11 +9,11 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-LEAST_NUMBERS = 8  # minimum elements per example; smaller inputs may be equal by chance
+MIN_ELEMENTS = 8  # minimum elements per example; smaller inputs may be equal by chance
 MOST_BYTES = 64 << 20  # maximum bytes compared per dataset, which takes up to 0.5 s
 
 
-def leaked(train: Any, test: Any) -> int:
+def count_leaked(train: Any, test: Any) -> int:
     """Count the ``test`` examples whose inputs exactly match those of a training example.
 
     Large datasets are subsampled, so the count is a lower bound. Constant inputs are ignored. Returns 0 unless both
@@ -21,7 +21,7 @@ def leaked(train: Any, test: Any) -> int:
     leak.
     """
     inputs = [dataset.tensors[0] for dataset in (train, test) if type(dataset) is TensorDataset]
-    if len(inputs) < 2 or any(not t.is_floating_point() or t[0].numel() < LEAST_NUMBERS for t in inputs):
+    if len(inputs) < 2 or any(not t.is_floating_point() or t[0].numel() < MIN_ELEMENTS for t in inputs):
         return 0
     trained, tested = (rows(t[:: -(-t.nbytes // MOST_BYTES)]) for t in inputs)
     held_out = [row for row in tested if row is not None]

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any
 from weft.clusters.base import Cluster, Session
 from weft.codecs.selection import Probe
 from weft.config import CHECKED_STEPS, SETTING_NAMES, Config, RunFolder
-from weft.driver.launch import result_before, resume_with, start, this_launch, together
+from weft.driver.launch import finished_result, lead_or_follow, resume_with, start, this_launch
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.planning.auto_choices import survey
 from weft.driver.planning.prepare import prepare
 from weft.driver.request import make_config, open_cluster
-from weft.driver.resume_request import place_to_resume, resumed_config
+from weft.driver.resume_request import cluster_to_resume_on, resumed_config
 from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.errors import RunFolderError
 from weft.patterns.base import Pattern
 from weft.plan import Plan
-from weft.report.audience import Audience
+from weft.report.audience import ApiObserver
 from weft.report.exporters import Observer
 from weft.task_loading import check_not_imported
 
@@ -151,7 +151,7 @@ def run(
         faults=[f.to_dict() for f in faults],
         **settings,
     )
-    with Audience(observer, quiet) as audience, open_cluster(config, cluster) as session:
+    with ApiObserver(observer, quiet) as audience, open_cluster(config, cluster) as session:
         result = start(config, session, audience, run_dir)
         audience.show_result(result.as_json())
         return result
@@ -224,9 +224,9 @@ def resume(
     check_not_imported()
     folder = RunFolder.open(run_dir)
     saved = folder.config()
-    place = place_to_resume(saved, cluster)
+    place = cluster_to_resume_on(saved, cluster)
     launch = this_launch(place.agents)
-    if (result := result_before(folder, launch)) is not None:
+    if (result := finished_result(folder, launch)) is not None:
         return result
     if task is None and not saved.task.target:
         raise RunFolderError(
@@ -234,7 +234,7 @@ def resume(
             "weft.resume(run_dir, task=...)."
         )
     config, notes = resumed_config(saved, place, task, pattern, pattern_options or {}, settings)
-    with Audience(observer, quiet) as audience, open_cluster(config) as session:
+    with ApiObserver(observer, quiet) as audience, open_cluster(config) as session:
         result = resume_with(config, folder, session, audience, interrupts, launch, notes, brings_task=task is not None)
         audience.show_result(result.as_json())
         return result
@@ -243,10 +243,10 @@ def resume(
 def explain(config: Config, session: Session, observer: Observer) -> Plan:
     """Return the plan of a run without training."""
     request = fingerprint("explain", config)
-    return together(config, session, request, lambda _: prepare(config, session, observer, None).plan, Plan)
+    return lead_or_follow(config, session, request, lambda _: prepare(config, session, observer, None).plan, Plan)
 
 
 def probe(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
     """Measure the links and codecs, and recommend a codec. ``say`` receives progress messages."""
     request = fingerprint("probe", config)
-    return together(config, session, request, lambda _: survey(config, session, observer, say), Probe)
+    return lead_or_follow(config, session, request, lambda _: survey(config, session, observer, say), Probe)

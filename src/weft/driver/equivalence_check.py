@@ -16,8 +16,8 @@ import msgspec
 
 from weft.clusters.base import Session
 from weft.config import EQUIVALENCE, RunFolder
-from weft.driver.planning.equivalence_plan import Order, loop_of, microbatches_of, tolerance_of
-from weft.driver.planning.equivalence_result import Equivalence, refusal
+from weft.driver.planning.equivalence_plan import EquivalenceRequest, loop_of, microbatches_of, tolerance_of
+from weft.driver.planning.equivalence_result import Equivalence, failure_message
 from weft.driver.planning.prepare import Prepared
 from weft.driver.temporary_workers import call, call_all
 from weft.errors import MemberFailed, NotEquivalent, RunFolderError
@@ -34,7 +34,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
     config = msgspec.structs.replace(prepared.config, faults=[], balance="none", trace=False)
     loop = loop_of(prepared.pattern, microbatches_of(facts))
     place = folder.path / EQUIVALENCE
-    order = Order(
+    order = EquivalenceRequest(
         config=config,
         facts=facts,
         total_steps=prepared.total_steps,
@@ -78,7 +78,7 @@ def check(prepared: Prepared, folder: RunFolder, session: Session, observer: Obs
         shutil.rmtree(place, ignore_errors=True)
     found = msgspec.convert(reply["found"], Equivalence, strict=False)
     if not found.holds:
-        raise NotEquivalent(refusal(found, facts, loop), parameter=found.worst.name) from lost
+        raise NotEquivalent(failure_message(found, facts, loop), parameter=found.worst.name) from lost
     if lost is not None:
         raise lost
     return found

@@ -19,14 +19,14 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
-from weft.driver.request import refer
-from weft.driver.supervision.entrance import Entrance, Hello, Redirect, Refusal, address_text, send_away
-from weft.driver.supervision.join_server import MEMBER_BYTES, Over, Place
+from weft.driver.request import make_task_ref
+from weft.driver.supervision.join_listener import Hello, JoinListener, Redirect, Refusal, address_text, reply_and_close
+from weft.driver.supervision.join_server import MEMBER_BYTES, Admission, EndNotice
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.temporary_workers import failure_of
 from weft.driver.validation import join_address
 from weft.errors import CommError, ConfigError, Incompatible, Interrupted, MemberFailed, from_wire
-from weft.report.lines import Lines
+from weft.report.lines import LineBuffer
 from weft.resilience.failure_policy import Failure
 from weft.utils.shell_commands import join_command
 from weft.version import __version__
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 CONNECT_S = 10.0
-AGAIN_S = 0.5
+RETRY_S = 0.5
 VERDICT_S = 10.0  # how long to wait for the run's status after the worker loses its peers
 LEAVE_S = 30.0  # added to the timeout, so that a leaving worker can finish its local batch
 
@@ -87,22 +87,22 @@ def join(
     interrupts = interrupts or Interrupts()
     if threads is not None and threads < 1:
         raise ConfigError(f"threads={threads} is invalid. Use an integer of 1 or more.")
-    signpost = Signpost(join_at, key, say)
+    signpost = JoinRedirector(join_at, key, say)
     with contextlib.closing(signpost), pick_cluster("local").open(PRELOAD) as session, interrupts:
         try:
             interrupts.training = True
             while True:
-                visit = Visit(session, address, task, threads, say, interrupts, key)
+                visit = JoinAttempt(session, address, task, threads, say, interrupts, key)
                 if (stay := visit.run(signpost)) is not None:
                     return stay
                 address = visit.address  # reconnect to the run directly, because the redirecting peer may have left
                 signpost.answer()
-                time.sleep(AGAIN_S)
+                time.sleep(RETRY_S)
         finally:
             interrupts.training = False
 
 
-class Signpost:
+class JoinRedirector:
     """A listener that redirects join requests to the run, so that workers can join through any peer.
 
     It keeps its address when the run restarts.
@@ -111,10 +111,10 @@ class Signpost:
     def __init__(self, join_at: str, key: str, say: Callable[[str], None]) -> None:
         self.at = join_address(join_at) if join_at else None
         self.key, self.say = key, say
-        self.entrance: Entrance | None = None
+        self.entrance: JoinListener | None = None
         self.run_address = ""
 
-    def open(self, to_run: Pipe, place: Place) -> None:
+    def open(self, to_run: Pipe, place: Admission) -> None:
         """Start listening if the run's workers are peers, as in gossip."""
         config, has_peers = place.job.config, place.link.open_from is not None
         if self.at is not None and not has_peers:
@@ -124,21 +124,21 @@ class Signpost:
             )
         if has_peers and self.entrance is None:
             self.run_address = address_text(*to_run.sock.getpeername()[:2])
-            self.entrance = Entrance(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
+            self.entrance = JoinListener(self.at or (to_run.sock.getsockname()[0], 0), config.insecure, self.key)
             self.say(f"Others can also join through this machine: {join_command(self.entrance.address, self.key)}")
 
     def answer(self) -> None:
         """Redirect all pending requests without blocking."""
         if self.entrance is not None:
             for pipe, _ in self.entrance.poll():
-                send_away(pipe, Redirect(self.run_address))
+                reply_and_close(pipe, Redirect(self.run_address))
 
     def close(self) -> None:
         if self.entrance is not None:
             self.entrance.close()
 
 
-class Visit:
+class JoinAttempt:
     """One connection to a run, from the join request to the end of the run's current attempt."""
 
     def __init__(
@@ -154,13 +154,13 @@ class Visit:
         self.key = key
         self.session, self.address, self.task, self.threads = session, address, task, threads
         self.say, self.interrupts = say, interrupts
-        self.lines = Lines()  # buffers the worker's output
+        self.lines = LineBuffer()  # buffers the worker's output
         self.exited: Exited | None = None
-        self.over: Over | None = None
+        self.over: EndNotice | None = None
         self.over_s = 0.0
         self.left_s: float | None = None  # when the user asked the worker to leave
 
-    def run(self, signpost: Signpost, redirected: bool = False) -> Stay | None:
+    def run(self, signpost: JoinRedirector, redirected: bool = False) -> Stay | None:
         """Join and train. Return None if the caller should join again, as after a restart of the run."""
         pipe = self.connect()
         with contextlib.closing(pipe):
@@ -169,7 +169,7 @@ class Visit:
                 if answer.waits and not self.interrupts.count:
                     return None
                 raise ConfigError(f"Cannot join the run at {self.address}: {answer.why}")
-            if isinstance(answer, Place):
+            if isinstance(answer, Admission):
                 return self.stay(pipe, answer, signpost)
         if redirected:
             raise CommError(
@@ -193,7 +193,7 @@ class Visit:
                 "address if it is started with: weft run ... --max-workers N"
             ) from error
 
-    def ask(self, pipe: Pipe) -> Place | Refusal | Redirect:
+    def ask(self, pipe: Pipe) -> Admission | Refusal | Redirect:
         name = "" if self.task is None else type(self.task).__name__
         try:
             pipe.send(msgspec.to_builtins(Hello(__version__, platform.node(), name)))
@@ -204,7 +204,7 @@ class Visit:
                         return msgspec.convert(said["refused"], Refusal)
                     if "redirect" in said:
                         return msgspec.convert(said["redirect"], Redirect)
-                    return msgspec.convert(said["place"], Place, strict=False)
+                    return msgspec.convert(said["place"], Admission, strict=False)
         except (Closed, KeyError, TypeError, msgspec.ValidationError) as error:
             detail = f" ({error})" if str(error) else ""
             key = "a different key file" if self.key else "a key file (--key)"
@@ -213,7 +213,7 @@ class Visit:
             ) from error
         raise CommError(f"The server at {self.address} did not respond within {CONNECT_S:g} s.")
 
-    def stay(self, pipe: Pipe, place: Place, signpost: Signpost) -> Stay | None:
+    def stay(self, pipe: Pipe, place: Admission, signpost: JoinRedirector) -> Stay | None:
         config = self.own(place.job.config)
         job = msgspec.structs.replace(place.job, config=config)
         spec = MemberSpec(place.member, place.role, "weft.runtime.main:work", msgspec.to_builtins(job))
@@ -222,7 +222,7 @@ class Visit:
         around = place.job.surroundings
         if self.task is not None:  # a local task instance resolves paths against this working directory
             around = msgspec.structs.replace(around, folder="")
-        for note in self.session.surround(around):
+        for note in self.session.restore_environment(around):
             self.say(note)
         key = self.key and os.path.abspath(self.key)  # the worker uses the run's working directory
         self.session.start([spec], [dataclasses.replace(place.link, key=key)])
@@ -240,13 +240,13 @@ class Visit:
             if self.interrupts.count > 1 or too_late or lost:
                 self.session.kill()
         failure = failure_of(self.exited, place.role)
-        if failure.is_echo and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
+        if failure.is_secondary and self.over is None and pipe.ready(VERDICT_S):  # the run may be restarting
             self.hear(pipe)
         return self.end(place, failure, self.left_s is not None)
 
     def own(self, config: Config) -> Config:
         """Apply the local task and thread count to ``config``. Data from the network is never unpickled."""
-        task = refer(self.task, {}) if self.task is not None else config.without_pickle().task
+        task = make_task_ref(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
             raise ConfigError(
                 f"Cannot join the run at {self.address}: it does not specify where to import its task from."
@@ -261,9 +261,9 @@ class Visit:
             return
         try:
             for said in pipe.read():
-                self.over = msgspec.convert(said["over"], Over)
+                self.over = msgspec.convert(said["over"], EndNotice)
         except (Closed, KeyError, TypeError, msgspec.ValidationError):
-            self.over = Over("the connection was closed", failed=True)
+            self.over = EndNotice("the connection was closed", failed=True)
         if self.over is not None:
             self.over_s = time.monotonic()
             self.session.request_stop()
@@ -287,14 +287,14 @@ class Visit:
                 with contextlib.suppress(Closed):
                     pipe.send(told)
 
-    def end(self, place: Place, failure: Failure, was_asked: bool) -> Stay | None:
+    def end(self, place: Admission, failure: Failure, was_asked: bool) -> Stay | None:
         if self.interrupts.count > 1:
             raise Interrupted("Left the run immediately. Other workers take over the unfinished work.")
         if self.over is not None and self.over.again:
             self.say(f"Joining again, because {self.over.why}.")
             return None
         assert self.exited is not None
-        if self.exited.error is not None and (self.over is None or not failure.is_echo):
+        if self.exited.error is not None and (self.over is None or not failure.is_secondary):
             raise from_wire(self.exited.error)
         if self.over is not None and self.over.failed:
             raise CommError(f"The run has failed or is no longer reachable: {self.over.why}")

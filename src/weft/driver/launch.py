@@ -26,22 +26,22 @@ from weft.driver import equivalence_check, validation
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.planning.prepare import prepare
-from weft.driver.restarted_jobs import command_of, find_place
+from weft.driver.restarted_jobs import command_of, find_run_folder
 from weft.driver.supervision.results import RunResult
 from weft.driver.supervision.stopping import Interrupts
 from weft.driver.supervision.supervisor import supervise
 from weft.errors import RunFolderError, to_wire
 from weft.events import Event
 from weft.report.exporters import Observer, exported
-from weft.utils.run_origin import Launch, Origin, Surroundings
+from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 
 T = TypeVar("T")
-_begun = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
+_run_counter = itertools.count(1)  # numbers a program's runs, which a restarted program starts in the same order
 
 
 def this_launch(agents: tuple[str, ...] = ()) -> Launch:
     """Return the ``Launch`` that identifies this program's next run. See ``Session`` for ``agents``."""
-    return launched_by(os.environ, agents, next(_begun))
+    return launched_by(os.environ, agents, next(_run_counter))
 
 
 def start(
@@ -57,11 +57,11 @@ def start(
 
     def lead(interrupts: Interrupts) -> RunResult:
         now, command = msgspec.structs.replace(launch, agents=session.agents), command_of(request, config)
-        path, origin = find_place(config, run_dir, new_name(config, session.launch), now, command)
+        path, origin = find_run_folder(config, run_dir, new_name(config, session.launch), now, command)
         if origin is not None:
             origin = msgspec.structs.replace(origin, begun_by=now)
-            return start_job_again(RunFolder.open(path), origin, config, session, observer, interrupts)
-        around = Surroundings(hash_seed=session.hash_seed, folder=here())
+            return continue_restarted_job(RunFolder.open(path), origin, config, session, observer, interrupts)
+        around = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
         origin = Origin(begun_by=now, command=command, surroundings=around)
         folder = RunFolder.create(path)
         with folder.locked():
@@ -72,10 +72,10 @@ def start(
                 folder.remove_if_unused()
                 raise
 
-    return together(config, session, request, lead, RunResult, interrupts).of_task(config.task)
+    return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
-def start_job_again(
+def continue_restarted_job(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
     """Resume the run that a restarted job had started, or return its result if it had already finished."""
@@ -93,7 +93,7 @@ def start_job_again(
     if config.workers == 1 < before.workers:  # a single worker cannot use the communication settings
         config = msgspec.structs.replace(config, link="auto", port=0, collective=cost.AUTO, balance="none")
     validation.check(config)
-    return go_on(config, folder, session, observer, interrupts, origin, origin.surroundings)
+    return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings)
 
 
 def resume_with(
@@ -115,13 +115,13 @@ def resume_with(
     def lead(interrupts: Interrupts) -> RunResult:
         by = msgspec.structs.replace(launch, agents=session.agents)
         known = msgspec.structs.replace(origin, resumed_by=by)
-        return go_on(config, folder, session, observer, interrupts, known, around, notes)
+        return continue_run(config, folder, session, observer, interrupts, known, around, notes)
 
     request = fingerprint("resume", config, str(folder.path))
-    return together(config, session, request, lead, RunResult, interrupts).of_task(config.task)
+    return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
 
 
-def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
+def finished_result(folder: RunFolder, launch: Launch) -> RunResult | None:
     """Return the result of a finished run if the job that finished it was restarted, or None if it is unfinished.
 
     Any other attempt to resume a finished run raises RunFolderError.
@@ -129,7 +129,7 @@ def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
     if (result := folder.result()) is None:
         return None
     resumed_by = folder.origin().resumed_by
-    if resumed_by is not None and launch.is_again(resumed_by, finished=True):
+    if resumed_by is not None and launch.is_restart_of(resumed_by, finished=True):
         return RunResult.from_json(result)
     raise RunFolderError(
         f"The run in {str(folder.path)!r} has finished (step {result['steps']}), so there is nothing to resume. Start "
@@ -137,25 +137,25 @@ def result_before(folder: RunFolder, launch: Launch) -> RunResult | None:
     )
 
 
-def go_on(
+def continue_run(
     config: Config,
     folder: RunFolder,
     session: Session,
     observer: Observer,
     interrupts: Interrupts,
     origin: Origin,
-    around: Surroundings,
+    around: ProcessEnvironment,
     notes: Sequence[str] = (),
 ) -> RunResult:
     """Continue an existing run, with the working directory and hash seed given by ``around``."""
     if around.folder not in ("", here()):
         folder = RunFolder.open(folder.path.resolve())
-    notes = [*notes, *session.surround(around)]
+    notes = [*notes, *session.restore_environment(around)]
     with folder.locked(), interrupts:
         return train(config, folder, session, observer, interrupts, origin, resumes=True, notes=notes)
 
 
-def together(
+def lead_or_follow(
     config: Config,
     session: Session,
     request: Mapping[str, str],

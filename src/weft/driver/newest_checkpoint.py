@@ -49,7 +49,7 @@ def find_checkpoint(session: Session, folder: RunFolder, observer: Observer) -> 
     return None
 
 
-def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
+def check_pattern_switch(found: NewestCheckpoint, now: Pattern) -> None:
     saved = registry.build(found.pattern, found.pattern_options)
     if (saved.workload.num_clients is None) != (now.workload.num_clients is None):
         raise Incompatible(
@@ -59,7 +59,7 @@ def check_handover(found: NewestCheckpoint, now: Pattern) -> None:
         )
 
 
-def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
+def resume_notes(found: NewestCheckpoint, config: Config) -> list[str]:
     """Return a plan note on a change of pattern or worker count, including any state that is dropped."""
     saved = registry.build(found.pattern, found.pattern_options)
     now = registry.build(config.pattern, config.pattern_options)
@@ -70,7 +70,7 @@ def about_handover(found: NewestCheckpoint, config: Config) -> list[str]:
     return ["; ".join([f"Resuming from {of}", *lost]) + "."]
 
 
-def about_samples(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -> str:
+def changed_data_warning(then: Sequence[Sample], now: Sequence[Sample], cluster: str) -> str:
     """Return a warning if the task's data has changed since the run started, or "" otherwise."""
     others, compared = differing(then, now)
     if not others:

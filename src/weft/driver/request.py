@@ -47,7 +47,7 @@ def make_config(
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     place = pick_cluster(cluster)
     config = Config(
-        task=refer(task, task_options),
+        task=make_task_ref(task, task_options),
         batch=batch or 0,
         pattern=name,
         pattern_options=options,
@@ -55,13 +55,13 @@ def make_config(
         workers=place.world(workers),
         **settings,
     )
-    config = with_room(config)
+    config = with_elastic_defaults(config)
     validation.check(config)
     check_trackers(config)
     return config
 
 
-def with_room(config: Config) -> Config:
+def with_elastic_defaults(config: Config) -> Config:
     """Fill in the pattern's default options for an elastic run.
 
     By default, a batch is split into ``max_workers`` local batches, so that results do not depend on which workers
@@ -101,7 +101,7 @@ def make_probe_config(
             f"Task options {sorted(task_options)} were given without a task. Write weft probe TASK -t key=value."
         )
     config = Config(
-        task=refer(task, task_options) if task else TaskRef(name="25 MB"),
+        task=make_task_ref(task, task_options) if task else TaskRef(name="25 MB"),
         pattern="allreduce",
         pattern_options={"compress": AUTO},
         cluster=cluster.name,
@@ -112,7 +112,7 @@ def make_probe_config(
     return config
 
 
-def refer(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
+def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
     """Return a reference from which workers can load the task.
 
     The task is not imported here, because that might import torch or raise an error.

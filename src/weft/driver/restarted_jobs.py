@@ -25,7 +25,7 @@ def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
     return command
 
 
-def find_place(
+def find_run_folder(
     config: Config, run_dir: str | Path | None, name: str, now: Launch, command: Mapping[str, str]
 ) -> tuple[Path, Origin | None]:
     """Return the folder for a run, and its ``Origin`` if this same command already started a run there.
@@ -36,8 +36,8 @@ def find_place(
         path = Path(run_dir)
         if RunFolder.holds_run(path):
             origin = RunFolder.open(path).origin()
-            if (whose := another(path, origin, now, command)) is not None:
-                raise RunFolder.taken(path, whose)
+            if (whose := describe_other_run(path, origin, now, command)) is not None:
+                raise RunFolder.occupied_error(path, whose)
             return path, origin
         return path, None
     for path in _by_name(config, name, now):
@@ -45,7 +45,7 @@ def find_place(
             return path, None
         folder = RunFolder.open(path)
         origin = folder.origin()
-        if another(path, origin, now, command) is None and folder.writer() is None:
+        if describe_other_run(path, origin, now, command) is None and folder.writer() is None:
             return path, origin
     raise AssertionError("unreachable: _by_name never ends")
 
@@ -58,10 +58,10 @@ def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
     yield from (RUNS / f"{name}-{number}" for number in itertools.count(2))
 
 
-def another(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
+def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
     """Return None if this command started the run in ``path``. Otherwise return a description of that run, or ""."""
     before = origin.begun_by
-    if before is None or not now.is_again(before, finished=RunFolder(path).result() is not None):
+    if before is None or not now.is_restart_of(before, finished=RunFolder(path).result() is not None):
         return ""
     changed = [
         f"{name} {origin.command.get(name, 'nothing')}, here {command.get(name, 'nothing')}"

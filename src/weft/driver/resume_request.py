@@ -12,7 +12,7 @@ from weft.clusters import pick_cluster, under_torchrun
 from weft.clusters.base import Cluster
 from weft.config import Config
 from weft.driver import validation
-from weft.driver.request import name_pattern, refer, with_room
+from weft.driver.request import make_task_ref, name_pattern, with_elastic_defaults
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.base import Pattern
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from weft.task import Task
 
 
-def place_to_resume(config: Config, cluster: str | None) -> Cluster:
+def cluster_to_resume_on(config: Config, cluster: str | None) -> Cluster:
     """Return the cluster to resume on. If torchrun is or was involved, the current environment decides."""
     if cluster is None and (config.cluster == "torchrun" or under_torchrun()):
         return pick_cluster("auto")
@@ -60,8 +60,8 @@ def resumed_config(
     if "link" in changed and changed["link"] not in cost.MESSAGE_TRANSPORTS:
         changed.setdefault("collective", cost.AUTO)
     if task is not None:
-        changed["task"] = refer(task, {})
-    config = with_room(msgspec.structs.replace(config, **changed | {"cluster": place.name}))
+        changed["task"] = make_task_ref(task, {})
+    config = with_elastic_defaults(msgspec.structs.replace(config, **changed | {"cluster": place.name}))
     validation.check(config)
     check_trackers(config)
     return config, notes
@@ -79,7 +79,7 @@ def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 #: Pattern options that carry over to another pattern because they affect the optimization, with their defaults.
-OF_TRAINING = {"clip_norm": None, "autocast": "none"}
+CARRIED_OPTIONS = {"clip_norm": None, "autocast": "none"}
 
 
 def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping[str, Any]) -> tuple[Config, list[str]]:
@@ -93,7 +93,7 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
     if pattern in (None, config.pattern):
         pattern, options = config.pattern, changed(config.pattern_options, options)
     elif isinstance(pattern, str) and pattern in registry.PATTERNS:
-        options, notes = with_training(config, pattern, options)
+        options, notes = with_carried_options(config, pattern, options)
     assert pattern is not None
     name, options = name_pattern(pattern, options)
     same_codec = name == config.pattern and options.get("compress") == config.pattern_options.get("compress")
@@ -101,11 +101,11 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
     return msgspec.structs.replace(config, pattern=name, pattern_options=options, measured=measured), notes
 
 
-def with_training(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Add the old pattern's ``OF_TRAINING`` options to ``options``. Also return notes on those that ``name`` lacks."""
+def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Add the old pattern's ``CARRIED_OPTIONS`` options to ``options``. Also return notes on those that ``name`` lacks."""
     old, new = registry.build(config.pattern, config.pattern_options), registry.PATTERNS[name]
     result, notes = dict(options), []
-    for option, unset in OF_TRAINING.items():
+    for option, unset in CARRIED_OPTIONS.items():
         value = next((getattr(p, option) for p in (old, *nested(old)) if hasattr(p, option)), unset)
         if value == unset:
             continue

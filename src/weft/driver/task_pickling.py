@@ -22,7 +22,7 @@ def pickled(task: Task) -> bytes:
         return made
     except Exception as error:
         who = type(task).__name__
-        found = dict(culprits(task, who, set()))
+        found = dict(unpicklable_parts(task, who, set()))
         what = " and ".join(f"{name} ({kind_of(value)})" for name, value in list(found.items())[:SHOWN]) or str(error)
     raise TaskError(
         f"{who} cannot be sent to the workers, because {what} cannot be pickled. Each worker needs its own, so create "
@@ -35,7 +35,7 @@ def kind_of(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}".removeprefix("_").removeprefix("builtins.")
 
 
-def culprits(value: Any, name: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
+def unpicklable_parts(value: Any, name: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
     """Yield the innermost parts of ``value`` that cannot be pickled, with their names."""
     seen.add(id(value))
     failing = [(n, part) for n, part in parts(value, name) if id(part) not in seen and not can_pickle(part)]
@@ -43,7 +43,7 @@ def culprits(value: Any, name: str, seen: set[int]) -> Iterator[tuple[str, Any]]
         yield name, value
     for inner, part in failing:
         if id(part) not in seen:
-            yield from culprits(part, inner, seen)
+            yield from unpicklable_parts(part, inner, seen)
 
 
 def can_pickle(value: Any) -> bool:

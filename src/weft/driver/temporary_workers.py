@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from weft import errors
-from weft.clusters.base import Call, Exited, LinkSpec, MemberSpec, Message, Output, Session, StopAsked
+from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, Session, StopRequested, WorkerCall
 from weft.errors import DeadlineExceeded, Interrupted, MemberFailed, TaskError
 from weft.report.exporters import Observer
-from weft.resilience.failure_policy import Failure, culprit
+from weft.resilience.failure_policy import Failure, root_cause
 from weft.utils.tracebacks import for_user
 
 GRACE_S = 1.0  # how long to wait for the root cause after secondary failures
@@ -27,7 +27,7 @@ def call(
     who: str = "preflight",
 ) -> dict[str, Any]:
     """Run ``entry`` in one temporary worker and return its reply. The worker's error is raised here."""
-    ask = Call(session, lambda output: observer.on_output(output.member, output.text))
+    ask = WorkerCall(session, lambda output: observer.on_output(output.member, output.text))
     ended = ask(entry, payload)
     if ended.error is not None:
         error = errors.from_wire(ended.error)
@@ -66,7 +66,7 @@ def call_all(
                 on_message(event.data)
             elif isinstance(event, Output):
                 observer.on_output(event.member, event.text)
-            elif isinstance(event, StopAsked):
+            elif isinstance(event, StopRequested):
                 raise Interrupted(
                     f"Stopped before training started (by a signal to rank {event.rank}). Nothing was lost."
                 )
@@ -76,12 +76,12 @@ def call_all(
                     first_failure = first_failure if failures else time.monotonic()
                     failures.append(failure_of(event, "worker"))
         now = time.monotonic()
-        known = failures and (not culprit(failures).is_echo or now - first_failure > GRACE_S)
+        known = failures and (not root_cause(failures).is_secondary or now - first_failure > GRACE_S)
         if alive and not killed and (known or now - heard > deadline_s + silence_s):
             session.kill()
             killed = True
     if failures:
-        failure = culprit(failures)
+        failure = root_cause(failures)
         raise MemberFailed(
             f"Worker {failure.member} failed {doing}: {failure.cause}",
             member=failure.member,

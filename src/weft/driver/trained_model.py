@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from weft.clusters import SCRIPT
-from weft.config import FIRST_PART, RunFolder, TaskRef
+from weft.config import COMMON_PART, RunFolder, TaskRef
 from weft.data.seeding import key_int
 from weft.errors import CheckpointError, Incompatible, RunFolderError
 from weft.patterns import registry
 from weft.patterns.facts import Casting
 from weft.patterns.training.batch_placement import enter_training, place_model
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Checkpoint
 from weft.resilience.scoreboard import Best, Scores
@@ -26,8 +26,8 @@ from weft.task_loading import load_task
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
     """Implement ``RunResult.model``. If ``task`` is None, use the task named in the run folder."""
-    check_whole(folder)
-    found, skipped = pick(folder, best_step(folder) if best else None)
+    check_model_complete(folder)
+    found, skipped = pick_checkpoint(folder, best_step(folder) if best else None)
     if skipped:  # an older checkpoint would not match the result
         raise CheckpointError(skipped[0])
     config, state = folder.config(), model_of(found)
@@ -51,7 +51,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int) -> nn.Module:
     """
     # with an outdated driver, device_count() includes unusable GPUs
     gpus = range(torch.cuda.device_count() if torch.cuda.is_available() else 0)
-    with contextlib.ExitStack() as at_end, host_state_kept(), torch.random.fork_rng(gpus):
+    with contextlib.ExitStack() as at_end, preserve_host_rng(), torch.random.fork_rng(gpus):
         if isinstance(task, TaskRef):
             if not (task.target or task.pickled):
                 raise RunFolderError(
@@ -86,14 +86,14 @@ def best_step(folder: RunFolder) -> int:
     )
 
 
-def check_whole(folder: RunFolder) -> None:
+def check_model_complete(folder: RunFolder) -> None:
     """Raise Incompatible if the run's pattern does not produce a standalone model."""
     config = folder.config()
     if why := registry.build(config.pattern, config.pattern_options).recovery.why_model_incomplete:
         raise Incompatible(f"The run {str(folder.path)!r} does not produce a complete model: {why}.")
 
 
-def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
+def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
     """Load the shared part of the latest intact checkpoint, or of the checkpoint at ``step``.
 
     Also returns the reasons why newer checkpoints were skipped.
@@ -111,13 +111,13 @@ def pick(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
             raise CheckpointError(
                 f"The run {str(folder.path)!r} has no checkpoint for step {step}. Available steps: {have}."
             )
-        return checkpoint.load(steps[step], only=(FIRST_PART,)), []
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
+        return checkpoint.load(steps[step], only=(COMMON_PART,)), []
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
     if found is None:
         raise CheckpointError(f"{str(folder.path)!r} has no intact checkpoint: {'; '.join(skipped)}")
     return found, skipped
 
 
 def model_of(found: Checkpoint) -> dict[str, Any]:
-    state: Any = found.parts[FIRST_PART]
+    state: Any = found.parts[COMMON_PART]
     return dict(state["model"])

@@ -119,7 +119,7 @@ def check(config: Config) -> None:
             f"--insecure allows unencrypted traffic between hosts, but the cluster {config.cluster!r} runs on a "
             "single host. Remove the option."
         )
-    _check_room(config)
+    _check_elastic(config)
     if config.workers == 1 and config.link != "auto" and sum(role.count for role in pattern.roles(1)) == 1:
         raise Incompatible(
             f"Link {config.link!r} connects workers, but there is only one. Remove --link, or use more workers."
@@ -138,7 +138,7 @@ def _check_processes(config: Config, pattern: Pattern) -> None:
         raise ConfigError(f"{named} is more than {MAX_PROCESSES} processes, which is the limit for one launcher.")
 
 
-def _check_room(config: Config) -> None:
+def _check_elastic(config: Config) -> None:
     """Validate the settings that let workers join a run."""
     if not config.max_workers:
         for name, value in (("min-workers", config.min_workers > 1), ("join-at", config.join_at), ("key", config.key)):

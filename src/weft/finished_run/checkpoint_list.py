@@ -11,7 +11,7 @@ from weft.events import read_events
 from weft.report.formatting import format_metric
 from weft.report.summary import Summary
 from weft.resilience import checkpoint
-from weft.resilience.scoreboard import Scores, as_numbers
+from weft.resilience.scoreboard import Scores, none_to_nan
 
 
 def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
@@ -31,7 +31,7 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
             yield f"{path}  DAMAGED: {error}"
             continue
         step, scores = manifest.step, Scores.saved_in(manifest.meta)
-        metrics = as_numbers(scores.metrics) if scores.step == step else evaluated.get(step, {})
+        metrics = none_to_nan(scores.metrics) if scores.step == step else evaluated.get(step, {})
         size = sum(f.stat().st_size for f in path.iterdir())
         figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())
         mark = f"  (best {best.metric})" if best is not None and best.step == step else ""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from weft.config import FIRST_PART, RunFolder
+from weft.config import COMMON_PART, RunFolder
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
 from weft.resilience.checkpoint import Difference, largest_difference
@@ -15,11 +15,11 @@ from weft.resilience.checkpoint import Difference, largest_difference
 def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
     """Return the floating-point model state from the latest intact checkpoint of a run."""
     folder = RunFolder.open(run_dir)
-    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(FIRST_PART,))
+    found, skipped = checkpoint.newest_good(folder.checkpoints, only=(COMMON_PART,))
     if found is None:
         why = "; ".join(skipped) or "none was saved"
         raise CheckpointError(f"The run {str(run_dir)!r} has no intact checkpoint: {why}.")
-    state = found.parts[FIRST_PART]
+    state = found.parts[COMMON_PART]
     assert isinstance(state, dict)
     model = state["model"]
     assert isinstance(model, dict)

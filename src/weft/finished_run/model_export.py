@@ -18,8 +18,8 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
-from weft.config import RunFolder, partial_of
-from weft.driver.trained_model import best_step, check_whole, model_of, pick
+from weft.config import RunFolder, temporary_path
+from weft.driver.trained_model import best_step, check_model_complete, model_of, pick_checkpoint
 from weft.errors import CheckpointError, ConfigError, UnknownName
 from weft.resilience.checkpoint import writing
 from weft.version import __version__
@@ -84,18 +84,18 @@ def export(
         raise ConfigError(
             f"{str(path)!r} already exists. Pass force (--force) to overwrite it, or choose another output."
         )
-    check_whole(folder)
-    found, skipped = pick(folder, best_step(folder) if best else step)
+    check_model_complete(folder)
+    found, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
     model = model_of(found)
     metadata = {"format": "pt", "task": folder.config().task.name, "step": str(found.step), "weft": __version__}
-    partial = partial_of(path)
+    partial = temporary_path(path)
     try:
         with writing(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             if to == "torch":
                 torch.save(model, partial)
             else:
-                tensors, further = once_each(model)
+                tensors, further = deduplicate_tied(model)
                 save_file(tensors, partial, further | metadata)
             partial.replace(path)
     except (SafetensorError, RuntimeError) as error:  # how safetensors and torch report write errors
@@ -106,7 +106,7 @@ def export(
     return Exported(path, found.step, len(model), path.stat().st_size, tuple(skipped))
 
 
-def once_each(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
+def deduplicate_tied(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return each tensor under its first name, and a mapping from the other names of tied tensors to that name."""
     kept: dict[int, str] = {}
     tensors: dict[str, Tensor] = {}

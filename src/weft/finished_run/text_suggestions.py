@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from weft.config import RunFolder
-from weft.driver.trained_model import check_whole, model_of, pick
+from weft.driver.trained_model import check_model_complete, model_of, pick_checkpoint
 from weft.errors import Incompatible
 from weft.task_loading import load_task
 
@@ -26,8 +26,8 @@ def suggester(run_dir: str | Path) -> Callable[[str], Sequence[str]]:
             f"{type(task).__name__} has no method suggest(model, text). Pass the run of a task that has one, such as "
             "keyboard."
         )
-    check_whole(folder)
-    found, _ = pick(folder, None)
+    check_model_complete(folder)
+    found, _ = pick_checkpoint(folder, None)
     model = task.model()
     model.load_state_dict(model_of(found))
     model.eval()

@@ -50,7 +50,7 @@ def survive_sigterm() -> None:
 
 
 @contextlib.contextmanager
-def company(count: int, work: Callable[[], object]) -> Iterator[None]:
+def background_load(count: int, work: Callable[[], object]) -> Iterator[None]:
     """Run ``work`` repeatedly in ``count`` forked processes for the duration of the block.
 
     This makes a measurement contend for memory, caches and clock speed as it would in a real run. It does nothing on
@@ -61,7 +61,7 @@ def company(count: int, work: Callable[[], object]) -> Iterator[None]:
     try:
         for _ in range(count if sys.platform == "linux" else 0):
             if (pid := os.fork()) == 0:
-                _keep_at_it(here, work)
+                _run_until_killed(here, work)
             copies.append(pid)
         if copies:
             time.sleep(SETTLE_S)
@@ -73,7 +73,7 @@ def company(count: int, work: Callable[[], object]) -> Iterator[None]:
             os.waitpid(pid, 0)
 
 
-def _keep_at_it(parent: int, work: Callable[[], object]) -> None:
+def _run_until_killed(parent: int, work: Callable[[], object]) -> None:
     """Run ``work`` until killed. Never return, because the forked child must not resume the parent's code."""
     try:
         die_with_parent(parent)

@@ -29,7 +29,7 @@ class Usage:
         self._process = psutil.Process()
         self._wall, self._cpu = time.monotonic(), time.process_time()
         self._device = device if device is not None and device.type == "cuda" else None
-        self._can_tell_load = True
+        self._has_gpu_utilization = True
 
     def sample(self) -> dict[str, Any]:
         """Return the values of a "usage" event."""
@@ -55,11 +55,11 @@ class Usage:
             "gpu_bytes": torch.cuda.memory_reserved(device),
             "peak_gpu_bytes": torch.cuda.max_memory_reserved(device),
         }
-        if self._can_tell_load:
+        if self._has_gpu_utilization:
             try:
                 values["gpu_percent"] = torch.cuda.utilization(device)
             except Exception:  # nvidia-ml-py is missing, or the driver or MIG slice does not report it
-                self._can_tell_load = False
+                self._has_gpu_utilization = False
         return values
 
 
@@ -139,7 +139,7 @@ TOP_BYTES = 64 << 20
 KEPT_BYTES, NEVER = 32 << 20, (1 << 31) - 1
 
 
-def leave_no_gaps(alone_bytes: int) -> None:
+def release_large_blocks(alone_bytes: int) -> None:
     """Make glibc return freed blocks of at least ``alone_bytes`` to the kernel.
 
     By default, glibc soon keeps them between live blocks, which wastes about a fifth of a sharded worker's memory. This
@@ -148,7 +148,7 @@ def leave_no_gaps(alone_bytes: int) -> None:
     _set_allocator(alone_bytes, TOP_BYTES)  # trimming the heap after every small tensor would be slow
 
 
-def keep_what_is_freed() -> None:
+def retain_freed_memory() -> None:
     """Make glibc keep freed memory for reuse. Call this after all long-lived memory has been allocated.
 
     By default, glibc returns much of it between steps, and the kernel has to zero it again. That costs a pipeline

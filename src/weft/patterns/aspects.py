@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
-from weft.config import Config, Settled
+from weft.config import Config, PipelineChoice
 from weft.patterns.facts import Facts
 from weft.plan import LinkPlan, StepPlan
 
@@ -30,7 +30,7 @@ def tail_numel(world: int, num_params: int) -> int:
     return world * NUM_COLUMNS + num_params
 
 
-def own_rows_numel(world: int) -> int:
+def round_header_numel(world: int) -> int:
     """Return the number of float64 values sent with the deltas in an averaging round.
 
     Each rank sends its weight, a stop flag and its number of newly written buffers.
@@ -250,7 +250,7 @@ class Placement(Aspect[P_co]):
         """Describe what the choice depends on, or return "" if there is no choice. A resume with this key reuses it."""
         return ""
 
-    def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:
+    def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
         """Return ``facts`` with the choice added: ``kept`` if it is given, and otherwise the best predicted one."""
         return facts
 
@@ -259,9 +259,9 @@ class Placement(Aspect[P_co]):
         """Whether the candidates are timed before the run."""
         return "never"
 
-    def candidates(self, facts: Facts, workers: int) -> list[Settled]:
+    def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:
         """Return the choices to time, best predicted first."""
         return []
 
-    def describe(self, contender: Settled) -> str:
+    def describe(self, contender: PipelineChoice) -> str:
         return contender.schedule

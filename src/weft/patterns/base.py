@@ -55,7 +55,7 @@ class Role:
         entry: "module:function" of a generator function that takes a Context and yields SafePoints.
         does: A short description for the plan.
         spared: Whether training continues without a dead process of this role, as long as one remains.
-        returns: Whether a killed process is restarted. If ``spared`` is false, the whole run restarts with it.
+        returns: Whether a killed process is restarted. If ``tolerated`` is false, the whole run restarts with it.
         imports: The modules that the entry function imports when it is called.
     """
 
@@ -63,8 +63,8 @@ class Role:
     count: int
     entry: str
     does: str
-    spared: bool = False
-    returns: bool = False
+    tolerated: bool = False
+    auto_restart: bool = False
     imports: tuple[str, ...] = ()
 
     @property
@@ -72,14 +72,14 @@ class Role:
         return self.entry.partition(":")[0], *self.imports
 
 
-def fate_of(role: Role) -> str:
+def describe_role_failure(role: Role) -> str:
     """Describe what happens to the run when a process of this role dies."""
-    if role.spared and (role.count > 1 or role.returns):
+    if role.tolerated and (role.count > 1 or role.auto_restart):
         return "the others continue"
-    return f"all restart from the last checkpoint{'' if role.returns else ', if --restarts allows it'}"
+    return f"all restart from the last checkpoint{'' if role.auto_restart else ', if --restarts allows it'}"
 
 
-def numbered(roles: Iterable[Role]) -> list[tuple[int, Role]]:
+def enumerate_processes(roles: Iterable[Role]) -> list[tuple[int, Role]]:
     """Return (process number, role) for every process, numbered from 0 in the order of ``roles``."""
     return list(enumerate(role for role in roles for _ in range(role.count)))
 
@@ -168,7 +168,7 @@ class Pattern(ABC):
 
 def describe_failure(pattern: Pattern, workers: int) -> str:
     """Summarize what happens to a run when one of its processes dies, by role."""
-    fates = {role.name: fate_of(role) for role in pattern.roles(workers)}
+    fates = {role.name: describe_role_failure(role) for role in pattern.roles(workers)}
     if len({*fates.values()}) == 1:
         return next(iter(fates.values()))
     return "; ".join(f"a {name}: {fate}" for name, fate in fates.items())

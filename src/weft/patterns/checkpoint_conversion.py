@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.patterns.aspects import CLIENTS, HELD_BACK, INNER, OUTER, OUTER_MOMENTUM, OWN, PAST, SERVED, UNSENT
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, with_momentum
@@ -19,15 +19,15 @@ from weft.patterns.training.optimizers.optimizer_state import mean_state
 Parts = Mapping[str, Mapping[str, Any]]
 
 
-def without(parts: Parts, kinds: Collection[str]) -> Parts:
+def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
     """Return a copy of ``parts`` with the extra state of these ``kinds`` merged into the optimizer state or dropped."""
     result = {name: dict(part) for name, part in parts.items()}
-    first = result[FIRST_PART]
+    first = result[COMMON_PART]
     exchange = first["exchange"] = dict(first["exchange"])
     if INNER in kinds:
         first["optimizer"] = mean_state([part["optimizer"] for part in result.values()])
         for name, part in result.items():
-            if name != FIRST_PART:
+            if name != COMMON_PART:
                 del part["optimizer"]
                 part.pop(ATTRIBUTES, None)
     if OUTER in kinds:

@@ -59,7 +59,7 @@ class Context:
     groups: Mapping[str, Link] = field(default_factory=dict)  # links of this process's subgroups, by name
     save_every: int = 0  # 0 saves only at the end
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
-    tell: Callable[..., None] = lambda kind, **values: None  # emits an event
+    emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
@@ -72,9 +72,9 @@ class Context:
         """Report the number of workers in an elastic run, and warn if training has to wait for more."""
         needed = self.config.min_workers
         if self.config.max_workers:
-            self.tell("quorum", present=present, needed=needed)
+            self.emit("quorum", present=present, needed=needed)
         if present < needed:
-            self.tell(
+            self.emit(
                 "warning",
                 text=(f"Only {present} of the required {needed} workers are present. Waiting for others to join."),
             )
@@ -119,7 +119,7 @@ class StepReport:
     staleness: list[int] = field(default_factory=list)  # the age in updates of each aggregated gradient
 
 
-class Deposed(Exception):
+class LeadershipLost(Exception):
     """Raised when a process loses leadership while it evaluates or saves. The new leader takes over that work."""
 
 
@@ -149,6 +149,6 @@ class SafePoint:
     meta: Callable[[], dict[str, Any]]
     evaluate: Callable[[], dict[str, float]]
     scored: Callable[[Scores], None] = lambda scores: None
-    follows: bool = False
+    is_follower: bool = False
     leads: bool | None = None
     link: Link | None = None

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from weft.config import Settled
+from weft.config import PipelineChoice
 from weft.cost import LinkSpeed, StepCost
 from weft.data.shards import Index
 from weft.utils.run_origin import Sample
@@ -59,7 +59,7 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
     joined: list[str] = []  # blocks after which the sequence is gathered again
 
-    def in_words(self) -> list[str]:
+    def describe(self) -> list[str]:
         """Describe the sharding as notes for the plan."""
         by_style: dict[str, list[str]] = {}
         for name, style in self.styles.items():
@@ -70,16 +70,18 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
             "embedding": "Embeddings split by rows",
             "head": "Head split by classes",
         }
-        result = [f"{words[style]}: {summed_up(names)}." for style, names in by_style.items()]
+        result = [f"{words[style]}: {summarize_names(names)}." for style, names in by_style.items()]
         if self.spread:
             result.append(
-                f"Sequence-parallel between row and column layers: the outputs of {summed_up(self.spread)}, gathered "
-                f"again after {summed_up(self.joined)}."
+                f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, gathered "
+                f"again after {summarize_names(self.joined)}."
             )
         reasons: dict[str, list[str]] = {}
         for name, why in self.left.items():
             reasons.setdefault(why, []).append(name)
-        return result + [f"Replicated on every worker: {summed_up(names)} ({why})." for why, names in reasons.items()]
+        return result + [
+            f"Replicated on every worker: {summarize_names(names)} ({why})." for why, names in reasons.items()
+        ]
 
 
 class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,7 +109,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
     recurrent: list[int] = []  # blocks that carry state through time
     chunks: list[int] = []  # the time steps in each chunk; empty if sequences are not chunked
     speeds: dict[str, LinkSpeed] = {}  # measured link speeds, by channel name
-    settled: Settled | None = None  # the chosen schedule and stages, or None before the choice
+    settled: PipelineChoice | None = None  # the chosen schedule and stages, or None before the choice
 
     @property
     def through_time(self) -> range:
@@ -128,7 +130,7 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
         return [even if k in inside else first if k < inside.start else last for k in range(len(self.items))]
 
 
-def summed_up(names: Iterable[str]) -> str:
+def summarize_names(names: Iterable[str]) -> str:
     """Join module names and collapse their indices, as in "blocks.*.up, blocks.*.down"."""
     return ", ".join(dict.fromkeys(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", name) for name in names))
 
@@ -233,7 +235,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return max(map(len, self.hosts), default=0)
 
     @property
-    def together(self) -> list[list[int]]:
+    def local_groups(self) -> list[list[int]]:
         """The groups of workers that can communicate without a network."""
         if self.between_hosts and len(self.hosts) == 1:  # one machine, but each worker has its own network
             return [[rank] for rank in self.hosts[0]]

@@ -29,7 +29,7 @@ OTHER_WRITES = (
     "If this initializes a layer, run a batch through the layer in model(). Writes that do not depend on the "
     "examples also work with --pattern allreduce."
 )
-SET_BY_STEPS = "set it in schedule(self, optimizer, total_steps), or use --pattern allreduce."
+USE_SCHEDULE = "set it in schedule(self, optimizer, total_steps), or use --pattern allreduce."
 
 
 def check_autocast(autocast: str, dtype: str) -> None:
@@ -37,7 +37,7 @@ def check_autocast(autocast: str, dtype: str) -> None:
         raise Incompatible("autocast=bf16 would override --dtype float64. Remove one of them.")
 
 
-def differs_by(compress: str) -> str:
+def why_codec_not_equivalent(compress: str) -> str:
     """Explain why ``compress`` makes gradients differ from those of a single process, or return "" if it does not."""
     if compress == NONE:
         return ""

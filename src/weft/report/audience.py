@@ -19,7 +19,7 @@ from weft.report.safe_console import SafeConsole
 METHODS = ("on_plan", "on_event", "on_output", "on_idle")
 
 
-class Audience(Observer):
+class ApiObserver(Observer):
     """An observer that forwards to the live display and to the caller's observer.
 
     Without an ``observer``, the run's warnings are issued as Python warnings instead of being displayed.

@@ -20,7 +20,7 @@ from weft.report.html_elements import html_table
 WIDTH, HEIGHT = 1000, 260  # in SVG units
 BUCKETS = 300
 SMOOTH_FROM = 120  # a noisy curve with more points than this also gets a smoothed line
-NUM_COLOURS = 8
+NUM_COLORS = 8
 TIME_STEPS_S = (1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 10800, 21600, 43200, 86400)
 LIMIT = 1e100  # larger values have diverged and are drawn as non-finite
 LOG_FROM = 50.0  # an axis may become logarithmic above this ratio of maximum to minimum
@@ -178,12 +178,12 @@ def line_chart(
     y_axis = make_axis(ys, tick_text, from_zero=chart.from_zero, may_log=noisy, rounded=True)
     drawn = [Markup('<g class="undone">{}</g>').format(_path(line, x_axis, y_axis, "")) for line in faint]
     drawn += [
-        _path(line, x_axis, y_axis, f"c{n % NUM_COLOURS} raw") for n, lines in enumerate(repeats) for line in lines
+        _path(line, x_axis, y_axis, f"c{n % NUM_COLORS} raw") for n, lines in enumerate(repeats) for line in lines
     ]
     bad: list[float] = []
     strong = {flag.line for flag in flags if flag.strong}
     for number, line in sorted(enumerate(chart.lines), key=lambda numbered: numbered[0] in strong):
-        colour = f"c{number % NUM_COLOURS}" + " second" * (number >= NUM_COLOURS) + " strong" * (number in strong)
+        colour = f"c{number % NUM_COLORS}" + " second" * (number >= NUM_COLORS) + " strong" * (number in strong)
         if noisy:
             bad += [x for x, y in zip(line.xs, line.ys) if not math.isfinite(y)]
         if line.dots:
@@ -198,7 +198,7 @@ def line_chart(
     drawn += _poles(flags, x_axis, y_axis)
     told = {flag.line: f" {flag.text}" for flag in flags}
     order = [flag.line for flag in flags] or range(len(chart.lines))
-    legend = [(f"c{n % NUM_COLOURS}", f"{chart.lines[n].label}{told.get(n, '')}") for n in order]
+    legend = [(f"c{n % NUM_COLORS}", f"{chart.lines[n].label}{told.get(n, '')}") for n in order]
     if level and flags:
         legend.append(("level", level[1]))
     if faint:
@@ -333,7 +333,7 @@ def _poles(flags: Sequence[Flag], x_axis: Axis, y_axis: Axis) -> list[Markup]:
     out = []
     for flag in flags:
         x, y = f"{x_axis.place(flag.x) * WIDTH:.1f}", f"{_y(y_axis.place(flag.y)):.1f}"
-        colour = f"c{flag.line % NUM_COLOURS}"
+        colour = f"c{flag.line % NUM_COLORS}"
         out.append(Markup('<path class="pole {}" d="M{} 0V{}"/>').format(colour, x, y))
         out.append(Markup('<path class="dots {}" d="M{} {}h0"/>').format(colour, x, y))
     return out
@@ -355,7 +355,7 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
         ).format(
             " strong" * flag.strong,
             f"{100 * place:.2f}",
-            flag.line % NUM_COLOURS,
+            flag.line % NUM_COLORS,
             *(lane, int(flip), half_lane, int(half_flip)),
             *(labels[flag.line], flag.text),
         )

@@ -60,10 +60,10 @@ class OnlyWarnings(Silent):
 
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":
-            warnings.warn(sanitize(event.values["text"]), stacklevel=_to_the_caller())
+            warnings.warn(sanitize(event.values["text"]), stacklevel=_caller_stacklevel())
 
 
-def _to_the_caller() -> int:
+def _caller_stacklevel() -> int:
     """Return the ``stacklevel`` of the first caller outside Weft, counted from ``on_event``."""
     frame, level = sys._getframe(1), 1
     while frame.f_back is not None and Path(frame.f_code.co_filename).is_relative_to(PACKAGE):

@@ -66,7 +66,7 @@ class Mark:
 
 
 @dataclass
-class Stretch:
+class StepSeries:
     """A series of values, ordered by step."""
 
     steps: list[int] = field(default_factory=list)
@@ -77,10 +77,10 @@ class Stretch:
         place = slice(bisect.bisect_left(self.steps, step), bisect.bisect_right(self.steps, step))
         self.steps[place], self.values[place] = [step], [value]
 
-    def cut(self, step: int) -> Stretch:
+    def cut(self, step: int) -> StepSeries:
         """Remove and return the values after ``step``."""
         kept = sum(1 for s in self.steps if s <= step)
-        rest = Stretch(self.steps[kept:], self.values[kept:])
+        rest = StepSeries(self.steps[kept:], self.values[kept:])
         del self.steps[kept:], self.values[kept:]
         return rest
 
@@ -89,10 +89,10 @@ class History:
     """The time series and notable events of a run. Add events in order. Unknown kinds are ignored."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
-        self.loss = Stretch()  # training loss by step
-        self.undone: list[Stretch] = []  # the losses of steps that a restart or resume rolled back
-        self.evals: dict[str, Stretch] = {}  # by metric
-        self.logged: dict[str, Stretch] = {}  # the values that a script passed to run.log, by name
+        self.loss = StepSeries()  # training loss by step
+        self.undone: list[StepSeries] = []  # the losses of steps that a restart or resume rolled back
+        self.evals: dict[str, StepSeries] = {}  # by metric
+        self.logged: dict[str, StepSeries] = {}  # the values that a script passed to run.log, by name
         self.members: dict[Who, Member] = {}
         self.marks: list[Mark] = []
         self.started_at: float | None = None  # wall-clock time
@@ -138,17 +138,17 @@ class History:
                 self._member(event).memory = values
             case "eval":
                 for name, value in values.items():
-                    stretch = self.evals.setdefault(name, Stretch())
+                    stretch = self.evals.setdefault(name, StepSeries())
                     stretch.cut(event.step - 1)
                     stretch.steps.append(event.step)
                     stretch.values.append(number(value))
             case "log":
                 for name, value in values.items():
-                    self.logged.setdefault(name, Stretch()).put(event.step, number(value))
+                    self.logged.setdefault(name, StepSeries()).put(event.step, number(value))
             case "resumed":
-                self._go_to(values["step"])
+                self._roll_back_to(values["step"])
             case "restarted":
-                self._go_to(values["from_step"])
+                self._roll_back_to(values["from_step"])
                 self.last, self.failure = "", None
             case "failed":
                 self.last, self.failure = "failed", event
@@ -183,7 +183,7 @@ class History:
         member.marked = now
         self._tick_step = max(self._tick_step, values["last"])
 
-    def _go_to(self, step: int) -> None:
+    def _roll_back_to(self, step: int) -> None:
         if (undone := self.loss.cut(step)).steps:
             self.undone.append(undone)
         for stretch in (*self.evals.values(), *self.logged.values()):

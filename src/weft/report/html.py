@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 from markupsafe import Markup, escape
 
-from weft.config import PLAN, REPORT, Config, RunFolder, write_whole
+from weft.config import PLAN, REPORT, Config, RunFolder, write_atomically
 from weft.errors import RunFolderError
 from weft.events import Event, read_events
 from weft.plan import Plan
@@ -52,7 +52,7 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
     target = out or folder.path / REPORT
     page = render(folder)
     try:
-        write_whole(target, page.encode())
+        write_atomically(target, page.encode())
     except OSError as error:
         raise RunFolderError(
             f"Cannot write the report {str(target)!r}: {error.strerror}. Choose another --out."
@@ -90,7 +90,7 @@ def events_of(folder: RunFolder) -> Iterable[Event]:
     return read_events(folder.events) if folder.events.exists() else ()
 
 
-class Part(NamedTuple):
+class PageSection(NamedTuple):
     """A section of the page."""
 
     key: str
@@ -196,20 +196,20 @@ class Page:
         return rows
 
     @functools.cached_property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[PageSection]:
         h, timeline = self.history, Timeline(self.history)
         links = self.plan.links if self.plan else []
         found = [
-            Part("curves", "Learning curves", learning_curves(h)),
-            Part("time", "Time breakdown", time_shares(self.members, timeline)),
-            Part("traffic", "Communication", traffic(self.members, links, timeline)),
-            Part("usage", "CPU and memory", resource_usage(self.members, timeline)),
-            Part("events", "Events", event_table(h)),
-            Part("plan", "Plan", plan_tables(self.plan, self.members)),
+            PageSection("curves", "Learning curves", learning_curves(h)),
+            PageSection("time", "Time breakdown", time_shares(self.members, timeline)),
+            PageSection("traffic", "Communication", traffic(self.members, links, timeline)),
+            PageSection("usage", "CPU and memory", resource_usage(self.members, timeline)),
+            PageSection("events", "Events", event_table(h)),
+            PageSection("plan", "Plan", plan_tables(self.plan, self.members)),
         ]
         for number, section in enumerate(pattern_sections(self.config, events_of(self.folder))):
-            found.append(Part(f"own{number}", section.title, render_section(section, f"own{number}")))
-        return [*found, Part("config", "Configuration", format_settings(self.config))]
+            found.append(PageSection(f"own{number}", section.title, render_section(section, f"own{number}")))
+        return [*found, PageSection("config", "Configuration", format_settings(self.config))]
 
 
 def format_settings(config: Config) -> Markup:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-MOST = 1 << 16  # an unterminated line is flushed beyond this many characters
+MAX_LINE_LENGTH = 1 << 16  # an unterminated line is flushed beyond this many characters
 
 
-class Lines:
+class LineBuffer:
     def __init__(self) -> None:
         self._open: dict[int, str] = {}
 
     def add(self, member: int, text: str) -> list[str]:
         """Add output of process ``member``, and return the lines that it completes."""
         *whole, rest = (self._open.pop(member, "") + text).split("\n")
-        if len(rest) > MOST and "\r" not in rest:
+        if len(rest) > MAX_LINE_LENGTH and "\r" not in rest:
             whole, rest = [*whole, rest], ""
         if rest := rest[rest.rstrip("\r").rfind("\r") + 1 :]:  # a carriage return overwrites the text before it
             self._open[member] = rest

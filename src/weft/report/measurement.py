@@ -98,7 +98,7 @@ def training_seconds(ticks: Event) -> float:
     return float(sum(ticks.values.get(key, 0.0) for key in SHARES.values()))
 
 
-class Course:
+class ProcessProgress:
     """One process's progress: after each of its reports, the step and the total seconds, examples and bytes sent."""
 
     def __init__(self) -> None:
@@ -111,7 +111,7 @@ class Course:
         self.examples.append(self.examples[-1] + values.get("examples", 0))
         self.sent.append(self.sent[-1] + values["bytes_sent"] - values.get("bytes_between", 0))
 
-    def go_back(self, step: int) -> None:
+    def roll_back(self, step: int) -> None:
         """Discard the reports after ``step``, because the run repeats those steps from a checkpoint."""
         kept = bisect_right(self.steps, step)
         for each in (self.steps, self.seconds, self.examples, self.sent):
@@ -144,40 +144,44 @@ class TrialReader:
     """An accumulator for the events of a run, which may still be in progress."""
 
     def __init__(self) -> None:
-        self.summary, self.courses, self.evaluations = Summary(), dict[tuple[str, int], Course](), list[Event]()
+        self.summary, self.courses, self.evaluations = (
+            Summary(),
+            dict[tuple[str, int], ProcessProgress](),
+            list[Event](),
+        )
 
     def add(self, event: Event) -> None:
         self.summary.add(event)
         if event.kind == "ticks":
-            self.courses.setdefault((event.role, event.member), Course()).add(event)
+            self.courses.setdefault((event.role, event.member), ProcessProgress()).add(event)
         elif event.kind == "started" and (event.role, event.member) in self.courses:
-            self.courses[event.role, event.member].go_back(event.step)
+            self.courses[event.role, event.member].roll_back(event.step)
         elif event.kind == "eval":
             self.evaluations.append(event)
 
     @property
-    def workers(self) -> list[Course]:
+    def workers(self) -> list[ProcessProgress]:
         """The progress of the workers that have reported any training time."""
         return [course for (role, _), course in self.courses.items() if role == "worker" and course.seconds[-1]]
 
     def trial(self, run_dir: str = "") -> Trial:
         """Return the trial so far. ``workers`` must not be empty."""
         summary, courses, workers = self.summary, self.courses.values(), self.workers
-        teller = max(courses, key=lambda course: course.examples[-1])
+        reporter = max(courses, key=lambda course: course.examples[-1])
         seconds = max(course.seconds[-1] for course in workers)
         return Trial(
             run_dir=run_dir,
             steps=summary.step,
-            examples=round(teller.examples[-1]),
+            examples=round(reporter.examples[-1]),
             seconds=seconds,
-            examples_per_s=teller.examples[-1] / seconds,
+            examples_per_s=reporter.examples[-1] / seconds,
             bytes_per_worker=sum(course.sent[-1] for course in workers) / len(workers),
             peak_memory=max(summary.memory.values(), default=0),
             time=summary.shares,
             evaluations=[
                 Evaluation(
                     step=event.step,
-                    examples=round(teller.at(event.step, teller.examples)),
+                    examples=round(reporter.at(event.step, reporter.examples)),
                     seconds=max(course.at(event.step, course.seconds) for course in workers),
                     bytes=round(sum(course.at(event.step, course.sent) for course in courses)),
                     metrics={n: v for n, v in event.values.items() if v is not None and math.isfinite(v)},

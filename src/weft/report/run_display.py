@@ -44,9 +44,9 @@ class RunDisplay:
 
     def on_event(self, event: Event) -> None:
         if event.kind == "tracker":
-            from weft.report.terminal import output_line, print_whole
+            from weft.report.terminal import output_line, print_unwrapped
 
-            print_whole(output_line(-1, event.values["text"]), self.console)
+            print_unwrapped(output_line(-1, event.values["text"]), self.console)
         elif self.view is not None:
             if event.kind == "plan":
                 self._start(self.view)

@@ -107,7 +107,7 @@ def shares_of(members: Iterable[MemberTotals]) -> dict[str, float]:
     return {name: s / whole if whole else 0.0 for name, s in sums.items()}
 
 
-class Speed:
+class ThroughputMeter:
     """Throughput of all workers in examples per second of wall time, including evaluations and checkpoints.
 
     Add events in order. The first step is excluded as warmup, except in very short runs. Several processes may report
@@ -115,25 +115,25 @@ class Speed:
     """
 
     def __init__(self) -> None:
-        self._teller: int | None = None
+        self._reporter: int | None = None
         self._started: dict[int, float] = {}
-        self.begin_anew()
+        self.reset()
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         self._ticks, self._examples, self._last = 0, 0.0, 0.0
         self._first = (0.0, 0.0)  # the end time and examples of the first tick
 
     def add(self, event: Event) -> None:
         if event.kind == "started":
             self._started[event.member] = event.time
-            if event.member == self._teller:
-                self.begin_anew()
+            if event.member == self._reporter:
+                self.reset()
         elif event.kind == "view":
-            self._teller = event.values["lead"]
+            self._reporter = event.values["lead"]
         elif event.kind == "ticks" and (examples := event.values.get("examples")):
-            if self._teller is None:
-                self._teller = event.member
-            if event.member == self._teller:
+            if self._reporter is None:
+                self._reporter = event.member
+            if event.member == self._reporter:
                 self._examples += examples
                 self._last = event.time
                 self._first = self._first if self._ticks else (event.time, examples)
@@ -143,8 +143,8 @@ class Speed:
     def examples_per_s(self) -> float:
         """The throughput, or 0 until it can be measured."""
         begin, before = self._first
-        if self._ticks < WARMED_UP and self._teller in self._started:
-            begin, before = self._started[self._teller], 0.0
+        if self._ticks < WARMED_UP and self._reporter in self._started:
+            begin, before = self._started[self._reporter], 0.0
         return (self._examples - before) / (self._last - begin) if self._last > begin else 0.0
 
 
@@ -172,7 +172,7 @@ class Summary:
         self._loss_step = 0  # the last step whose loss is known
         self._last_loss = math.nan
         self._smooth_sum, self._smooth_weight = 0.0, 0.0
-        self._speed = Speed()
+        self._speed = ThroughputMeter()
         self._marks: deque[tuple[float, int]] = deque(maxlen=128)  # (time, step), for the recent step rate
 
     def add(self, event: Event) -> None:
@@ -202,13 +202,13 @@ class Summary:
             case "balance":
                 self.balances.append((event.step, list(values["shares"])))
             case "resumed":
-                self._go_to(values["step"])
+                self._roll_back_to(values["step"])
             case "restarted":
                 step = values["from_step"]
                 self.restarts.append(step)
                 self.failures.clear()
                 self.missing_workers = 0
-                self._go_to(step)
+                self._roll_back_to(step)
             case "failed":
                 self.failures.append(event)
             case "warning":
@@ -234,7 +234,7 @@ class Summary:
             self._smooth_sum = SMOOTHING * self._smooth_sum + (1 - SMOOTHING) * self._last_loss
             self._smooth_weight = SMOOTHING * self._smooth_weight + (1 - SMOOTHING)
 
-    def _go_to(self, step: int) -> None:
+    def _roll_back_to(self, step: int) -> None:
         """Roll back to ``step``, and discard what was recorded after it."""
         if not self.members:
             self.first_step = step
@@ -244,7 +244,7 @@ class Summary:
         self.balances = [b for b in self.balances if b[0] <= step]
         self._smooth_sum = self._smooth_weight = 0.0
         self._marks.clear()
-        self._speed.begin_anew()
+        self._speed.reset()
 
     @property
     def loss(self) -> float:

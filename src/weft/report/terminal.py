@@ -36,9 +36,9 @@ from weft.report.formatting import (
     plan_length,
     plan_size,
 )
-from weft.report.lines import Lines
+from weft.report.lines import LineBuffer
 from weft.report.summary import RESULT_KEYS, SHARES, Summary, number
-from weft.report.widgets import SHARE_LOOK, Curve, Facts, Progress, share_bar
+from weft.report.widgets import SHARE_STYLES, Curve, LabeledRows, Progress, share_bar
 from weft.utils.shell_commands import join_command, weft_command
 from weft.utils.tracebacks import is_library
 
@@ -74,11 +74,18 @@ def render_plan(plan: Plan, brief: bool = False) -> RenderableType:
         if plan.choices:
             chosen = ", ".join(f"{name} = {why.partition(' (')[0]}" for name, why in plan.choices.items())
             training.append(("auto", f"{chosen} (see weft explain for the reasons)"))
-        return Group(*head, Facts([*takes, *training, *notes]))
+        return Group(*head, LabeledRows([*takes, *training, *notes]))
     reasons: list[tuple[str, RenderableType]] = [
         ("auto", Text.assemble((name, "bold"), f" = {why}")) for name, why in plan.choices.items()
     ]
-    return Group(*head, Facts(plan.answers.items()), Text(), Facts(takes), Text(), Facts([*training, *reasons, *notes]))
+    return Group(
+        *head,
+        LabeledRows(plan.answers.items()),
+        Text(),
+        LabeledRows(takes),
+        Text(),
+        LabeledRows([*training, *reasons, *notes]),
+    )
 
 
 def _member_facts(plan: Plan) -> list[tuple[str, str]]:
@@ -152,7 +159,7 @@ class LiveView:
         self._clock = clock
         self._start = self._shown = clock()
         self._saved = Text()
-        self._lines = Lines()
+        self._lines = LineBuffer()
         self._live = Live(console=console, auto_refresh=False, transient=True) if interactive else None
 
     def __enter__(self) -> Self:
@@ -171,7 +178,7 @@ class LiveView:
             self._live.stop()
 
     def on_event(self, event: Event) -> None:
-        news = self._news(event)
+        news = self._message_for(event)
         self.summary.add(event)
         if news is None:
             self.on_idle()
@@ -183,7 +190,7 @@ class LiveView:
         elif event.kind == "eval":
             self._draw()
         else:
-            print_whole(news, self._console)  # printed permanently, above the live view
+            print_unwrapped(news, self._console)  # printed permanently, above the live view
             self._draw()
 
     def on_output(self, member: int, text: str) -> None:
@@ -193,7 +200,7 @@ class LiveView:
 
     def _print_output(self, member: int, line: str) -> None:
         shown = output_line(member, line)
-        print_whole(shown if self._live else Text(shown.plain), self._console)
+        print_unwrapped(shown if self._live else Text(shown.plain), self._console)
 
     def on_idle(self) -> None:
         """Refresh the display if enough time has passed. Call this also while no events arrive."""
@@ -207,7 +214,7 @@ class LiveView:
                 self._print_plain(self._line())
             self._shown = self._clock()
 
-    def _news(self, event: Event) -> Text | None:
+    def _message_for(self, event: Event) -> Text | None:
         """Return a one-line message for the event, or None if it only updates the statistics or is a repeat."""
         values, step = event.values, event.step
         match event.kind:
@@ -279,10 +286,10 @@ class LiveView:
 
     def _draw(self) -> None:
         assert self._live is not None
-        self._live.update(self._picture(), refresh=True)
+        self._live.update(self._render(), refresh=True)
         self._shown = self._clock()
 
-    def _picture(self) -> RenderableType:
+    def _render(self) -> RenderableType:
         s, steps = self.summary, self.plan.steps
         title = _title(self.plan, Text(f"{format_seconds(round(self._clock() - self._start))} elapsed", "dim"))
         if s.missing_workers:
@@ -306,7 +313,7 @@ class LiveView:
             rows.append(("peers", _agreement(s.agreed)))
         if s.balances:
             rows.append(("local batch", _shares_of_batch(s)))
-        return Group(title, Facts(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
+        return Group(title, LabeledRows(rows), Text(), _MemberShares(s), self._saved, *self._unfinished())
 
     def _unfinished(self) -> list[Text]:
         """Return the unterminated lines of the processes, such as progress bars."""
@@ -324,7 +331,7 @@ def unfinished_line(member: int, line: str) -> Text:
     return shown
 
 
-def print_whole(line: Text, console: Console) -> None:
+def print_unwrapped(line: Text, console: Console) -> None:
     """Print a line without wrapping it, so that it can be copied and searched. This also works above a live view."""
     line.no_wrap, line.overflow = True, "ignore"
     console.print(Group(line), crop=False)  # Rich would wrap a bare Text
@@ -334,14 +341,14 @@ class Printout:
     """Output of a task before the plan exists. In a terminal, progress bars are redrawn in place."""
 
     def __init__(self, console: Console) -> None:
-        self._console, self._lines = console, Lines()
+        self._console, self._lines = console, LineBuffer()
 
     def on_output(self, member: int, text: str) -> None:
         lines = self._lines.add(member, text)
         if self._console.is_terminal:
             self._console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
         for line in lines:
-            print_whole(output_line(member, line), self._console)
+            print_unwrapped(output_line(member, line), self._console)
         if self._console.is_terminal:
             for line in self._lines.unfinished.values():
                 bar = unfinished_line(member, line[: self._console.width - 1])
@@ -367,7 +374,7 @@ class _MemberShares:
         rows += [(f"{role} {member}", totals.shares) for (role, member), totals in members]
         margin = max(len(label) for label, _ in rows) + 2
         bar_width = max(10, min(options.max_width - margin - sum(len(name) + 2 for name in SHARES), 60))
-        names = (Text(f"  {name}", SHARE_LOOK[name][1]) for name in SHARES)
+        names = (Text(f"  {name}", SHARE_STYLES[name][1]) for name in SHARES)
         yield Text.assemble(" " * (margin + bar_width), *names)
         for label, shares in rows:
             percents = "".join(f"{format_share(share):>{len(name) + 2}}" for name, share in shares.items())
@@ -411,7 +418,7 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan) -> 
         ("next", Text(_next_commands(result, plan), "cyan")),
     ]
     done = "done" if _is_done(result, plan) else f"stopped at step {result['steps']} of {plan.steps}"
-    return Group(_title(plan, Text(done, "bold green" if done == "done" else "bold yellow")), Facts(rows))
+    return Group(_title(plan, Text(done, "bold green" if done == "done" else "bold yellow")), LabeledRows(rows))
 
 
 def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
@@ -548,12 +555,12 @@ def _list(rows: Iterable[Mapping[str, Any]], flag: str) -> RenderableType:
         head = Text.assemble((row["name"], "bold"))
         if "tier" in row:
             head.append(" ").append_text(_tier(row["tier"]))
-        parts += [head, Facts([("", row["summary"])])]
+        parts += [head, LabeledRows([("", row["summary"])])]
         options = [
             (f"{flag} {name}={default}", Text.assemble(f"{doc} " if doc else "", (f"({kind})", "dim")))
             for name, kind, default, doc in row["options"]
         ]
-        parts.append(Facts(options, indent=4, style="cyan"))
+        parts.append(LabeledRows(options, indent=4, style="cyan"))
         parts.append(Text())
     return Group(*parts[:-1])
 
@@ -576,7 +583,9 @@ def _metrics(metrics: Mapping[str, float | None]) -> str:
 
 
 def _shares_text(shares: Mapping[str, float]) -> Text:
-    return Text("  ").join(Text(f"{name} {format_share(share)}", SHARE_LOOK[name][1]) for name, share in shares.items())
+    return Text("  ").join(
+        Text(f"{name} {format_share(share)}", SHARE_STYLES[name][1]) for name, share in shares.items()
+    )
 
 
 def _group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:

@@ -163,10 +163,10 @@ def _records(sources: list[tuple[Header, Path]], events: Iterable[Event]) -> Ite
     base = sources[0][0].clock
     for event in events:
         # Events have wall-clock timestamps.
-        yield from _told(event, _us(event.time - _wall([base], base.boot) - zero), numbers)
+        yield from _event_records(event, _us(event.time - _wall([base], base.boot) - zero), numbers)
 
 
-def _told(event: Event, ts: float, numbers: Mapping[tuple[str, int], int]) -> Iterator[dict[str, Any]]:
+def _event_records(event: Event, ts: float, numbers: Mapping[tuple[str, int], int]) -> Iterator[dict[str, Any]]:
     """Convert a "usage" event to counters, and a notable event to an instant marker."""
     number = numbers.get((event.role, event.member), 0)
     if event.kind == "usage":

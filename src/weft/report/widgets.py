@@ -13,7 +13,7 @@ from rich.text import Text
 from weft.report.formatting import format_metric
 
 #: The glyphs differ as well as the colors, for terminals without color.
-SHARE_LOOK = {
+SHARE_STYLES = {
     "compute": ("█", "green"),
     "communication": ("▓", "cyan"),
     "waiting": ("▒", "yellow"),
@@ -23,7 +23,7 @@ SHARE_LOOK = {
 BRAILLE = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 
 
-class Facts:
+class LabeledRows:
     """Two columns of labels and values.
 
     Values wrap within their column. A repeated label is omitted, and one wider than half the console gets its own line.
@@ -78,7 +78,7 @@ def share_bar(shares: Mapping[str, float], width: int) -> Text:
     by_remainder = sorted(exact, key=lambda name: cells[name] - exact[name])
     for name in by_remainder[: width - sum(cells.values())]:
         cells[name] += 1
-    return Text.assemble(*((SHARE_LOOK[name][0] * n, SHARE_LOOK[name][1]) for name, n in cells.items()))
+    return Text.assemble(*((SHARE_STYLES[name][0] * n, SHARE_STYLES[name][1]) for name, n in cells.items()))
 
 
 def braille_curve(points: Sequence[float], width: int, height: int) -> list[str]:

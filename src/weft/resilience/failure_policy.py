@@ -30,7 +30,7 @@ class Failure:
     blames: tuple[int, ...] = ()
 
     @property
-    def is_echo(self) -> bool:
+    def is_secondary(self) -> bool:
         """Whether this is a secondary failure: a communication error caused by another process."""
         kind = getattr(errors, self.kind, None)
         return isinstance(kind, type) and issubclass(kind, CommError) and not issubclass(kind, errors.Mismatch)
@@ -41,12 +41,12 @@ class Failure:
         return "MemoryError" in self.kind or "can't allocate memory" in self.message
 
     @property
-    def may_be_spared(self) -> bool:
+    def is_tolerable(self) -> bool:
         """Whether the others can continue, because the cause is not a task error that they would hit too.
 
         This holds if the process was killed, lost its connection, or ran out of memory.
         """
-        return self.is_echo or not self.kind or self.is_out_of_memory
+        return self.is_secondary or not self.kind or self.is_out_of_memory
 
     @property
     def cause(self) -> str:
@@ -59,15 +59,15 @@ class Failure:
 
 
 class FailureRecord:
-    """The failures of a running job: fatal ones in ``failures``, and those that training survives in ``spared``."""
+    """The failures of a running job: fatal ones in ``failures``, and those that training survives in ``tolerated``."""
 
     def __init__(self) -> None:
         self.failures: list[Failure] = []
-        self.spared: list[Failure] = []
+        self.tolerated: list[Failure] = []
 
-    def is_back(self, member: int) -> None:
+    def mark_replaced(self, member: int) -> None:
         """Forget the tolerated failure of ``member``, because a replacement has started."""
-        self.spared = [failure for failure in self.spared if failure.member != member]
+        self.tolerated = [failure for failure in self.tolerated if failure.member != member]
 
     def spares(self, failure: Failure, may_go: bool, came_later: bool = False) -> bool:
         """Record ``failure``, and return True if training continues without the process.
@@ -78,11 +78,11 @@ class FailureRecord:
             may_go: Whether other processes can take over its work.
             came_later: Whether it joined the running job. Any error of such a process is tolerated.
         """
-        if may_go and (failure.may_be_spared or came_later) and not self.failures:
-            self.spared.append(failure)
+        if may_go and (failure.is_tolerable or came_later) and not self.failures:
+            self.tolerated.append(failure)
             return True
-        named = [each for each in self.spared if each.member in failure.blames]
-        self.spared = [each for each in self.spared if each not in named]
+        named = [each for each in self.tolerated if each.member in failure.blames]
+        self.tolerated = [each for each in self.tolerated if each not in named]
         self.failures += [*named, failure]
         return False
 
@@ -114,7 +114,7 @@ class RestartBudget:
         return len(self._when.get(member, ()))
 
 
-def culprit(
+def root_cause(
     failures: Sequence[Failure], stopped: Collection[int] = (), roles: Mapping[int, str] | None = None
 ) -> Failure:
     """Return the root cause among ``failures``.
@@ -124,18 +124,18 @@ def culprit(
     timed out was itself waiting for another. ``roles`` gives each process's role, if they differ.
     """
     for failure in failures:
-        if not failure.is_echo:
+        if not failure.is_secondary:
             return failure
-    spoke = {f.member for f in failures}
-    everybody = [rank for f in failures for rank in f.blames]
-    quiet = [rank for rank in everybody if rank not in spoke]
-    if blamed := sorted(stopped) or quiet or everybody:
-        most = max(dict.fromkeys(blamed), key=everybody.count)  # ties go to the one blamed first
-        words = next((f for f in failures if most in f.blames), None)
+    reported = {f.member for f in failures}
+    all_blamed = [rank for f in failures for rank in f.blames]
+    quiet = [rank for rank in all_blamed if rank not in reported]
+    if blamed := sorted(stopped) or quiet or all_blamed:
+        most = max(dict.fromkeys(blamed), key=all_blamed.count)  # ties go to the one blamed first
+        witness = next((f for f in failures if most in f.blames), None)
         role = (roles or {}).get(most, failures[0].role)
-        if words is None:
+        if witness is None:
             return Failure(most, role, kind="DeadlineExceeded", message="its process is stopped")
-        return Failure(most, role, kind=words.kind, message=words.message, traceback=words.traceback)
+        return Failure(most, role, kind=witness.kind, message=witness.message, traceback=witness.traceback)
     return failures[0]
 
 

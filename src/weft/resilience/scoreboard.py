@@ -56,7 +56,7 @@ class Scores(msgspec.Struct, frozen=True):
         return msgspec.convert(meta.get(SCORES, {}), cls)
 
 
-def as_numbers(metrics: Mapping[str, float | None]) -> dict[str, float]:
+def none_to_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:
     """Convert None back to NaN, which JSON cannot represent."""
     return {name: math.nan if value is None else value for name, value in metrics.items()}
 
@@ -80,7 +80,7 @@ class Criterion:
         return Best(self.metric, self.direction, step, metrics)
 
 
-def chose(criterion: Criterion | None, best: Best | None) -> bool:
+def matches_criterion(criterion: Criterion | None, best: Best | None) -> bool:
     """Return True if ``criterion`` is set, and ``best`` is None or has the same metric and direction."""
     return criterion is not None and (
         best is None or (best.metric, best.direction) == (criterion.metric, criterion.direction)
@@ -115,14 +115,14 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
     ``goals`` maps each of the run's metrics to the direction in which it improves.
     """
     keep, stop = parse_criterion(KEEP_BEST, config.keep_best), parse_criterion(STOP_EARLY, config.stop_early)
-    said = {each.metric: each.direction for each in (keep, stop) if each and each.direction}
+    explicit = {each.metric: each.direction for each in (keep, stop) if each and each.direction}
 
     def directed(flag: str, criterion: Criterion | None) -> Criterion | None:
         if criterion is None:
             return None
         if (metric := criterion.metric) not in goals:
             raise ConfigError(f"{flag}: the task does not measure {metric!r}. Choose from: {', '.join(goals)}.")
-        if not (direction := criterion.direction or said.get(metric) or goals[metric]):
+        if not (direction := criterion.direction or explicit.get(metric) or goals[metric]):
             raise ConfigError(
                 f"{flag} {metric}: it is unknown whether higher or lower is better. Use {metric}:max or {metric}:min, "
                 f"or declare it in the task with metric_goals = {{{metric!r}: 'max'}}."
@@ -147,10 +147,10 @@ class Scoreboard:
     #: Whether this process is disconnected from those that save the run. Its evaluations are then ignored.
     is_cut_off: bool = False
 
-    def take_up(self, saved: Scores) -> None:
+    def restore(self, saved: Scores) -> None:
         """Resume from a checkpoint's scores. Records for a different metric or direction are reset."""
-        best = saved.best if chose(self.keep, saved.best) else None
-        to_beat, waited = (saved.to_beat, saved.waited) if chose(self.stop, saved.to_beat) else (None, 0)
+        best = saved.best if matches_criterion(self.keep, saved.best) else None
+        to_beat, waited = (saved.to_beat, saved.waited) if matches_criterion(self.stop, saved.to_beat) else (None, 0)
         self.scores = Scores(saved.step, saved.metrics, best, to_beat, waited)
 
     def counts(self, step: int) -> bool:
@@ -161,7 +161,7 @@ class Scoreboard:
 
     def is_due(self, step: int) -> bool:
         """Return True if a process that starts at ``step`` must evaluate or stop before its first update."""
-        return self.counts(step) and (self.scores.step < step or bool(self.why_end(self.scores)))
+        return self.counts(step) and (self.scores.step < step or bool(self.stop_reason(self.scores)))
 
     def after(self, step: int, metrics: Mapping[str, float]) -> Scores:
         """Return the scores including this evaluation. Repeated evaluations of a step count once."""
@@ -174,7 +174,7 @@ class Scoreboard:
         waited = old.waited + 1 if self.stop and not to_beat else 0
         return Scores(step, finite, best or old.best, to_beat or old.to_beat, waited)
 
-    def why_end(self, scores: Scores) -> str:
+    def stop_reason(self, scores: Scores) -> str:
         """Return the reason to stop early with these ``scores``, or "" to continue."""
         if self.stop is None or scores.waited < self.stop.patience or scores.step >= self.total_steps:
             return ""

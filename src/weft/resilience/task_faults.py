@@ -16,7 +16,7 @@ from weft.comm.fault_injection import Fault
 from weft.task import Task
 
 
-def strike_task(task: Task, faults: Sequence[Fault], step: Callable[[], int]) -> None:
+def inject_task_faults(task: Task, faults: Sequence[Fault], step: Callable[[], int]) -> None:
     """Patch ``task`` in place with the ``faults`` that apply to a task. ``step`` returns the current step."""
     for fault in faults:
 
@@ -34,22 +34,22 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
     loss_of, optimizer_of = task.loss, task.optimizer
 
     def loss(model: torch.nn.Module, batch: Any) -> Tensor:
-        begun = own_time()
+        begun = uncontended_time()
         value = loss_of(model, batch)
         if not (value.requires_grad and is_due()):
             return value
-        return _Slower.apply(value, factor - 1, own_time() - begun)  # type: ignore[no-any-return, no-untyped-call]
+        return _Slower.apply(value, factor - 1, uncontended_time() - begun)  # type: ignore[no-any-return, no-untyped-call]
 
     def optimizer(params: Any) -> torch.optim.Optimizer:
         made = optimizer_of(params)
         begun = [0.0]
 
         def before(*_: Any) -> None:
-            begun[0] = own_time()
+            begun[0] = uncontended_time()
 
         def after(*_: Any) -> None:
             if is_due():
-                _sleep((factor - 1) * (own_time() - begun[0]))
+                _sleep((factor - 1) * (uncontended_time() - begun[0]))
 
         made.register_step_pre_hook(before)
         made.register_step_post_hook(after)
@@ -58,7 +58,7 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
     task.loss, task.optimizer = loss, optimizer  # type: ignore[method-assign]
 
 
-def own_time() -> float:
+def uncontended_time() -> float:
     """Return a clock that excludes the time this thread spent waiting for a core, where Linux reports that.
 
     An injected slowdown should scale a worker's own work, and not its contention with other processes.
@@ -83,10 +83,10 @@ class _Slower(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        begun, extra, forward_s = own_time(), ctx.extra, ctx.forward_s
+        begun, extra, forward_s = uncontended_time(), ctx.extra, ctx.forward_s
 
         def sleep() -> None:
-            _sleep(extra * (forward_s + own_time() - begun))
+            _sleep(extra * (forward_s + uncontended_time() - begun))
 
         torch.autograd.Variable._execution_engine.queue_callback(sleep)
         return grad, None, None

@@ -14,37 +14,37 @@ import torch
 from weft.clusters.base import ProcessHandle
 from weft.codecs import benchmark
 from weft.codecs.error_feedback import Momentum
-from weft.codecs.selection import LinkRow, Way
+from weft.codecs.selection import ExchangeOption, LinkRow
 from weft.codecs.spec import NONE, is_compressed, parse
 from weft.comm import link_benchmark
 from weft.comm.link import WORLD, Link, all_gather_object
 from weft.config import Config
 from weft.cost import LinkSpeed, all_reduce_bytes
-from weft.driver.planning.auto_choices import Order, pair_name
-from weft.driver.planning.schedule_trial import Trial, going_on, group_beside, with_settled
+from weft.driver.planning.auto_choices import MeasureRequest, pair_name
+from weft.driver.planning.schedule_trial import Trial, remaining_candidates, trial_group_name, with_settled
 from weft.machine.resource_limits import memory_left
 from weft.patterns import registry
 from weft.patterns.context import SafePoint
 from weft.patterns.facts import Facts, OptimizerFacts, ParamFact
 from weft.patterns.training.compressed_buffers import bytes_per_exchange
-from weft.patterns.training.devices import choose_device, identity, own_device
-from weft.runtime.first_steps import first_steps, joined, own_groups
+from weft.patterns.training.devices import choose_device, gpu_uuid, worker_device
+from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 
 SMALL_BYTES = 64 << 10  # up to this size, all ranks send to each other at once
 MAX_NUMEL = {False: 1 << 20, True: 4 << 20}  # elements on which a codec is timed, by ``thorough``
-ROOM = 2.0  # another candidate starts only if this multiple of one's memory is free
+MEMORY_HEADROOM = 2.0  # another candidate starts only if this multiple of one's memory is free
 BUDGET_S = {False: 0.01, True: 0.3}  # per codec, by ``thorough``
 
 
 def measure(seat: ProcessHandle) -> None:
     """Time the link of each pair of workers in turn, then all links at once, then each codec on all workers."""
-    order = msgspec.convert(seat.spec.payload, Order, strict=False)
+    order = msgspec.convert(seat.spec.payload, MeasureRequest, strict=False)
     config, rank = order.config, seat.spec.member
     torch.set_num_threads(config.threads)
-    device = own_device(order.facts, rank)
+    device = worker_device(order.facts, rank)
     effort = link_benchmark.THOROUGH if order.thorough else link_benchmark.QUICK
     with contextlib.ExitStack() as at_end:
-        world = at_end.enter_context(joined(seat, config, [WORLD]))[WORLD]
+        world = at_end.enter_context(open_links(seat, config, [WORLD]))[WORLD]
 
         def say(what: str) -> None:
             if rank == 0:
@@ -53,7 +53,7 @@ def measure(seat: ProcessHandle) -> None:
         for pair in order.pairs:
             say(f"worker {pair[0]} and worker {pair[1]}")
             if rank in pair:
-                with joined(seat, config, [pair_name(pair)]) as links:
+                with open_links(seat, config, [pair_name(pair)]) as links:
                     found = link_benchmark.measure(links[pair_name(pair)], effort, device)
                 if rank == pair[0]:
                     seat.send({"link": row(pair, found)})
@@ -63,12 +63,12 @@ def measure(seat: ProcessHandle) -> None:
         ways = []
         for compress in order.codecs:
             say(compress)
-            ways.append(way(compress, order, world, device))
+            ways.append(measure_codec(compress, order, world, device))
         if rank == 0:
             seat.send({"link": row(range(config.workers), found), "ways": msgspec.to_builtins(ways)})
 
 
-def try_steps(seat: ProcessHandle) -> None:
+def time_candidates(seat: ProcessHandle) -> None:
     """Time training steps of the candidate pipelines.
 
     As many candidates as fit in memory are loaded side by side. They take turns, so that drift in the machine's speed
@@ -78,11 +78,13 @@ def try_steps(seat: ProcessHandle) -> None:
     config, rank = order.config, seat.spec.member
     among = [with_settled(order.facts, one) for one in order.contenders]
     names = [
-        {group.name: group_beside(k, group.name, group.aside) for group in own_groups(config, facts, rank)}
+        {group.name: trial_group_name(k, group.name, group.aside) for group in groups_of_rank(config, facts, rank)}
         for k, facts in enumerate(among)
     ]
     with contextlib.ExitStack() as at_end:
-        links = at_end.enter_context(joined(seat, config, dict.fromkeys(at for own in names for at in own.values())))
+        links = at_end.enter_context(
+            open_links(seat, config, dict.fromkeys(at for own in names for at in own.values()))
+        )
         left, runs, took = memory_left(), list[Iterator[SafePoint]](), list[list[float]]()
 
         def say(what: dict[str, Any]) -> None:
@@ -99,7 +101,7 @@ def try_steps(seat: ProcessHandle) -> None:
             took.append([])
             next(runs[-1])  # a warm-up step
             each = (left - memory_left()) / len(runs)
-            if not all(all_gather_object(links[WORLD], in_time() and memory_left() > ROOM * each)):
+            if not all(all_gather_object(links[WORLD], in_time() and memory_left() > MEMORY_HEADROOM * each)):
                 break
         going = list(range(len(runs)))
         while going:
@@ -109,20 +111,20 @@ def try_steps(seat: ProcessHandle) -> None:
                 for _ in range(order.steps):
                     next(runs[k])
                 took[k].append((time.perf_counter() - since) / order.steps)
-            going = all_gather_object(links[WORLD], going_on(took, order.turns) if in_time() else [])[0]
+            going = all_gather_object(links[WORLD], remaining_candidates(took, order.turns) if in_time() else [])[0]
         say({"seconds": took})
 
 
-def tell_gpus(seat: ProcessHandle) -> None:
+def report_gpus(seat: ProcessHandle) -> None:
     """Report the UUID of the GPU that each worker would use, by rank."""
     config, rank = msgspec.convert(seat.spec.payload["config"], Config, strict=False), seat.spec.member
-    with joined(seat, config, [WORLD]) as links:
-        found = all_gather_object(links[WORLD], identity(rank, seat.spec.payload["hosts"]))
+    with open_links(seat, config, [WORLD]) as links:
+        found = all_gather_object(links[WORLD], gpu_uuid(rank, seat.spec.payload["hosts"]))
     if rank == 0:
         seat.send({"gpus": found})
 
 
-def look(seat: ProcessHandle) -> None:
+def report_default_facts(seat: ProcessHandle) -> None:
     """Report stand-in facts for a benchmark without a task: 25 MB of matrices, trained by AdamW."""
     config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
     payload = seat.spec.payload
@@ -150,7 +152,7 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
     )
 
 
-def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
+def measure_codec(compress: str, order: MeasureRequest, link: Link, device: torch.device) -> ExchangeOption:
     """Measure one exchange with ``compress``. Its bytes are counted as in the plan, including any warm-up."""
     config, facts, world = order.config, order.facts, order.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
@@ -160,9 +162,11 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
 
     planned = pattern.costs.traffic(facts, config, bytes_for, order.transport)[-1]
     bytes_sent = planned.bytes_per_step / pattern.costs.exchanges_per_step(facts, config)
-    large = large_of(facts)
+    large = compressed_shapes(facts)
     if compress == NONE or not large:
-        return Way(compress=compress, bytes_sent=bytes_sent, rounds=rounds(order, [sum(facts.gradient_bytes.values())]))
+        return ExchangeOption(
+            compress=compress, bytes_sent=bytes_sent, rounds=rounds(order, [sum(facts.gradient_bytes.values())])
+        )
     segments = benchmark.sample_segments(large, MAX_NUMEL[order.thorough])
     share = sum(math.prod(shape) for _, shape in large) / sum(shape.numel() for _, shape in segments)
 
@@ -183,7 +187,7 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
     )
     sums, gathered = bytes_per_exchange(facts, parse(compress), 0)
     arrivals = world if took.gathers else 1
-    return Way(
+    return ExchangeOption(
         compress=compress,
         bytes_sent=bytes_sent,
         rounds=rounds(order, sums, len(gathered)),
@@ -193,12 +197,12 @@ def way(compress: str, order: Order, link: Link, device: torch.device) -> Way:
     )
 
 
-def large_of(facts: Facts) -> list[tuple[str, tuple[int, ...]]]:
+def compressed_shapes(facts: Facts) -> list[tuple[str, tuple[int, ...]]]:
     """Return the names and shapes of the parameters that a codec compresses."""
     return [(p.name, p.shape) for p in facts.params if p.trainable and not p.sparse and is_compressed(p.shape)]
 
 
-def rounds(order: Order, sums: Sequence[int], gathers: int = 0) -> int:
+def rounds(order: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
     """Count the sequential message rounds in an exchange.
 
     A ring all-reduce takes 2(p-1) rounds, and a small all-reduce or a gather takes one. On torch.distributed, each call

@@ -12,19 +12,19 @@ import msgspec
 
 from weft import events
 from weft.comm.link import Link, all_gather_object
-from weft.config import CHECKPOINTS, FIRST_PART, Config, part_of
-from weft.driver.supervision.job import Begun, Job
+from weft.config import CHECKPOINTS, COMMON_PART, Config, part_of
+from weft.driver.supervision.job import AttemptStart, Job
 from weft.errors import CheckpointError
 from weft.patterns import registry
 from weft.patterns.base import Pattern, dropped_state
-from weft.patterns.checkpoint_conversion import without
+from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume, SafePoint
 from weft.resilience import checkpoint
 from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
 
 
-def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
+def saving_pattern(path: Path, meta: Mapping[str, Any]) -> Pattern:
     """Return the pattern that saved a checkpoint. Raise CheckpointError if the checkpoint lacks its options."""
     if "pattern_options" not in meta:
         raise CheckpointError(
@@ -37,23 +37,23 @@ def saved_under(path: Path, meta: Mapping[str, Any]) -> Pattern:
 def load_checkpoint(path: Path, pattern: Pattern, config: Config, rank: int) -> Resume:
     """Load this rank's state from a checkpoint of any pattern and world size."""
     manifest = checkpoint.read_manifest(path)
-    saved = saved_under(path, manifest.meta)
+    saved = saving_pattern(path, manifest.meta)
     lost = [kept.kind for kept in dropped_state(saved, manifest.world, pattern, config.workers)]
     own = pattern.recovery.writer_for(rank)
     alike = manifest.world == config.workers and not lost and saved.recovery.writer_for(rank) == own
-    found = checkpoint.load(path, only=(FIRST_PART, part_of(own)) if alike else None)
+    found = checkpoint.load(path, only=(COMMON_PART, part_of(own)) if alike else None)
     parts = cast(Any, found.parts)
-    return Resume(found.step, found.world, without(parts, lost) if lost else parts, found.meta)
+    return Resume(found.step, found.world, drop_extra_state(parts, lost) if lost else parts, found.meta)
 
 
-def begin_with(begun: Begun) -> Resume | None:
+def joiner_resume(begun: AttemptStart) -> Resume | None:
     """Return a Resume with only the data position, for a worker that joins a resumed run.
 
     Such a worker may have no access to the checkpoint, and needs nothing else from it.
     """
     if begun.sampler is None:
         return None
-    return Resume(begun.step, 0, {FIRST_PART: {}}, {"sampler": begun.sampler})
+    return Resume(begun.step, 0, {COMMON_PART: {}}, {"sampler": begun.sampler})
 
 
 def save(

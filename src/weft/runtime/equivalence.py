@@ -24,32 +24,32 @@ from weft.data.partition import parse as parse_partitioner
 from weft.data.sampler import part_of
 from weft.data.seeding import key_int
 from weft.data.shards import Shards
-from weft.driver.planning.equivalence_plan import Order
-from weft.driver.planning.equivalence_result import Equivalence, StepFound
+from weft.driver.planning.equivalence_plan import EquivalenceRequest
+from weft.driver.planning.equivalence_result import Equivalence, StepComparison
 from weft.patterns import registry
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.data_feed import make_feed, weighted_batch
-from weft.patterns.training.devices import own_device
+from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import Exchange, trainable
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
-from weft.patterns.training.replica import AS_IS, Replica, cut
+from weft.patterns.training.replica import NULL_CONTEXT, Replica, split_microbatches
 from weft.patterns.training.rng_state import (
-    drawing_for_step,
-    host_state,
-    host_state_kept,
+    host_rng_state,
+    optimizer_step_rng,
+    preserve_host_rng,
     seed_everything,
     seed_torch,
-    set_host_state,
+    set_host_rng_state,
 )
 from weft.patterns.update import Update
-from weft.runtime.first_steps import first_steps, joined, own_groups
+from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 from weft.task import Parameters, Task
 from weft.task_loading import load_task
 
 
-class Kept(msgspec.Struct, frozen=True):
+class SavedStep(msgspec.Struct, frozen=True):
     """The metadata saved with a distributed step. ``names`` lists the parameters in the order of their gradients."""
 
     names: list[str]
@@ -61,35 +61,35 @@ class Kept(msgspec.Struct, frozen=True):
 
 def take_steps(seat: ProcessHandle) -> None:
     """Run the first steps of the distributed run, and save their gradients on rank 0."""
-    order = msgspec.convert(seat.spec.payload, Order, strict=False)
+    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
     rank = seat.spec.member
 
     def watch(replica: Replica, exchange: Exchange, update: Update) -> None:
         whole = exchange.whole(update)
         if rank == 0:
             report = replica.report
-            keep(Path(order.folder), replica.step + 1, whole, sum(report.losses) / sum(report.weights))
+            save_gradients(Path(order.folder), replica.step + 1, whole, sum(report.losses) / sum(report.weights))
         deque(whole, maxlen=0)  # the other ranks must take part in the gathers
 
-    names = [group.name for group in own_groups(order.config, order.facts, rank)]
+    names = [group.name for group in groups_of_rank(order.config, order.facts, rank)]
     with (
-        joined(seat, order.config, names) as links,
+        open_links(seat, order.config, names) as links,
         first_steps(seat, links, order.config, order.facts, order.total_steps, watch) as points,
     ):
         deque(islice(points, order.steps), maxlen=0)
 
 
-def keep(folder: Path, step: int, whole: Iterator[tuple[str, Tensor]], loss: float) -> None:
+def save_gradients(folder: Path, step: int, whole: Iterator[tuple[str, Tensor]], loss: float) -> None:
     names = []
     with (folder / f"{step}.npy").open("wb") as file:
         for name, tensor in whole:
             names.append(name)
             np.save(file, (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).detach().cpu().numpy())
-    (folder / f"{step}.json").write_bytes(msgspec.json.encode(Kept(names, loss)))
+    (folder / f"{step}.json").write_bytes(msgspec.json.encode(SavedStep(names, loss)))
 
 
-def kept(folder: Path, step: int) -> tuple[Kept, Iterator[tuple[str, Tensor]]]:
-    about = msgspec.json.decode((folder / f"{step}.json").read_bytes(), type=Kept)
+def load_gradients(folder: Path, step: int) -> tuple[SavedStep, Iterator[tuple[str, Tensor]]]:
+    about = msgspec.json.decode((folder / f"{step}.json").read_bytes(), type=SavedStep)
 
     def tensors() -> Iterator[tuple[str, Tensor]]:
         with (folder / f"{step}.npy").open("rb") as file:
@@ -109,36 +109,36 @@ def compare(seat: ProcessHandle) -> None:
     not accumulate, which AdamW would amplify for gradients near 0. An incorrect distributed optimizer step still shows
     in the gradients of the next step.
     """
-    order = msgspec.convert(seat.spec.payload, Order, strict=False)
+    order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
     torch.set_num_threads(order.config.threads)
-    one, folder = OneProcess(order, load_task(order.config.task)), Path(order.folder)
-    by_shares, agrees, steps = False, False, list[StepFound]()
+    one, folder = ReferenceLoop(order, load_task(order.config.task)), Path(order.folder)
+    by_shares, agrees, steps = False, False, list[StepComparison]()
     for step in range(1, order.steps + 1):
         one.draw()
         loss = math.nan
         if not by_shares:
-            loss, by_shares = one.at_once()
+            loss, by_shares = one.run_global_batch()
         if by_shares:
-            loss = one.share_by_share()
+            loss = one.run_local_batches()
         steps.append(difference(step, one.gradients(), folder, loss))
         if not steps[-1].difference <= order.tolerance:
             if not by_shares:
-                loss = one.share_by_share()
+                loss = one.run_local_batches()
                 agrees = difference(step, one.gradients(), folder, loss).difference <= order.tolerance
             break
-        one.apply(kept(folder, step)[1])
+        one.apply(load_gradients(folder, step)[1])
         for path in folder.glob(f"{step}.*"):
             path.unlink()
     found = Equivalence(tolerance=order.tolerance, by_shares=by_shares, steps=steps, agrees_by_shares=agrees)
     seat.send({"found": msgspec.to_builtins(found)})
 
 
-class OneProcess:
+class ReferenceLoop:
     """The plain training loop that the workers should match. It uses their examples and seeds, but not their loop."""
 
-    def __init__(self, order: Order, task: Task) -> None:
+    def __init__(self, order: EquivalenceRequest, task: Task) -> None:
         config, self.loop, self.task = order.config, order.loop, task
-        self.device = own_device(order.facts, 0)
+        self.device = worker_device(order.facts, 0)
         seed_everything(key_int(config.seed, "data"))
         train, _ = task.data()
         seed_everything(key_int(config.seed, "init"))
@@ -159,9 +159,9 @@ class OneProcess:
         self.hosts = []  # the state of Python's and NumPy's generators, by worker
         for rank in range(self.world):
             seed_everything(key_int(config.seed, "worker", rank, 0))
-            self.hosts.append(host_state())
+            self.hosts.append(host_rng_state())
 
-    def _context(self, order: Order, rank: int, world: int) -> Context:
+    def _context(self, order: EquivalenceRequest, rank: int, world: int) -> Context:
         return Context(
             task=self.task,
             pattern=registry.build("allreduce", {}),  # gives each rank its own local batch
@@ -184,28 +184,28 @@ class OneProcess:
         self.shares: list[Indices] = drawn
         self.buffers = {name: b.detach().clone() for name, b in self.model.named_buffers()}
 
-    def at_once(self) -> tuple[float, bool]:
+    def run_global_batch(self) -> tuple[float, bool]:
         """Compute gradients on the whole global batch. Return the loss, and whether it sampled random numbers.
 
         If it did, the result cannot match the workers, which each have their own seed.
         """
-        self._forget()
+        self._clear_gradients()
         self._begin(0)
         before = random_state()
         loss, _ = self._backward(np.concatenate(self.shares), weighted=False)
         return loss, any(not torch.equal(a, b) for a, b in zip(before, random_state(), strict=True))
 
-    def share_by_share(self) -> float:
+    def run_local_batches(self) -> float:
         """Compute gradients one local batch at a time, with each worker's seeds and micro-batches. Return the loss."""
-        self._forget()
+        self._clear_gradients()
         losses, weights = 0.0, 0.0
         for rank, share in enumerate(self.shares):
             self._begin(rank)
-            for k, piece in enumerate(cut(share, self.loop.accumulate, self.least_in_piece)):
+            for k, piece in enumerate(split_microbatches(share, self.loop.accumulate, self.least_in_piece)):
                 if len(piece):
                     loss, weight = self._backward(piece, weighted=True, compute=self._as_stages(rank, k))
                     losses, weights = losses + loss * weight, weights + weight
-            self.hosts[rank] = host_state()
+            self.hosts[rank] = host_rng_state()
         for gradient in self.gradients().values():
             gradient /= weights
         return losses / weights
@@ -221,7 +221,7 @@ class OneProcess:
             staged = StagedModel(self.task, self.model, [item.name for item in items[:-1]])
             staged.on_item = lambda item: seed_everything(seed + item)
             try:
-                with host_state_kept():
+                with preserve_host_rng():
                     made: Tensor = staged.run(loss, 0, len(items), None)
             finally:
                 staged.undo()
@@ -229,14 +229,14 @@ class OneProcess:
 
         return compute
 
-    def _forget(self) -> None:
+    def _clear_gradients(self) -> None:
         for p in self.params.values():
             p.grad = None
 
     def _begin(self, rank: int) -> None:
         """Set the random generators and buffers to their state on worker ``rank`` at the start of this step."""
         seed_torch(self.seeds[rank] + self.step)
-        set_host_state(self.hosts[rank])
+        set_host_rng_state(self.hosts[rank])
         with torch.no_grad():
             for name, buffer in self.model.named_buffers():
                 buffer.copy_(self.buffers[name])
@@ -248,7 +248,7 @@ class OneProcess:
         batch, weight = weighted_batch(self.feeds[0], indices, self.task, self.least)
         if weighted and not weight:
             return 0.0, 0.0
-        with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else AS_IS:
+        with torch.autocast(self.device.type, torch.bfloat16) if self.loop.autocast else NULL_CONTEXT:
             loss = compute(lambda: self.task.loss(self.model, batch))
         loss.backward(gradient=torch.full_like(loss, weight if weighted else 1.0))
         return loss.item(), weight
@@ -259,16 +259,16 @@ class OneProcess:
     def apply(self, gradients: Iterator[tuple[str, Tensor]]) -> None:
         """Clip ``gradients`` and step the optimizer. Parameters with sparse gradients keep their own."""
         own = self.gradients()
-        self._forget()
+        self._clear_gradients()
         for name, gradient in gradients:
             mine = own.pop(name, None)
             self.params[name].grad = mine if mine is not None and mine.is_sparse else gradient.to(self.params[name])
         if (largest := self.loop.clip_norm) is not None:
             found = list(self.gradients().values())
-            scale = largest / (math.sqrt(sum(square(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
+            scale = largest / (math.sqrt(sum(squared_norm(g) for g in found)) + 1e-6)  # as in torch's clip_grad_norm_
             for gradient in found if scale < 1 else ():
                 gradient *= scale
-        with drawing_for_step(self.seed, self.step) if self.step_draws else AS_IS:
+        with optimizer_step_rng(self.seed, self.step) if self.step_draws else NULL_CONTEXT:
             self.optimizer.step()
         if self.schedule is not None:
             self.schedule.step()
@@ -278,10 +278,10 @@ class OneProcess:
 def random_state() -> list[Tensor]:
     """Return the states of all global generators, including CUDA's."""
     on_gpu = [torch.cuda.get_rng_state()] if torch.cuda.is_initialized() else []
-    return [torch.get_rng_state(), host_state(), *on_gpu]
+    return [torch.get_rng_state(), host_rng_state(), *on_gpu]
 
 
-def square(tensor: Tensor) -> float:
+def squared_norm(tensor: Tensor) -> float:
     """Return the squared L2 norm, computed in float64."""
     return (
         float(torch.linalg.vector_norm(tensor.coalesce().values() if tensor.is_sparse else tensor, dtype=torch.float64))
@@ -289,27 +289,29 @@ def square(tensor: Tensor) -> float:
     )
 
 
-def difference(step: int, gradients: Mapping[str, Tensor], folder: Path, loss: float) -> StepFound:
+def difference(step: int, gradients: Mapping[str, Tensor], folder: Path, loss: float) -> StepComparison:
     """Compare a saved distributed step with the reference ``gradients``. A missing gradient counts as zeros."""
-    about, theirs = kept(folder, step)
-    squares = {name: square(gradient) for name, gradient in gradients.items()}
+    about, theirs = load_gradients(folder, step)
+    squares = {name: squared_norm(gradient) for name, gradient in gradients.items()}
     shapes = {name: tuple(gradient.shape) for name, gradient in gradients.items()}
-    apart = dict(squares)  # the value for gradients that the distributed step lacks
+    squared_errors = dict(squares)  # the value for gradients that the distributed step lacks
     for name, gradient in theirs:
         mine, gradient = gradients.get(name), gradient.double()
-        apart[name] = square(gradient if mine is None else gradient - mine.to_dense().cpu())
+        squared_errors[name] = squared_norm(gradient if mine is None else gradient - mine.to_dense().cpu())
         shapes[name] = tuple(gradient.shape)
     norm = math.sqrt(sum(squares.values()))
-    worst = max(apart, key=lambda name: apart[name] if math.isfinite(apart[name]) else math.inf)
-    return StepFound(
+    worst = max(
+        squared_errors, key=lambda name: squared_errors[name] if math.isfinite(squared_errors[name]) else math.inf
+    )
+    return StepComparison(
         step=step,
-        difference=ratio(math.sqrt(sum(apart.values())), norm),
+        difference=ratio(math.sqrt(sum(squared_errors.values())), norm),
         loss=loss,
         loss_difference=abs(about.loss - loss),
         name=worst,
         shape=shapes[worst],
-        worst=ratio(math.sqrt(apart[worst]), norm),
-        own=ratio(math.sqrt(apart[worst]), math.sqrt(squares.get(worst, 0.0))),
+        worst=ratio(math.sqrt(squared_errors[worst]), norm),
+        own=ratio(math.sqrt(squared_errors[worst]), math.sqrt(squares.get(worst, 0.0))),
     )
 
 

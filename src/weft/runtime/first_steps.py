@@ -15,24 +15,24 @@ from weft.patterns import registry
 from weft.patterns.base import Group
 from weft.patterns.context import Context, SafePoint
 from weft.patterns.facts import Facts
-from weft.patterns.training.devices import own_device
+from weft.patterns.training.devices import worker_device
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update
-from weft.resilience.task_faults import strike_task
+from weft.resilience.task_faults import inject_task_faults
 from weft.task_loading import load_task
 
 
-def own_groups(config: Config, facts: Facts, rank: int) -> list[Group]:
+def groups_of_rank(config: Config, facts: Facts, rank: int) -> list[Group]:
     """Return the communication groups that contain ``rank``."""
     pattern = registry.build(config.pattern, config.pattern_options)
     return [group for group in pattern.groups(facts, config.workers) if rank in group.members]
 
 
 @contextlib.contextmanager
-def joined(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
+def open_links(seat: ProcessHandle, config: Config, names: Iterable[str]) -> Iterator[dict[str, Link]]:
     """Open this process's links to the named groups, with any permanent network faults from ``config.faults``."""
-    lasting = lasting_faults(config)
+    lasting = permanent_faults(config)
     with contextlib.ExitStack() as at_end:
         links: dict[str, Link] = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
         if lasting:
@@ -59,7 +59,7 @@ def first_steps(
     pattern, rank = registry.build(config.pattern, config.pattern_options), seat.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
     task = load_task(config.task)
-    strike_task(task, [fault for fault in lasting_faults(config) if fault.rank == rank], step=lambda: 0)
+    inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)
     context = Context(
         task=task,
         pattern=pattern,
@@ -68,7 +68,7 @@ def first_steps(
         rank=rank,
         world=config.workers,
         total_steps=total_steps,
-        device=own_device(facts, rank),
+        device=worker_device(facts, rank),
         link=links[WORLD],
         groups={name: link for name, link in links.items() if name != WORLD},
         stop_requested=lambda: False,
@@ -78,5 +78,5 @@ def first_steps(
         yield points
 
 
-def lasting_faults(config: Config) -> list[Fault]:
+def permanent_faults(config: Config) -> list[Fault]:
     return [fault for f in config.faults if (fault := Fault.from_dict(f)).step is None]

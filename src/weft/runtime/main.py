@@ -18,7 +18,7 @@ from weft.comm.link import WORLD, Link, SoloLink
 from weft.comm.regroup import GroupLink, PeerGroup
 from weft.comm.trace_spans import Spans, local_clock
 from weft.comm.tracing import TracedLink, measure_clock
-from weft.config import CHECKPOINTS, DATA, FIRST_PART, SPANS, Config
+from weft.config import CHECKPOINTS, COMMON_PART, DATA, SPANS, Config
 from weft.data.shards import Index
 from weft.driver import validation
 from weft.driver.supervision.job import Job
@@ -27,14 +27,14 @@ from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.patterns.base import Pattern
 from weft.patterns.context import Context, ElasticContext, Resume
-from weft.patterns.preflight.data_samples import check_same
+from weft.patterns.preflight.data_samples import require_same_data
 from weft.patterns.preflight.trial import preflight
-from weft.patterns.training.devices import own_device
+from weft.patterns.training.devices import worker_device
 from weft.resilience import checkpoint
 from weft.resilience.failure_policy import Failure
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
-from weft.resilience.task_faults import strike_task
-from weft.runtime.checkpointing import begin_with, load_checkpoint, saved_under
+from weft.resilience.task_faults import inject_task_faults
+from weft.runtime.checkpointing import joiner_resume, load_checkpoint, saving_pattern
 from weft.runtime.reporter import Reporter
 from weft.runtime.safe_points import drive
 from weft.serialization.bounded_json import decode_json
@@ -47,7 +47,7 @@ def learn_facts(seat: ProcessHandle) -> None:
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     torch.set_num_threads(job.config.threads)
     task = load_task(job.config.task)
-    config, why = complete(job.config, task)
+    config, why = apply_task_defaults(job.config, task)
     validation.check(config)
     pattern = pattern_of(config)
     facts = preflight(task, pattern, config, known_indexes(job.run_dir), job.per_host, job.saved, job.shares_gpus)
@@ -78,7 +78,7 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
         ) from error
 
 
-def complete(config: Config, task: Task) -> tuple[Config, str]:
+def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
     """Fill unset settings with the task's defaults. Return the new config and an explanation for the plan, if any."""
     defaults = task.defaults
     options, why = pattern_of(config).resolver.task_defaults(task, config.partition)
@@ -94,12 +94,12 @@ def find_checkpoint(seat: ProcessHandle) -> None:
     found, skipped = checkpoint.newest_good(Path(seat.spec.payload["run_dir"]) / CHECKPOINTS)
     seat.send({"skipped": skipped})
     if found is not None:
-        pattern = saved_under(found.path, found.meta)
-        told: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
-        model = found.parts[FIRST_PART].get("model", {})
-        told |= {"model": {name: tuple(getattr(value, "shape", ())) for name, value in model.items()}}
-        told |= {"sampler": found.meta.get("sampler"), "world": found.world}
-        seat.send({"path": str(found.path), "step": found.step, **told})
+        pattern = saving_pattern(found.path, found.meta)
+        report: dict[str, Any] = {"pattern": pattern.name, "pattern_options": registry.options_of(pattern)}
+        model = found.parts[COMMON_PART].get("model", {})
+        report |= {"model": {name: tuple(getattr(value, "shape", ())) for name, value in model.items()}}
+        report |= {"sampler": found.meta.get("sampler"), "world": found.world}
+        seat.send({"path": str(found.path), "step": found.step, **report})
 
 
 def work(seat: ProcessHandle) -> None:
@@ -108,10 +108,10 @@ def work(seat: ProcessHandle) -> None:
     config, rank = job.config, seat.spec.member
     assert job.facts is not None
     torch.set_num_threads(config.threads)
-    device = own_device(job.facts, rank)
+    device = worker_device(job.facts, rank)
     task = load_task(config.task)
     if rank and job.facts.samples:
-        check_same(task, job.facts.samples, rank)
+        require_same_data(task, job.facts.samples, rank)
     pattern = pattern_of(config).resolver.resolved(job.facts, config)
     role = next(r for r in pattern.roles(config.workers) if r.name == seat.spec.role)
     reporter = Reporter(seat, Usage(device), config.workers, pattern.leader(config.workers))
@@ -120,24 +120,24 @@ def work(seat: ProcessHandle) -> None:
         resume = load_checkpoint(Path(job.resume_from), pattern, config, rank)
         reporter.step = resume.step
     elif job.joins:
-        resume = begin_with(job.joins)
+        resume = joiner_resume(job.joins)
     groups = [g for g in pattern.groups(job.facts, config.workers) if rank in g.members or job.joins]
     names = [g.name for g in groups if not g.frames]
     spans: Spans | None = None
     endpoint: Endpoint | None = None
-    comes = seat.spec.incarnation > 0 or job.joins is not None
+    is_late = seat.spec.incarnation > 0 or job.joins is not None
     with contextlib.ExitStack() as at_end:
         if any(g.frames for g in groups):
-            endpoint = at_end.enter_context(closing_with_reason(seat.endpoint(), comes))
+            endpoint = at_end.enter_context(closing_with_reason(seat.endpoint(), is_late))
             if config.faults and not pattern.capabilities.has_peer_collectives:
                 strike(endpoint, [Fault.from_dict(f) for f in config.faults], step=lambda: reporter.step + 1)
         links = {name: at_end.enter_context(contextlib.closing(seat.link(name))) for name in names}
         faults = [Fault.from_dict(f) for f in config.faults]
-        if endpoint is not None and pattern.capabilities.has_peer_collectives and not comes:
+        if endpoint is not None and pattern.capabilities.has_peer_collectives and not is_late:
             links[WORLD] = GroupLink(endpoint, PeerGroup(0, tuple(range(config.workers))), config.deadline_s)
         for name, link in links.items():
             link.traffic.on_call = recorder(name, seat.note, step=lambda: reporter.step + 1)
-        if config.trace and not comes:
+        if config.trace and not is_late:
             clock = measure_clock(links[WORLD], device, local_clock())
             place = Path(job.run_dir) / SPANS
             spans = Spans(place, role.name, rank, clock, lambda text: reporter.send("warning", text=text))
@@ -147,7 +147,7 @@ def work(seat: ProcessHandle) -> None:
             links = {
                 n: FaultyLink(link, faults, step=lambda: reporter.step + 1, rank=rank) for n, link in links.items()
             }
-            strike_task(task, [f for f in faults if f.rank == rank], step=lambda: reporter.step + 1)
+            inject_task_faults(task, [f for f in faults if f.rank == rank], step=lambda: reporter.step + 1)
 
         def form(group: PeerGroup) -> Link:
             assert endpoint is not None
@@ -173,7 +173,7 @@ def work(seat: ProcessHandle) -> None:
             groups=links,
             save_every=job.save_every,
             pause_at=job.pause_at,
-            tell=reporter.send,
+            emit=reporter.send,
             stop_requested=seat.stop_requested,
             resume=resume,
             scoreboard=scoreboard_of(job, pattern, resume),
@@ -181,7 +181,7 @@ def work(seat: ProcessHandle) -> None:
             elastic=ElasticContext(
                 endpoint=endpoint,
                 is_joiner=job.joins is not None,
-                is_late=comes,
+                is_late=is_late,
                 form_link=form if pattern.capabilities.has_peer_collectives and endpoint is not None else None,
                 remember=seat.keep,
                 remembered=seat.before,
@@ -197,15 +197,15 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
         return Scoreboard()
     board = Scoreboard(best, stop, job.config.eval_every, job.total_steps)
     if resume is not None:
-        board.take_up(Scores.saved_in(resume.meta))
+        board.restore(Scores.saved_in(resume.meta))
     return board
 
 
 @contextlib.contextmanager
-def closing_with_reason(endpoint: Endpoint, comes: bool) -> Iterator[Endpoint]:
+def closing_with_reason(endpoint: Endpoint, is_late: bool) -> Iterator[Endpoint]:
     """Close ``endpoint`` on exit. After an error, tell the peers its cause and whether they can continue.
 
-    ``comes`` is True for a process that joined late. Its errors never end the run.
+    ``is_late`` is True for a process that joined late. Its errors never end the run.
     """
     try:
         yield endpoint
@@ -214,7 +214,7 @@ def closing_with_reason(endpoint: Endpoint, comes: bool) -> Iterator[Endpoint]:
             endpoint.close(error)
         else:
             failure = Failure(endpoint.member, kind=type(error).__name__, message=str(error))
-            kind = CommError if comes or failure.may_be_spared else PeerFailed
+            kind = CommError if is_late or failure.is_tolerable else PeerFailed
             endpoint.close(kind(failure.cause, (endpoint.member,)))
         raise
     endpoint.close()

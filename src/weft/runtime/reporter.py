@@ -83,20 +83,20 @@ class Reporter:
             losses = [
                 sum(r.losses) / weight if weight else math.nan for r, weight in zip(reports, weights, strict=True)
             ]
-            told: dict[str, Any] = {}
+            values: dict[str, Any] = {}
             if any(r.losses for r in reports):
-                told["loss" if self._joined else "own_loss"] = [x if math.isfinite(x) else None for x in losses]
+                values["loss" if self._joined else "own_loss"] = [x if math.isfinite(x) else None for x in losses]
                 if not self._joined:
-                    told["own_weight"] = weights
+                    values["own_weight"] = weights
             if staleness := Counter(tau for r in reports for tau in r.staleness):
-                told["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
+                values["staleness"] = {str(tau): count for tau, count in sorted(staleness.items())}
             sent = Counter[str]()
             for r in reports:
                 sent.update(r.sent)
             if sent:
-                told["sent"] = dict(sent)
-            told |= {name: float(sum(getattr(r, name) for r in reports)) for name in SUMS}
-            self.send("ticks", first=min(self._first, self.step), last=self.step, **told)
+                values["sent"] = dict(sent)
+            values |= {name: float(sum(getattr(r, name) for r in reports)) for name in SUMS}
+            self.send("ticks", first=min(self._first, self.step), last=self.step, **values)
         self._sent = self.clock()
         if self._sent - self._sampled >= USAGE_S:
             self.sample()

@@ -12,8 +12,8 @@ from weft.comm.link import Link, all_gather_object
 from weft.comm.trace_spans import Spans
 from weft.driver.supervision.job import Job
 from weft.errors import CommError
-from weft.patterns.context import Deposed, SafePoint
-from weft.resilience.scoreboard import Scoreboard, Scores, as_numbers
+from weft.patterns.context import LeadershipLost, SafePoint
+from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import save
 from weft.runtime.reporter import Reporter
 
@@ -22,37 +22,37 @@ def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboa
     """Run a role, and evaluate, save or stop at its safe points as configured. All processes decide the same way."""
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
-    told = led = reporter.step  # the last step that was reported, and the last that was fully handled
+    reported = handled = reporter.step  # the last step that was reported, and the last that was fully handled
     for point in points:
-        if point.follows:
+        if point.is_follower:
             reporter.leads = False
             reporter.add(point)
             continue
         point.stop |= job.pauses(point.version)
         if point.leads is not None:
             reporter.leads = point.leads
-        if point.version > told:
-            told = point.version
+        if point.version > reported:
+            reported = point.version
             reporter.add(point)
         try:
             if not board.counts(point.version):
-                keep(point, point.version > led, reporter, job, link, board.scores, span)
-            elif keep_score(point, point.version > led, reporter, job, link, board, span):
+                save_and_evaluate(point, point.version > handled, reporter, job, link, board.scores, span)
+            elif evaluate_and_score(point, point.version > handled, reporter, job, link, board, span):
                 return
-        except Deposed:
+        except LeadershipLost:
             continue
         except CommError:
             if point.link is None:
                 raise
             continue  # the role will notice that its link is broken
-        led = max(led, point.version)
+        handled = max(handled, point.version)
         if point.stop and not point.ended:
             if reporter.leads:
                 reporter.send("stopped", reason="asked to")
             return
 
 
-def keep(
+def save_and_evaluate(
     point: SafePoint,
     is_new: bool,
     reporter: Reporter,
@@ -64,7 +64,7 @@ def keep(
     """Save a checkpoint and evaluate, if either is due at this safe point."""
     link = point.link or link
     eval_every = job.config.eval_every
-    if is_new and is_saved(point, job):
+    if is_new and is_save_due(point, job):
         reporter.flush()
         with span("save"):
             save(point, reporter, job, link, scores)
@@ -76,11 +76,11 @@ def keep(
             reporter.send("eval", **metrics)
 
 
-def is_saved(point: SafePoint, job: Job) -> bool:
+def is_save_due(point: SafePoint, job: Job) -> bool:
     return point.ended or point.stop or bool(job.save_every and point.version % job.save_every == 0)
 
 
-def keep_score(
+def evaluate_and_score(
     point: SafePoint,
     is_new: bool,
     reporter: Reporter,
@@ -100,12 +100,12 @@ def keep_score(
         # All ranks use rank 0's scores, because a task's summarise() may return different values on each.
         scores = msgspec.convert(all_gather_object(link, own)[0], Scores)
     if reporter.leads:
-        reporter.send("eval", **as_numbers(scores.metrics))
+        reporter.send("eval", **none_to_nan(scores.metrics))
     point.scored(scores)
-    why_end, is_best = board.why_end(scores), scores.best is not None and scores.best.step == point.version
+    why_end, is_best = board.stop_reason(scores), scores.best is not None and scores.best.step == point.version
     # Servers receive the scores before the checkpoint is saved, so a newly elected leader saves again.
     is_unsaved = before.step < point.version or (is_new and not regroups)
-    if is_unsaved and (is_best or why_end or is_saved(point, job)):
+    if is_unsaved and (is_best or why_end or is_save_due(point, job)):
         with span("save"):
             save(point, reporter, job, link, scores, before.best if regroups else None)
     if regroups:  # peers adopt the new scores only after they are reported and saved

@@ -15,7 +15,7 @@ from weft.errors import Incompatible
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.context import Resume
-from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.collected_gradients import assign_gradients
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.resilience.state_broadcast import broadcast_state
@@ -34,7 +34,7 @@ class AllReduceTraining(Synchronous):
     def start(self) -> None:
         super().start()
         self.weight = GradientWeight()
-        self._in_backward = self._unjoined = False
+        self._in_backward = self._has_unsynced_gradients = False
         self._hooked: set[str] = set()
         self._make_exchange()
 
@@ -45,7 +45,7 @@ class AllReduceTraining(Synchronous):
         self._hooked |= replica.params.keys()
         pattern = cast(AllReduce, replica.ctx.pattern)
         self.compresses = pattern.compress != NONE
-        if why := pattern.unoverlapped(self.facts, self.config, self.link.transport):
+        if why := pattern.why_not_overlapped(self.facts, self.config, self.link.transport):
             if pattern.overlap == "on":
                 raise Incompatible(f"overlap=on is not supported here: {why}. Remove the option to use overlap=auto.")
             self.exchange = GradientAllReduce(replica, self.link, compress=pattern.compress)
@@ -62,7 +62,7 @@ class AllReduceTraining(Synchronous):
         """Schedule the all-reduce for the end of this backward pass. Autograd calls this for each parameter."""
         if self._in_backward:
             return
-        self._unjoined = True
+        self._has_unsynced_gradients = True
         if not self.syncs or self.lockstep.skipping:
             return
         self.check_ready()
@@ -71,12 +71,12 @@ class AllReduceTraining(Synchronous):
         if self._in_backward:
             if self.replica.before_last_backward is not None:
                 self.replica.before_last_backward()
-            Variable._execution_engine.queue_callback(self._join)
+            Variable._execution_engine.queue_callback(self._all_reduce_gradients)
 
     @torch.no_grad()
-    def _join(self) -> None:
+    def _all_reduce_gradients(self) -> None:
         """All-reduce the gradients at the end of a backward pass."""
-        self._in_backward = self._unjoined = False
+        self._in_backward = self._has_unsynced_gradients = False
         replica = self.replica
         replica.check_none_thawed()
         replica.step = self.lockstep.steps
@@ -86,11 +86,11 @@ class AllReduceTraining(Synchronous):
             for tensor in update.tensors():
                 tensor.fill_(math.nan)
             return
-        put_back(self.exchange.gradients(update), replica.params)
+        assign_gradients(self.exchange.gradients(update), replica.params)
 
     def before_step(self, optimizer: Optimizer) -> None:
         super().before_step(optimizer)
-        if self._unjoined and not self.lockstep.skipping:
+        if self._has_unsynced_gradients and not self.lockstep.skipping:
             raise Incompatible(
                 "optimizer.step() was called with unsynchronized gradients. Run the last backward pass outside "
                 "run.no_sync()."
@@ -120,7 +120,7 @@ class AllReduceTraining(Synchronous):
         )
         for name, p in params.items():
             p.grad = None if given[name] is None else given[name].to(p.device)
-        self._unjoined = False
+        self._has_unsynced_gradients = False
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         return self.exchange.state(), self.exchange.own_state()

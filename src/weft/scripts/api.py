@@ -25,10 +25,19 @@ from weft.scripts.attached_run import AttachedRun
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hints import hint_for
 from weft.scripts.lockstep import DECIDE_TOGETHER, Lockstep, line_of_script
-from weft.scripts.random_numbers import seed_all, set_state, state_of_first
+from weft.scripts.random_numbers import broadcast_random_state, seed_all, set_state
 from weft.scripts.recorder import Recorder
 from weft.scripts.rendezvous import Rendezvous
-from weft.scripts.request import LAUNCH, Launched, Note, Request, make_config, of_environment, open_folder, say
+from weft.scripts.request import (
+    LAUNCH,
+    Launched,
+    Note,
+    Request,
+    make_config,
+    open_folder,
+    request_from_environment,
+    say,
+)
 
 
 def attach(
@@ -99,7 +108,9 @@ class Process:
         if settings := launched and launched.trial:  # the launcher has chosen the pattern and the folder
             asked = Request()
             seed_all(0)
-        request = (launched.request if launched else of_environment(os.environ)).merged(asked, "weft.attach(...)")
+        request = (launched.request if launched else request_from_environment(os.environ)).merged(
+            asked, "weft.attach(...)"
+        )
         rendezvous = Rendezvous(launched)
         self.world = rendezvous.world
         config = make_config(request, sys.argv, self.world)
@@ -114,7 +125,7 @@ class Process:
         run_dir = launched.folder if launched and (launched.request.run_dir or not asked.run_dir) else request.run_dir
         folder = open_folder(run_dir, config) if link.rank == 0 else None
         path = Path(all_gather_object(link, folder and str(folder.path))[0])
-        state = state_of_first(link)
+        state = broadcast_random_state(link)
         locks = launched is None or launched.folder != str(path)
         recorder = Recorder(folder or RunFolder(path), config, writes=link.rank == 0, locks=locks)
         set_state(state)

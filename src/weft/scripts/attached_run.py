@@ -20,7 +20,7 @@ from weft.scripts import checkpoints
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hints import replacement_for
 from weft.scripts.loader import PreparedLoader
-from weft.scripts.local_batches import cut, of_first_worker
+from weft.scripts.local_batches import broadcast_batch, slice_batch
 from weft.scripts.lockstep import Call, Lockstep
 from weft.scripts.loop_checks import UnpreparedSteps
 from weft.scripts.preparation import start_training
@@ -178,11 +178,11 @@ class AttachedRun:
         training = self._training()
         training.end_batch()
         self._lockstep.agree(Call.SPLIT)
-        whole, total = of_first_worker(batch[0] if len(batch) == 1 else batch, training.link, dim)
+        whole, total = broadcast_batch(batch[0] if len(batch) == 1 else batch, training.link, dim)
         share = training.share_rule(total)(total)
         if self._trial is not None and (recorded := self._trial.global_batch(whole, share)) is not None:
             whole = recorded
-        return training.begin_batch(cut(whole, share, dim), share)
+        return training.begin_batch(slice_batch(whole, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
         """Declare how many items this worker's loss averages over, if not its examples. Call this before backward.
@@ -315,9 +315,9 @@ class AttachedRun:
             self._current.reduces_batches = True
 
     def _warn_of_copies(self) -> None:
-        if self._current is not None and self._current.seen_twice:
+        if self._current is not None and self._current.duplicated_examples:
             self._recorder.warn(
-                f"A batch of {self._current.seen_twice} example(s) was too small to split, so each worker took all of "
+                f"A batch of {self._current.duplicated_examples} example(s) was too small to split, so each worker took all of "
                 "it. Gradients are right, but run.sum counts that batch once per worker, and so does run.gather after "
                 "the loop. Use run.mean, or call run.gather for each batch.",
                 about="copies",

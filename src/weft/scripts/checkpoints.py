@@ -12,12 +12,12 @@ from torch.utils._pytree import tree_map
 
 from weft import events
 from weft.comm.link import all_gather_object
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.errors import CheckpointError
 from weft.patterns import registry
 from weft.patterns.aspects import INNER
 from weft.patterns.base import dropped_state
-from weft.patterns.checkpoint_conversion import without
+from weft.patterns.checkpoint_conversion import drop_extra_state
 from weft.patterns.context import Resume
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
@@ -26,7 +26,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
 )
 from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.resilience import checkpoint
-from weft.runtime.checkpointing import save_jointly, saved_under
+from weft.runtime.checkpointing import save_jointly, saving_pattern
 from weft.scripts.loader import PreparedLoader
 from weft.scripts.lockstep import Call
 from weft.scripts.random_numbers import get_state, set_state
@@ -84,7 +84,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         if link.rank == 0:
             part["unsaved"] = find_unsaved(training, list(others.values()), values)
             warn_of_unsaved(training, part["unsaved"])
-        part["random"] = {"state": get_state(gpu_generators(training)), "apart": training.draws_apart}
+        part["random"] = {"state": get_state(gpu_generators(training)), "apart": training.has_own_rng}
         if link.rank == 0:
             part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
         if link.rank == 0 or training.optimizers_differ:
@@ -100,7 +100,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
         known = {"step": step, "world": link.world, "meta": meta, "keep": config.keep}
         saved = save_jointly(recorder.folder.checkpoints, {part_of(link.rank): part}, link, known)
     finally:
-        training.go_on()
+        training.after_checkpoint()
     if saved is not None:
         recorder.flush()
         recorder.tell("saved", path=str(saved.path), seconds=time.perf_counter() - begun, bytes=saved.bytes)
@@ -145,11 +145,11 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     """Load a checkpoint from any pattern and worker count, and return the values saved with it."""
     link, config, recorder = training.link, training.config, training.recorder
     manifest = checkpoint.read_manifest(path)
-    before, now = saved_under(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
+    before, now = saving_pattern(path, manifest.meta), registry.build(config.pattern, config.pattern_options)
     lost = {kept.kind: kept.otherwise for kept in dropped_state(before, manifest.world, now, link.world)}
     alike = manifest.world == link.world
-    parts = checkpoint.load(path, only=(FIRST_PART, part_of(link.rank)) if alike and not lost else None).parts
-    first, own = parts[FIRST_PART], parts[part_of(link.rank if alike else 0)]
+    parts = checkpoint.load(path, only=(COMMON_PART, part_of(link.rank)) if alike and not lost else None).parts
+    first, own = parts[COMMON_PART], parts[part_of(link.rank if alike else 0)]
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
     training.model.load_state_dict(first["model"])
@@ -168,13 +168,15 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     training.lockstep.steps = recorder.step = manifest.step
     kept = {
         n: dict(part)
-        for n, part in without({**parts, FIRST_PART: first | {"optimizer": {}}}, lost.keys() - {INNER}).items()
+        for n, part in drop_extra_state(
+            {**parts, COMMON_PART: first | {"optimizer": {}}}, lost.keys() - {INNER}
+        ).items()
     }
-    del kept[FIRST_PART]["optimizer"]
+    del kept[COMMON_PART]["optimizer"]
     training.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
-    training.go_on()
+    training.after_checkpoint()
     set_state(own["random"]["state"], gpu_generators(training))
-    training.draws_apart = own["random"]["apart"] if alike else link.rank == 0
+    training.has_own_rng = own["random"]["apart"] if alike else link.rank == 0
     recorder.begin()
     recorder.tell("resumed", path=str(path), step=manifest.step, pattern=before.name, world=manifest.world)
     if link.rank == 0:
@@ -190,7 +192,7 @@ def check_fits(path: Path, first: Mapping[str, Any], training: Training, others:
             "with `weft export`."
         )
     shapes = {name: each for name, each in first["model"].items() if name in training.params}
-    if differs := checkpoint.unlike(shapes, training.params, "the checkpoint", "the script's model"):
+    if differs := checkpoint.describe_differences(shapes, training.params, "the checkpoint", "the script's model"):
         raise CheckpointError(
             f"{path} is for a different model: {differs}. Run the script with the original model, or choose another "
             "--run-dir."

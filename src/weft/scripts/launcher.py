@@ -15,7 +15,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.resilience.checkpoint import list_checkpoints
 from weft.scripts.equivalence.launch import check_equivalence
 from weft.scripts.processes import run_workers
-from weft.scripts.request import PATTERN, Request, make_config, of_environment, open_folder, say
+from weft.scripts.request import PATTERN, Request, make_config, open_folder, request_from_environment, say
 
 
 def launch(
@@ -37,7 +37,7 @@ def launch(
         raise ConfigError(
             f"There is no script {command[0]!r}. Pass a Python file, or -m and a module. For a task, use `weft run`."
         )
-    request = request.merged(of_environment(os.environ), "the environment")
+    request = request.merged(request_from_environment(os.environ), "the environment")
     config = make_config(request, command, workers)
     validation.check(msgspec.structs.replace(config, check_equivalence=checked_steps, tolerance=tolerance))
     if checked_steps and workers == 1:

@@ -18,16 +18,16 @@ from weft.data.seeding import key_int
 from weft.errors import DataError, Incompatible
 from weft.patterns.training.rng_state import generator_state, set_generator_state
 from weft.scripts import sampling
-from weft.scripts.local_batches import Share, are_alike, checksum
+from weft.scripts.local_batches import LocalBatch, are_close, checksum
 from weft.scripts.lockstep import Call
-from weft.scripts.random_numbers import CommonNumbers, numbers_aside, seed_all, state_of_first
+from weft.scripts.random_numbers import SharedRandomStream, broadcast_random_state, seed_all, temporary_seed
 from weft.scripts.sampling import Progress
 from weft.scripts.script_state import MAX_DEPTH, SamplerState, is_generator, script_generators, search
 from weft.scripts.training import Training
 
 SAMPLES = 8  # the number of examples that workers compare
 KEPT = "num_workers pin_memory timeout worker_init_fn multiprocessing_context prefetch_factor persistent_workers"
-DRAW_ALIKE = (
+SAME_DATA_REMEDY = (
     "Call weft.attach() before the script draws or splits anything, and seed the script's own generators. If each "
     "worker is meant to have its own data, leave the loader out of run.prepare, and call run.weigh(len(batch)) before "
     "each backward."
@@ -39,7 +39,9 @@ COUNTS_FROM_ZERO = (
     "enumerate(loader, loader.resumed_at), or save at the end of an epoch."
 )
 
-Part = tuple[Any, Share, float]  # a local batch, its position in the global batch, and the checksum of the global batch
+Part = tuple[
+    Any, LocalBatch, float
+]  # a local batch, its position in the global batch, and the checksum of the global batch
 
 
 class PreparedLoader:
@@ -102,7 +104,7 @@ class PreparedLoader:
         if has_offset and sampling.is_enumerated():
             training.recorder.warn(COUNTS_FROM_ZERO)
         steps = training.begin_pass() - is_resumed  # a resumed pass counts as having taken steps
-        progress = self._resumed or Progress(state_of_first(training.link, self._generators))
+        progress = self._resumed or Progress(broadcast_random_state(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)
         parts, is_custom = self._parts(progress, training), sampling.is_custom(self.original.batch_sampler)
@@ -112,10 +114,10 @@ class PreparedLoader:
                     if (part := next(parts, None)) is None:
                         break
                 batch, share, digest = part
-                if (is_custom or number & (number - 1) == 0) and not are_alike(
+                if (is_custom or number & (number - 1) == 0) and not are_close(
                     training.lockstep.agree(Call.EPOCH, digest)
                 ):
-                    remedy = SAME_FEEDBACK if is_custom and number > 1 else DRAW_ALIKE
+                    remedy = SAME_FEEDBACK if is_custom and number > 1 else SAME_DATA_REMEDY
                     raise DataError(
                         f"Batch {progress.batches + 1} of a loader is not the same on all workers. {remedy}"
                     )
@@ -135,7 +137,7 @@ class PreparedLoader:
     def _parts(self, progress: Progress, training: Training) -> Iterator[Part]:
         """Continue from ``progress``. In a trial, the batches are lists of examples that are not collated yet."""
         own, done = self.original, progress.batches
-        common = CommonNumbers(progress.random_state, self._generators)
+        common = SharedRandomStream(progress.random_state, self._generators)
         share_of = training.share_rule(own.batch_size)
         collate = own.collate_fn if training.trial is None else uncollated
         if isinstance(own.dataset, IterableDataset):
@@ -152,7 +154,7 @@ class PreparedLoader:
         parts = self._of_indices(shared, skipped, common, collate, training.link)
         return itertools.islice(parts, done - skipped, None)
 
-    def _of_stream(self, common: CommonNumbers, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
+    def _of_stream(self, common: SharedRandomStream, collate: Callable[[list[Any]], Part]) -> Iterator[Part]:
         """Yield the local batches of an ``IterableDataset``. Each worker reads the whole stream."""
         own = self.original
         loader = self._like_original(
@@ -169,9 +171,9 @@ class PreparedLoader:
 
     def _of_indices(
         self,
-        batches: Iterator[tuple[list[Any], Share]],
+        batches: Iterator[tuple[list[Any], LocalBatch]],
         first: int,
-        common: CommonNumbers,
+        common: SharedRandomStream,
         collate: Callable[[Any], Any],
         link: Link,
     ) -> Iterator[Part]:
@@ -196,7 +198,7 @@ class PreparedLoader:
         def own_numbers(number: int) -> AbstractContextManager[None]:
             if link.world == 1 or own.num_workers:
                 return nullcontext()
-            return numbers_aside(partial(key_int, seed, "batch", number, link.rank), generators)
+            return temporary_seed(partial(key_int, seed, "batch", number, link.rank), generators)
 
         loaded = iter(loader)
         for number, (indices, share) in zip(itertools.count(first), batches):
@@ -280,12 +282,14 @@ def uncollated(examples: Any) -> Any:
     return examples
 
 
-def collate_part(collate: Callable[[list[Any]], Any], share_of: Callable[[int], Share], examples: list[Any]) -> Part:
+def collate_part(
+    collate: Callable[[list[Any]], Any], share_of: Callable[[int], LocalBatch], examples: list[Any]
+) -> Part:
     """Collate this worker's examples without advancing the shared random state that the stream is read with."""
     share, digest = share_of(len(examples)), checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest
-    with numbers_aside(lambda: key_int(int(torch.randint(2**62, ())), repr(digest), share.start)):
+    with temporary_seed(lambda: key_int(int(torch.randint(2**62, ())), repr(digest), share.start)):
         return collate(examples[share.start : share.stop]), share, digest
 
 
@@ -301,16 +305,16 @@ def check_same_data(dataset: Sized, link: Link, reads: bool) -> None:
     )
     if len({*sizes}) > 1:
         raise DataError(
-            f"The workers' datasets have different sizes: {', '.join(map(str, sizes))} examples. {DRAW_ALIKE}"
+            f"The workers' datasets have different sizes: {', '.join(map(str, sizes))} examples. {SAME_DATA_REMEDY}"
         )
-    if first == second and not are_alike(first):
-        raise DataError(f"The workers' datasets of {sizes[0]} examples are not the same. {DRAW_ALIKE}")
+    if first == second and not are_close(first):
+        raise DataError(f"The workers' datasets of {sizes[0]} examples are not the same. {SAME_DATA_REMEDY}")
 
 
 def sampled(dataset: Any) -> float:
     """Return a checksum of a few examples, using the same augmentation seed on all workers."""
     try:
-        with numbers_aside(lambda: 0, generators_in([dataset])):
+        with temporary_seed(lambda: 0, generators_in([dataset])):
             return checksum([dataset[k] for k in range(0, len(dataset), len(dataset) // SAMPLES + 1)])
     except Exception:  # the dataset may not support integer indices
         return 0.0

@@ -16,13 +16,13 @@ from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unfl
 from weft.comm.link import Link, all_gather_object
 from weft.errors import DataError
 from weft.patterns.training.batch_placement import tensors_in
-from weft.patterns.training.equal_copies import SAMPLES
-from weft.task import parts_of
+from weft.patterns.training.divergence_check import SAMPLES
+from weft.task import container_values
 
 MARK = "_weft_share"  # the attribute that tags a batch's tensors with their Share
 
 
-class Share(NamedTuple):
+class LocalBatch(NamedTuple):
     """A local batch: examples ``start`` to ``stop`` of ``total``. ``copies`` workers process these same examples."""
 
     start: int
@@ -31,7 +31,7 @@ class Share(NamedTuple):
     copies: int = 1
 
     @classmethod
-    def of(cls, total: int, rank: int, world: int, least: int) -> Share:
+    def of(cls, total: int, rank: int, world: int, least: int) -> LocalBatch:
         """Return the local batch of ``rank``.
 
         If there are fewer than ``least`` examples per worker, every worker takes the whole batch, because a script's
@@ -47,16 +47,16 @@ class Share(NamedTuple):
         return (self.stop - self.start) / self.copies
 
 
-def mark(batch: Any, share: Share) -> None:
+def mark(batch: Any, share: LocalBatch) -> None:
     """Tag the batch's tensors with ``share``, so that the forward hook recognizes them even after prefetching."""
     for _, tensor in tensors_in(batch):
         setattr(tensor, MARK, tuple(share))
 
 
-def marked_in(inputs: Any) -> Share | None:
+def marked_in(inputs: Any) -> LocalBatch | None:
     for _, tensor in tensors_in(inputs):
         if found := getattr(tensor, MARK, None) or getattr(tensor._base, MARK, None):
-            return Share(*found)
+            return LocalBatch(*found)
     return None
 
 
@@ -66,7 +66,7 @@ def moved(batch: Any, device: torch.device) -> Any:
     return tree_map(lambda part: part.to(device) if callable(getattr(part, "to", None)) else part, batch)
 
 
-def cut(batch: Any, share: Share, dim: int) -> Any:
+def slice_batch(batch: Any, share: LocalBatch, dim: int) -> Any:
     return tree_map_only(
         Tensor, lambda part: part.narrow(dim, share.start, share.stop - share.start).contiguous(), batch
     )
@@ -76,7 +76,7 @@ def rows_of(part: Any, dim: int) -> int:
     return part.size(dim) if isinstance(part, Tensor) and -part.dim() <= dim < part.dim() else 0
 
 
-def of_first_worker(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
+def broadcast_batch(batch: Any, link: Link, dim: int) -> tuple[Any, int]:
     """Broadcast rank 0's batch, and return it with its size. All ranks must pass batches of the same structure."""
     parts, form = tree_flatten(batch)
     if strange := [part for part in parts if not isinstance(part, Tensor | None)]:
@@ -108,14 +108,16 @@ def checksum(value: Any) -> float:
         return float(np.abs(numbers) @ np.linspace(1, 2, len(numbers)))
     if isinstance(value, Mapping):
         return math.fsum(map(checksum, value.values()))
-    return math.fsum(math.sqrt(k) * checksum(part) for k, part in zip(itertools.count(1), parts_of(value) or ()))
+    return math.fsum(
+        math.sqrt(k) * checksum(part) for k, part in zip(itertools.count(1), container_values(value) or ())
+    )
 
 
 def checksum_of_samples(tensors: Iterable[Tensor]) -> float:
     return checksum([each.detach().reshape(-1)[:: max(1, each.numel() // SAMPLES)] for each in tensors])
 
 
-def are_alike(numbers: Iterable[float]) -> bool:
+def are_close(numbers: Iterable[float]) -> bool:
     """Return True if all numbers are equal up to rounding. Non-finite numbers match anything."""
     first, *others = numbers
     return all(math.isclose(first, each, rel_tol=1e-6) or not math.isfinite(first + each) for each in others)

@@ -20,7 +20,7 @@ from weft.patterns.gossip.mixing import Mixing
 from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.local_sgd.pattern import LocalSGD
 from weft.patterns.local_sgd.periodic_averaging import PeriodicAveraging
-from weft.patterns.training.collected_gradients import put_back
+from weft.patterns.training.collected_gradients import assign_gradients
 from weft.patterns.training.exchange import PeriodicExchange
 from weft.patterns.training.optimizers.outer_optimizer import Outer
 from weft.scripts.hooks import Hook
@@ -110,7 +110,7 @@ class LocalTraining(Training):
                 self.buffer_check.compare(self.lockstep.agree(Call.AVERAGE, own_buffers))
             own = self.replica.gradients()
             if (update := self.exchange.gradients(own)) is not own:
-                put_back(update, self.replica.params)
+                assign_gradients(update, self.replica.params)
 
     def after_step(self) -> None:
         self.replica.step = self.lockstep.steps
@@ -126,7 +126,7 @@ class LocalTraining(Training):
         first = next((call for call in (Call.AVERAGE, Call.WHOLE) if any(p.call is call for p in positions)), None)
         asking = [each for each in positions if each.call is first]
         if not asking or any(each.batches < asking[0].batches for each in positions if each.call is not first):
-            self.lockstep.insist(positions)
+            self.lockstep.require_same_call(positions)
         if own.call is Call.AVERAGE:
             return True
         while self.lockstep.steps < max(each.steps + (each.call is Call.AVERAGE) for each in positions):
@@ -202,7 +202,7 @@ class LocalTraining(Training):
         if self.replica.own is not None:
             self._equal_at = -1
 
-    def go_on(self) -> None:
+    def after_checkpoint(self) -> None:
         self.replica.restore_local_model()
         self._expect_load()
 

@@ -75,7 +75,7 @@ class Lockstep:
         self.skipping = False
         #: Takes all positions and performs any operation that other workers are waiting for. Returns True if this
         #: worker's call may proceed, and False to exchange positions again.
-        self.reconcile: Callable[[Sequence[Position]], bool] = self.insist
+        self.reconcile: Callable[[Sequence[Position]], bool] = self.require_same_call
 
     def agree(self, call: Call, detail: float = 0.0) -> list[float]:
         """Wait until ``call`` may proceed, and return each worker's ``detail``. Raises Mismatch if workers diverge."""
@@ -89,7 +89,7 @@ class Lockstep:
             if self.reconcile(positions):
                 return [each.detail for each in positions]
 
-    def insist(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
+    def require_same_call(self, positions: Sequence[Position], cure: str = DECIDE_TOGETHER) -> bool:
         """Return True if all workers are about to make the same call, and raise Mismatch otherwise."""
         if len({each.call for each in positions}) == 1:
             return True

@@ -20,9 +20,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from weft.errors import Incompatible
 from weft.patterns.training.running_buffers import saved_buffers
-from weft.scripts.local_batches import Share, are_alike, checksum, checksum_of_samples
+from weft.scripts.local_batches import LocalBatch, are_close, checksum, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep
-from weft.scripts.loss_check import about_loss
+from weft.scripts.loss_check import loss_warning
 from weft.scripts.request import say
 
 CHECKED_LOSSES = 8
@@ -42,14 +42,14 @@ class LossChecks:
         """If ``is_verified``, the script has passed the equivalence check, and its reductions are not inspected."""
         self.world, self.sums, self.warn = world, sums, warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
-        self._pending = deque[Share](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
-        self._newest: dict[int, Share] = {}  # the latest batch of each loader since the last backward pass
+        self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
+        self._newest: dict[int, LocalBatch] = {}  # the latest batch of each loader since the last backward pass
         self._has_fetched = False
         self._weights = set[Hashable]()  # weights of the batches that the next backward pass may depend on
         self._closure_weights = set[Hashable]()
         self._examples = 0
 
-    def on_batch(self, share: Share, source: int) -> None:
+    def on_batch(self, share: LocalBatch, source: int) -> None:
         self._newest.pop(source, None)
         self._newest[source] = share
         self._pending.append(share)
@@ -69,14 +69,14 @@ class LossChecks:
             self._newest.popitem()
         self._has_fetched = False
 
-    def on_forward(self, share: Share | None) -> None:
+    def on_forward(self, share: LocalBatch | None) -> None:
         """Record a forward pass. ``share`` is None if the input is untagged and may derive from any pending batch."""
         self._weights |= {self._weight_of(each) for each in ([share] if share else self._pending)}
         if self._has_fetched and self._pending:
             self._pending.popleft()
         self._has_fetched = False
 
-    def _weight_of(self, share: Share) -> Hashable:
+    def _weight_of(self, share: LocalBatch) -> Hashable:
         """Return a key that is equal for two batches if each worker gives both the same weight."""
         if self.sums:
             return share.copies
@@ -94,7 +94,7 @@ class LossChecks:
         self._weights.clear()
         if self._losses_left and loss is not None:
             self._losses_left -= 1
-            if text := about_loss(loss, self.sums, is_weighed, self._examples):
+            if text := loss_warning(loss, self.sums, is_weighed, self._examples):
                 self.warn(text)
 
     def before_closure(self) -> None:
@@ -167,7 +167,7 @@ class OtherOptimizers:
         if batch is None or not gradients or self._batch_of.setdefault(optimizer, batch) == batch:
             return
         signed = checksum_of_samples([*gradients, *(each.real.relu() for each in gradients)])
-        if not are_alike(self.lockstep.agree(Call.SYNC, signed)):
+        if not are_close(self.lockstep.agree(Call.SYNC, signed)):
             raise Incompatible(
                 f"{name} trains {len(params)} tensor(s) that Weft does not synchronize, the first of shape "
                 f"{tuple(params[0].shape)}. Each worker would train its own copy on its part of the batch. Pass all "
@@ -199,7 +199,7 @@ class BufferCheck:
         return checksum([now[name] - self._initial[name] for name in self._changed])
 
     def compare(self, checksums: Sequence[float]) -> None:
-        if self._initial and not are_alike(checksums):
+        if self._initial and not are_close(checksums):
             self._initial = {}
             self.warn(
                 f"The workers write different values to the model's buffers ({', '.join(self._changed[:5])}), and Weft "

@@ -38,7 +38,7 @@ IGNORED_TARGETS = (
 )
 
 
-def about_loss(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str:
+def loss_warning(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str:
     """Return why the gradient may differ from that of a single process, or "" if the graph shows no reason.
 
     Args:

@@ -10,7 +10,7 @@ from torch import nn
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
 from weft.errors import Incompatible
-from weft.patterns.training.parameters import about_joint_norm, about_max_norm
+from weft.patterns.training.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.recorder import Recorder
@@ -25,7 +25,7 @@ TRAININGS = {
     "gossip": "weft.scripts.local_steps:LocalTraining",
     "sharded": "weft.scripts.sharded:ShardedTraining",
 }
-BESIDE_BYTES = 1 << 20  # link capacity for data other than gradients
+EXTRA_BYTES = 1 << 20  # link capacity for data other than gradients
 
 
 def start_training(
@@ -49,17 +49,17 @@ def start_training(
         trial.on_prepared(model)
     if config.workers == 1:
         return Training(lockstep, recorder, facts, model, modules, sums, trial, is_verified)
-    check_alike(model, lockstep.link)
+    check_same_models(model, lockstep.link)
     splits = config.pattern == "sharded"
-    nbytes = BESIDE_BYTES + facts.running_bytes + sum(p.nbytes for p in facts.params if p.trainable and not splits)
+    nbytes = EXTRA_BYTES + facts.running_bytes + sum(p.nbytes for p in facts.params if p.trainable and not splits)
     messages = config.pattern == "gossip" or config.pattern_options.get("overlap") == "on"
     link = rendezvous.link(next(model.parameters()).device, nbytes, messages)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers())])
     lockstep.link.close()
     lockstep.link = link
     for text in (
-        about_max_norm(model, "the script", link.world),
-        about_joint_norm(model, "the script", link.world, splits),
+        max_norm_warning(model, "the script", link.world),
+        sync_batch_norm_warning(model, "the script", link.world, splits),
     ):
         if text:
             recorder.warn(text)
@@ -69,7 +69,7 @@ def start_training(
     return training
 
 
-def check_alike(model: nn.Module, link: Link) -> None:
+def check_same_models(model: nn.Module, link: Link) -> None:
     """Raise Incompatible if the workers' models differ in structure, or if two workers use the same GPU."""
     own = {
         name: f"{tuple(each.shape)} {each.dtype} on {each.device.type}{', trained' * each.requires_grad}"

@@ -15,26 +15,26 @@ from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.patterns.training.rng_state import (
     generator_state,
-    host_state,
-    host_state_kept,
+    host_rng_state,
+    preserve_host_rng,
     set_generator_state,
-    set_host_state,
+    set_host_rng_state,
 )
 
 State = list[Tensor]  # the state of Python and numpy, then torch's default generator, then any other generators
 
 
 def get_state(generators: Sequence[torch.Generator] = ()) -> State:
-    return [host_state(), *(each.get_state() for each in (torch.default_generator, *generators))]
+    return [host_rng_state(), *(each.get_state() for each in (torch.default_generator, *generators))]
 
 
 def set_state(state: State, generators: Sequence[torch.Generator] = ()) -> None:
-    set_host_state(state[0])
+    set_host_rng_state(state[0])
     for generator, saved in zip((torch.default_generator, *generators), state[1:]):
         generator.set_state(saved)
 
 
-def state_of_first(link: Link, generators: Sequence[torch.Generator] = ()) -> State:
+def broadcast_random_state(link: Link, generators: Sequence[torch.Generator] = ()) -> State:
     """Return rank 0's random state on all ranks."""
     return [link.all_gather(own if link.rank == 0 else own[:0])[0].clone() for own in get_state(generators)]
 
@@ -55,11 +55,11 @@ def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
 
 
 @contextmanager
-def numbers_aside(make_seed: Callable[[], int], generators: Sequence[Any] = ()) -> Iterator[None]:
+def temporary_seed(make_seed: Callable[[], int], generators: Sequence[Any] = ()) -> Iterator[None]:
     """Apply ``seed_all`` within the block, and then restore the states from before ``make_seed`` was called."""
     of_torch, of_others = torch.get_rng_state(), [generator_state(each) for each in generators]
     try:
-        with host_state_kept():
+        with preserve_host_rng():
             seed_all(make_seed(), generators)
             yield
     finally:
@@ -68,7 +68,7 @@ def numbers_aside(make_seed: Callable[[], int], generators: Sequence[Any] = ()) 
             set_generator_state(generator, state)
 
 
-class CommonNumbers:
+class SharedRandomStream:
     """A random stream that continues from ``state``, regardless of what else the worker samples in between."""
 
     def __init__(self, state: State, generators: Sequence[torch.Generator] = ()) -> None:

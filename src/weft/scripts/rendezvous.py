@@ -12,9 +12,9 @@ import torch
 
 from weft.clusters import under_torchrun
 from weft.clusters.launchers import torchrun_variables
-from weft.clusters.torchrun import Place
+from weft.clusters.torchrun import TorchrunEnv
 from weft.comm.hierarchical import join_by_store, join_hosts, meet_in_memory
-from weft.comm.link import Link, SoloLink, late_error
+from weft.comm.link import Link, SoloLink, timeout_error
 from weft.comm.shm import supported
 from weft.comm.torch_distributed import TorchDistLink, connect_store, file_store, part_of_store
 from weft.errors import ConfigError
@@ -31,7 +31,7 @@ class Rendezvous:
 
     def __init__(self, launched: Launched | None) -> None:
         self.launched = launched
-        self.place = Place.read(torchrun_variables(os.environ)) if launched is None and under_torchrun() else None
+        self.place = TorchrunEnv.read(torchrun_variables(os.environ)) if launched is None and under_torchrun() else None
         known = launched or self.place
         self.rank, self.world = (known.rank, known.world) if known else (0, 1)
         self.local_rank = self.place.local_rank if self.place else self.rank
@@ -76,7 +76,7 @@ class Rendezvous:
             if name and not (missing := [rank for rank in missing if not store.check([f"{name}/host/{rank}"])]):
                 return name
             time.sleep(POLL_S)
-        raise late_error(missing, self.deadline_s, "weft.attach()")
+        raise timeout_error(missing, self.deadline_s, "weft.attach()")
 
     def link(self, device: torch.device, nbytes: int = 0, messages: bool = False) -> Link:
         """Open a new link between all workers, for exchanges of up to ``nbytes`` on ``device``.

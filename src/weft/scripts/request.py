@@ -30,7 +30,7 @@ LAUNCH, PATTERN, RUN_DIR = "WEFT_LAUNCH", "WEFT_PATTERN", "WEFT_RUN_DIR"  # envi
 DEADLINE_S = 1800.0  # the same as torch's, because one worker may evaluate or download while the others wait
 
 #: The patterns that support scripts, with their supported options.
-POSSIBLE = {
+SUPPORTED_OPTIONS = {
     "allreduce": ("compress", "overlap"),
     "localsgd": ("every", "outer", "compress"),
     "gossip": ("graph", "combine", "rule", "every", "outer", "compress", "pull", "drop"),
@@ -116,7 +116,7 @@ def say(text: str) -> None:
     print(f"weft: {sanitize(text)}", file=sys.stderr, flush=True)
 
 
-def of_environment(environ: Mapping[str, str]) -> Request:
+def request_from_environment(environ: Mapping[str, str]) -> Request:
     """Read a request from variables such as WEFT_PATTERN="localsgd every=10", for launchers such as torchrun."""
     name, *options = shlex.split(environ.get(PATTERN, "")) or [""]
     return Request(
@@ -126,12 +126,12 @@ def of_environment(environ: Mapping[str, str]) -> Request:
 
 def make_config(request: Request, command: Sequence[str], workers: int) -> Config:
     """Build and validate the config of a script's run. ``command`` is the script and its arguments."""
-    request = as_before(request)
+    request = with_saved_defaults(request)
     name = request.pattern or "allreduce"
-    if name in registry.PATTERNS and name not in POSSIBLE:
+    if name in registry.PATTERNS and name not in SUPPORTED_OPTIONS:
         why = NEED_A_TASK.get(name, "its workers train in Weft's loop (Task.loss)")
         raise Incompatible(
-            f"Pattern {name!r} cannot run a script's own loop, because {why}. Use one of {', '.join(POSSIBLE)}, or "
+            f"Pattern {name!r} cannot run a script's own loop, because {why}. Use one of {', '.join(SUPPORTED_OPTIONS)}, or "
             f"{WRITE_A_TASK}."
         )
     check_options(registry.build(name, request.options))
@@ -153,7 +153,7 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
     return config
 
 
-def as_before(request: Request) -> Request:
+def with_saved_defaults(request: Request) -> Request:
     """Default ``track`` and ``keep`` to the values of the existing run in the folder, if there is one."""
     if request.run_dir is None or not RunFolder.holds_run(Path(request.run_dir)):
         return request
@@ -163,7 +163,7 @@ def as_before(request: Request) -> Request:
 
 
 def check_options(pattern: Pattern) -> None:
-    possible = POSSIBLE[pattern.name]
+    possible = SUPPORTED_OPTIONS[pattern.name]
     for field in dataclasses.fields(pattern):
         name, value = field.name, getattr(pattern, field.name)
         if value == field.default or (name, value) == ("shared_step", "off"):
@@ -192,6 +192,6 @@ def open_folder(run_dir: str | None, config: Config) -> RunFolder:
         return RunFolder.create(path)
     folder = RunFolder.open(path)
     if folder.config().cluster != SCRIPT:
-        raise RunFolder.taken(path, "started from a task")
+        raise RunFolder.occupied_error(path, "started from a task")
     folder.began = True
     return folder

@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.utils import data
 
-from weft.scripts.random_numbers import CommonNumbers, State
+from weft.scripts.random_numbers import SharedRandomStream, State
 from weft.scripts.script_state import Keys, SamplerState
 
 AHEAD = 256  # batches that are drawn at once from torch's own samplers, to amortize switching the random state
@@ -44,7 +44,7 @@ def is_custom(batch_sampler: Any) -> bool:
     return type(batch_sampler) is not data.BatchSampler or type(batch_sampler.sampler) not in TORCH_SAMPLERS
 
 
-def draw_ahead(batch_sampler: Any, common: CommonNumbers) -> Iterator[list[Any]]:
+def draw_ahead(batch_sampler: Any, common: SharedRandomStream) -> Iterator[list[Any]]:
     with common.drawing():
         batches = iter(batch_sampler)
     while True:
@@ -56,7 +56,7 @@ def draw_ahead(batch_sampler: Any, common: CommonNumbers) -> Iterator[list[Any]]
 
 
 def draw_on_demand(
-    sampler: SamplerState, common: CommonNumbers, progress: Progress, warn: Callable[[str], None]
+    sampler: SamplerState, common: SharedRandomStream, progress: Progress, warn: Callable[[str], None]
 ) -> Iterator[list[Any]]:
     """Draw each batch as late as a DataLoader does, so that a custom sampler can follow the training.
 

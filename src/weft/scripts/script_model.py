@@ -18,7 +18,7 @@ from weft.patterns import registry
 from weft.patterns.context import Context, StepReport
 from weft.patterns.facts import BufferFact, Facts, OptimizerFacts, ParamFact
 from weft.patterns.gossip.mixing import PeerModel
-from weft.patterns.training.collected_gradients import collect
+from weft.patterns.training.collected_gradients import collect_gradients
 from weft.patterns.training.optimizers.optimizer_state import dtype_name
 from weft.patterns.training.running_buffers import saved_buffers
 from weft.patterns.update import Update
@@ -82,22 +82,22 @@ class ScriptModel(PeerModel):
             device=next(model.parameters()).device,
             link=link,
             stop_requested=lambda: False,
-            tell=tell,
+            emit=tell,
         )
         super().__init__(ctx)
-        self.hold(model, "the script")
+        self.set_model(model, "the script")
         # Use .data, so that averaging does not bump the version of buffers that autograd saved for another backward.
         self.running = {name: buffer.data for name, buffer in self.running.items()}
         self.buffers.begin()
-        self.joined = self.drawn = 1.0
+        self.total_examples = self.drawn = 1.0
         # a placeholder, because the script's optimizers are saved separately
         self.optimizer = torch.optim.SGD([{"params": []}])
         self.optimizer_state = dict
         self._frozen = {name: p for name, p in model.named_parameters() if not p.requires_grad}
 
     def gradients(self) -> Update:
-        self.late_buffers = [*self.late_buffers, *self.buffers.settle()]
-        return collect(self.params, self.sparse, self.no_gradients())
+        self.late_buffers = [*self.late_buffers, *self.buffers.after_step()]
+        return collect_gradients(self.params, self.sparse, self.no_gradients())
 
     def no_gradients(self) -> Update:
         self.report = StepReport(losses=[0.0], weights=[1.0], examples=self.link.world)

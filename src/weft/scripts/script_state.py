@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from weft.patterns.training.attributes.object_parts import MAPPINGS, SEQUENCES, parts_of, put
+from weft.patterns.training.attributes.object_parts import MAPPINGS, SEQUENCES, children_of, set_child
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
 from weft.scripts.local_batches import checksum_of_samples
 from weft.scripts.lockstep import is_script_file
@@ -47,7 +47,7 @@ def search(root: Any, is_leaf: Callable[[Any], bool], depth: int = MAX_DEPTH) ->
         try:
             is_found = bool(keys) and is_leaf(value)
             is_opened = not is_found and len(keys) < depth and _is_searched(value)
-            parts = list(parts_of(value).items()) if is_opened else []
+            parts = list(children_of(value).items()) if is_opened else []
         except Exception:  # the script may hold any object, such as a dead proxy, and that must not end the run
             continue
         if is_found:
@@ -125,7 +125,7 @@ class SamplerState:
         for keys, value in (reverted | dict(changes)).items():
             holder: Any = [self.batch_sampler]
             for key in keys[:-1]:
-                holder = parts_of(holder).get(key)
+                holder = children_of(holder).get(key)
             if holder is not None:
                 _restore(holder, keys[-1], value)
 
@@ -153,7 +153,7 @@ def _saved(value: Any) -> Any:
 
 def _restore(holder: Any, key: Any, saved: Any) -> None:
     """Write in place where possible, because the script may hold a reference to the value."""
-    value: Any = parts_of(holder).get(key)
+    value: Any = children_of(holder).get(key)
     if isinstance(saved, dict) and "generator" in saved:
         if is_generator(value):  # otherwise the sampler creates it on first use
             set_generator_state(value, saved["generator"])
@@ -171,7 +171,7 @@ def _restore(holder: Any, key: Any, saved: Any) -> None:
     elif isinstance(holder, list):
         holder[key : key + 1] = [saved]
     elif not isinstance(holder, SEQUENCES):
-        put(holder, key, plain(saved))
+        set_child(holder, key, plain(saved))
 
 
 def is_same(first: Any, second: Any) -> bool:
@@ -198,7 +198,7 @@ class UnsavedState:
 
     def _is_state(self, value: Any) -> bool:
         if isinstance(value, dict | list) and 0 < len(value) <= MAX_ITEMS:  # a copy of the weights
-            tensors = list(parts_of(value).values())
+            tensors = list(children_of(value).values())
             if not all(isinstance(each, Tensor) for each in tensors):
                 return False
             shapes = [each.shape for each in tensors]

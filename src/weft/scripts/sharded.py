@@ -19,14 +19,19 @@ from torch.utils._pytree import tree_map
 from weft.comm.link import Op, WrappedLink, all_gather_object
 from weft.comm.process_group_backend import process_groups
 from weft.errors import Incompatible, Mismatch
-from weft.patterns.model_parallel.replica.dtensors import distributed_like, local, whole
-from weft.patterns.model_parallel.replica.live_sharding import WeighingLog, forget_forward, parts_as_wholes, shard
-from weft.patterns.model_parallel.replica.optimizer_step import own_part_of_state
+from weft.patterns.model_parallel.replica.dtensors import distributed_like, full_tensor, local
+from weft.patterns.model_parallel.replica.live_sharding import (
+    WeightedGatherLog,
+    forget_forward,
+    patch_dtensor_for_scripts,
+    shard,
+)
+from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharded import Sharded
-from weft.patterns.training.gradient_all_reduce import RunningBuffers, learn_late
+from weft.patterns.training.gradient_all_reduce import RunningBuffers, sync_late_buffers
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.scripts.hooks import Hook
-from weft.scripts.local_batches import are_alike, checksum_of_samples
+from weft.scripts.local_batches import are_close, checksum_of_samples
 from weft.scripts.lockstep import Call, Lockstep, Position
 from weft.scripts.loop_checks import parameters_of
 from weft.scripts.request import WRITE_A_TASK
@@ -45,7 +50,7 @@ SAME_BLOCKS = (
 )
 
 
-class AgreeingLink(WrappedLink):
+class LockstepLink(WrappedLink):
     """A link that checks lockstep before each of torch's collectives, which can occur anywhere in a script.
 
     In a skipped step, nothing is sent, and the computed results are discarded.
@@ -96,12 +101,12 @@ class AgreeingLink(WrappedLink):
 class ShardedTraining(Synchronous):
     def start(self) -> None:
         super().start()
-        self.log = WeighingLog()
+        self.log = WeightedGatherLog()
         self.at_end = contextlib.ExitStack()
         on_error = sys.excepthook
-        self.at_end.enter_context(process_groups(AgreeingLink(self.lockstep)))
+        self.at_end.enter_context(process_groups(LockstepLink(self.lockstep)))
         sys.excepthook = on_error  # torch's hook would prefix every line with the rank
-        self.at_end.enter_context(parts_as_wholes())
+        self.at_end.enter_context(patch_dtensor_for_scripts())
         self.replica = ScriptModel(self.model, self.config, self.facts, self.link, self.recorder.tell)
         self.running = RunningBuffers(self.replica, self.link)
         self.successors = shard(
@@ -116,7 +121,7 @@ class ShardedTraining(Synchronous):
         self._handed_out: list[tuple[Tensor, int]] = []
         self._before_skip: dict[str, Tensor] | None = None  # the gradients before a skipped step
         for module in self.modules:
-            gather = partial(self._make_whole, len(self.state_dicts))
+            gather = partial(self._gather_state_dict, len(self.state_dicts))
             self.state_dicts.append(module.state_dict)
             self.handles.append(module.register_state_dict_post_hook(Hook(gather)))
             self.handles.append(module.register_load_state_dict_pre_hook(Hook(self._before_load)))
@@ -134,10 +139,12 @@ class ShardedTraining(Synchronous):
             for place, old in enumerate(group["params"]):
                 group["params"][place] = new = self.successors.get(old, old)
                 for key, value in states.get(id(old), {}).items():
-                    optimizer.state[new][key] = value if new is old else own_part_of_state(optimizer, key, value, new)
+                    optimizer.state[new][key] = value if new is old else local_state(optimizer, key, value, new)
         super().add_optimizer(optimizer)
-        self.handles.append(optimizer.register_state_dict_post_hook(partial(self._make_whole, len(self.state_dicts))))
-        self.handles.append(optimizer.register_load_state_dict_pre_hook(cut_optimizer_state))
+        self.handles.append(
+            optimizer.register_state_dict_post_hook(partial(self._gather_state_dict, len(self.state_dicts)))
+        )
+        self.handles.append(optimizer.register_load_state_dict_pre_hook(shard_optimizer_state))
         self.state_dicts.append(optimizer.state_dict)
 
     def set_factor(self, factor: float) -> None:
@@ -146,7 +153,7 @@ class ShardedTraining(Synchronous):
 
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False
-        if not are_alike(self.lockstep.agree(Call.FORWARD, self._loaded)):
+        if not are_close(self.lockstep.agree(Call.FORWARD, self._loaded)):
             raise Mismatch(f"The workers loaded their shards from different models. {LOAD_TOGETHER}")
         if any(counter._version != before for counter, before in self._handed_out):
             self.recorder.warn(
@@ -159,7 +166,7 @@ class ShardedTraining(Synchronous):
         given = (state.get(prefix + name) for name, _ in module.named_parameters())
         self._loaded = checksum_of_samples(each for each in given if type(each) is Tensor)
         self._handed_out = []
-        cut_model_state(module, state, prefix)
+        shard_model_state(module, state, prefix)
 
     def after_step(self) -> None:
         self._stepped_at = self.lockstep.batches
@@ -169,15 +176,15 @@ class ShardedTraining(Synchronous):
         if not asked:
             calls = {each.call for each in positions}
             if Call.FORWARD in calls or (Call.PARTS in calls and self._stepped_at == self.lockstep.batches):
-                return self.lockstep.insist(positions, TOGETHER)
+                return self.lockstep.require_same_call(positions, TOGETHER)
             if Call.PARTS in calls and Call.BATCH not in calls:
-                return self.lockstep.insist(positions, f"{SAME_BLOCKS} {TOGETHER}")
+                return self.lockstep.require_same_call(positions, f"{SAME_BLOCKS} {TOGETHER}")
             goes_ahead = super().reconcile(positions)
             if self.lockstep.skipping:
                 self._before_skip = {n: p.grad.clone() for n, p in self.params.items() if p.grad is not None}
             return goes_ahead
         if self._skipper is not None:
-            return self.lockstep.insist(positions, TOGETHER)
+            return self.lockstep.require_same_call(positions, TOGETHER)
         own = positions[self.link.rank]
         if own.call is Call.WHOLE and own.detail == asked[0]:
             return True
@@ -188,7 +195,7 @@ class ShardedTraining(Synchronous):
             self._helps = False
         return False
 
-    def _make_whole(self, number: int, owner: Any, state: dict[str, Any], *unused: Any) -> None:
+    def _gather_state_dict(self, number: int, owner: Any, state: dict[str, Any], *unused: Any) -> None:
         keeps = not self._helps
         if keeps:
             self.lockstep.skipping = False  # gathering needs all workers, so a skipped batch must raise an error
@@ -197,7 +204,7 @@ class ShardedTraining(Synchronous):
 
         def gather(value: Any) -> Any:
             if id(value) not in gathered:
-                found = whole(value)
+                found = full_tensor(value)
                 gathered[id(value)] = found if keeps else None
             return gathered[id(value)]
 
@@ -218,7 +225,7 @@ class ShardedTraining(Synchronous):
         params, replica = parameters_of(optimizer), self.replica
         if self.buffer_check.is_due(self.lockstep.steps):
             self.buffer_check.compare(self.lockstep.agree(Call.SYNC, self.buffer_check.checksum(self.lockstep.steps)))
-        replica.late_buffers = replica.buffers.settle()
+        replica.late_buffers = replica.buffers.after_step()
         own = [self.log.order, -self.log.order, len(replica.late_buffers), *(id(p) in self.log.used for p in params)]
         self.link.all_reduce([largest := torch.tensor(own, dtype=torch.int64)], "max")
         last, first, late, *used = largest.tolist()
@@ -229,7 +236,7 @@ class ShardedTraining(Synchronous):
             if not is_used:  # AdamW would update the parameter even with a zero gradient
                 p.grad = None
         if late:
-            learn_late(replica, self.link)
+            sync_late_buffers(replica, self.link)
             self.running = RunningBuffers(replica, self.link)
         if self.running.number:
             self.link.all_reduce(self.running.stage(1 / self.link.world))
@@ -246,7 +253,7 @@ class ShardedTraining(Synchronous):
             forget_forward(module)
 
     def gradients(self) -> dict[str, Tensor]:
-        return {name: whole(p.grad) for name, p in self.params.items() if p.grad is not None}
+        return {name: full_tensor(p.grad) for name, p in self.params.items() if p.grad is not None}
 
     def load_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         for name, gradient in gradients.items():
@@ -266,17 +273,17 @@ def counter_of(tensor: Tensor) -> tuple[Tensor, int]:
     return counter, counter._version
 
 
-def cut_model_state(module: nn.Module, state: dict[str, Any], prefix: str) -> None:
+def shard_model_state(module: nn.Module, state: dict[str, Any], prefix: str) -> None:
     forget_forward(module)
     for name, p in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if type(state.get(name)) in (Tensor, nn.Parameter) and state[name].shape == p.shape:
             state[name] = distributed_like(state[name].detach(), p)
 
 
-def cut_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+def shard_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
     params = dict(zip((k for group in saved["param_groups"] for k in group["params"]), parameters_of(optimizer)))
     parts = {
-        k: {key: own_part_of_state(optimizer, key, value, params[k]) for key, value in state.items()}
+        k: {key: local_state(optimizer, key, value, params[k]) for key, value in state.items()}
         for k, state in saved["state"].items()
     }
     return saved | {"state": parts}

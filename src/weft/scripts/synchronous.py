@@ -14,10 +14,10 @@ from torch.optim import Optimizer
 
 from weft.comm.link import name_ranks
 from weft.errors import Mismatch
-from weft.patterns.training.equal_copies import numbers_in
+from weft.patterns.training.divergence_check import numeric_options
 from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.resilience.state_broadcast import broadcast_state
-from weft.scripts.local_batches import are_alike
+from weft.scripts.local_batches import are_close
 from weft.scripts.lockstep import Call, Position
 from weft.scripts.loop_checks import parameters_of
 from weft.scripts.training import Training
@@ -30,7 +30,7 @@ class Synchronous(Training):
     def reconcile(self, positions: Sequence[Position]) -> bool:
         calls = {each.call for each in positions}
         if not any(calls == {Call.BATCH, call} for call in (Call.BACKWARD, Call.PARTS, Call.STEP)):
-            return self.lockstep.insist(positions)
+            return self.lockstep.require_same_call(positions)
         skippers = [rank for rank, each in enumerate(positions) if each.call is Call.BATCH]
         self._skipper = skippers[0]
         self.recorder.warn(
@@ -70,13 +70,13 @@ class Synchronous(Training):
 
     def before_step(self, optimizer: Optimizer) -> None:
         steps = self.lockstep.steps
-        options = [x for each in options_of(optimizer) for x in numbers_in(each)]
+        options = [x for each in options_of(optimizer) for x in numeric_options(each)]
         # the fourth root keeps small values significant
         rates = self.lockstep.agree(Call.STEP, sum(abs(x) ** 0.25 for x in options))
         if self.lockstep.skipping:
             for p in parameters_of(optimizer):
                 p.grad = None
-        elif not are_alike(rates):
+        elif not are_close(rates):
             raise Mismatch(
                 f"At step {steps + 1}, the workers' learning rates or other optimizer options differ. Derive them "
                 "from values that are equal on all workers, as in scheduler.step(run.mean(loss)), and not from a "

@@ -28,7 +28,7 @@ from weft.patterns.training.rng_state import seed_torch
 from weft.patterns.training.traffic_meter import Meter
 from weft.scripts.equivalence.trial import Trial
 from weft.scripts.hooks import BackwardWatch, CleanCopies, Hook
-from weft.scripts.local_batches import Share, are_alike, checksum_of_samples, mark, marked_in, moved
+from weft.scripts.local_batches import LocalBatch, are_close, checksum_of_samples, mark, marked_in, moved
 from weft.scripts.lockstep import Call, Lockstep, Position
 from weft.scripts.loop_checks import BufferCheck, LossChecks, OtherOptimizers
 from weft.scripts.recorder import Recorder
@@ -69,11 +69,11 @@ class Training:
         #: The gradient scale that makes the mean over workers equal the global batch's gradient. None before any batch.
         self.factor: float | None = None
         self._counted: float | None = None  # the count passed to run.weigh
-        self.share: Share | None = None  # the current local batch
+        self.share: LocalBatch | None = None  # the current local batch
         self.seen = 0.0  # examples attributed to this worker in the latest pass over a loader
-        self.seen_twice = 0  # examples in that pass that every worker processed
+        self.duplicated_examples = 0  # examples in that pass that every worker processed
         self.syncs = True  # False within run.no_sync()
-        self.draws_apart = self.link.rank == 0  # whether this worker has its own random stream
+        self.has_own_rng = self.link.rank == 0  # whether this worker has its own random stream
         self.reduces_batches = False  # the script has called run.gather or run.mean within this pass
         self.has_unapplied_gradients = self.in_closure = False
         self.trial, self.is_verified, self._has_stepped = trial, is_verified, False
@@ -102,7 +102,7 @@ class Training:
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
         """Reconcile the workers' positions. See ``Lockstep.reconcile``."""
-        return self.lockstep.insist(positions)
+        return self.lockstep.require_same_call(positions)
 
     @property
     def link(self) -> Link:
@@ -121,14 +121,14 @@ class Training:
 
     # -- batches
 
-    def share_rule(self, batch_size: int | None) -> Callable[[int], Share]:
+    def share_rule(self, batch_size: int | None) -> Callable[[int], LocalBatch]:
         """Return a function that maps a global batch size to this worker's local batch.
 
         BatchNorm and ``.squeeze()`` need two examples per worker, which the last batch of an epoch may not provide.
         """
         rank, world, trains = self.link.rank, self.link.world, not self.evaluates
         has_two = (batch_size or 2 * world) >= 2 * world
-        return lambda total: Share.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
+        return lambda total: LocalBatch.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
 
     def may_regroup(self, examples: int) -> bool:
         """Decide whether a last evaluation batch that is too small to split takes examples from the one before."""
@@ -148,19 +148,19 @@ class Training:
         """Start a pass over a loader, and return the number of steps so far."""
         self.lockstep.skipping = False  # a loop needs all workers, so a skipped batch must raise an error
         self.lockstep.agree(Call.EPOCH)
-        self.seen, self.seen_twice, self.reduces_batches = 0.0, 0, False
+        self.seen, self.duplicated_examples, self.reduces_batches = 0.0, 0, False
         if self.share is None:
             self._loss_checks.forget_batches()
         self._asked = time.perf_counter()
         return self.lockstep.steps
 
-    def begin_batch(self, batch: Any, share: Share, source: int = 0) -> Any:
+    def begin_batch(self, batch: Any, share: LocalBatch, source: int = 0) -> Any:
         """Return the batch as the script gets it. ``source`` identifies its loader."""
         batch = moved(batch, self.device)
         self.lockstep.batches += 1
         self.share, self._counted = share, None
         self.seen += share.examples
-        self.seen_twice += share.total * (share.copies > 1)
+        self.duplicated_examples += share.total * (share.copies > 1)
         self._report.data_s += time.perf_counter() - self._asked
         if not self.evaluates:
             self._report.examples += share.total
@@ -195,7 +195,7 @@ class Training:
         self.lockstep.agree(Call.SYNC)
         self.link.broadcast([state := torch.get_rng_state()])
         torch.set_rng_state(state)
-        self.draws_apart = self.link.rank == 0
+        self.has_own_rng = self.link.rank == 0
 
     def _before_forward(self, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.before_forward(module)
@@ -209,7 +209,7 @@ class Training:
     def before_forward(self, module: nn.Module) -> None:
         pass
 
-    def _count_as(self, share: Share) -> None:
+    def _count_as(self, share: LocalBatch) -> None:
         part = 1 / share.copies if self.sums else share.examples / share.total
         self.set_factor(part * self.link.world)
 
@@ -224,9 +224,9 @@ class Training:
             self.set_factor(count * len(counts) / sum(counts) if count else 0.0)
 
     def set_factor(self, factor: float) -> None:
-        if not self.draws_apart and self.trial is None:  # otherwise all workers would use the same dropout masks
+        if not self.has_own_rng and self.trial is None:  # otherwise all workers would use the same dropout masks
             seed_torch(key_int(int(torch.randint(2**62, ())), "worker", self.link.rank))
-            self.draws_apart = True
+            self.has_own_rng = True
         self.factor = factor
 
     def _before_backward(self, loss: torch.Tensor | None) -> None:
@@ -345,7 +345,7 @@ class Training:
         """Make the model equal on all workers."""
 
     def check_equal(self) -> None:
-        if not self.in_closure and not are_alike(
+        if not self.in_closure and not are_close(
             self.lockstep.agree(Call.SYNC, checksum_of_samples(self.model.parameters()))
         ):
             raise Mismatch(
@@ -390,14 +390,14 @@ class Training:
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the pattern's shared state and this worker's own state. All workers call this together.
 
-        The model holds the global parameters until ``go_on`` is called.
+        The model holds the global parameters until ``continue_run`` is called.
         """
         return {}, {}
 
     def load_exchange(self, resume: Resume) -> None:
         pass
 
-    def go_on(self) -> None:
+    def after_checkpoint(self) -> None:
         pass
 
     def close(self) -> None:

@@ -271,10 +271,10 @@ def _explain(error: Any, what: str, name: str, annotation: Any) -> str:
         return f"Option {name!r} of {what} is required. Pass {flag}{name}=..."
     if len(error["loc"]) > 1:  # for a union, the error of a single alternative would be misleading
         return f"Option {name}={error['input']!r} of {what} is invalid. Use {_type_name(annotation)}."
-    return f"Option {name}={error['input']!r} of {what} is invalid. {wanted(error['msg'])}."
+    return f"Option {name}={error['input']!r} of {what} is invalid. {as_remedy(error['msg'])}."
 
 
-def wanted(message: str) -> str:
+def as_remedy(message: str) -> str:
     """Rephrase a validation error as a remedy: "Input should be a valid integer" becomes "Use a valid integer"."""
     text = re.sub(r"^Input should be (?=an? |')", "Use ", message.partition(", unable to")[0])
     return text[:1].upper() + text[1:].removesuffix(".")

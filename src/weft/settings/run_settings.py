@@ -114,14 +114,14 @@ SETTINGS: dict[str, Setting] = {
     ),
 }
 #: Settings that default to None, so that the task or the cluster can choose them.
-LEFT_OPEN = ("workers", "batch")
+DEFAULT_TO_NONE = ("workers", "batch")
 
 
 def takes_settings(
     names: Iterable[str] = SETTINGS,
     *,
     resuming: bool = False,
-    left_open: Collection[str] = LEFT_OPEN,
+    left_open: Collection[str] = DEFAULT_TO_NONE,
     unset: Mapping[str, str] | None = None,
 ) -> Callable[[F], F]:
     """Return a decorator that replaces a command's ``**settings`` with one command-line option per setting.

@@ -102,10 +102,10 @@ def check_file(place: str) -> Path:
     if path.is_file():
         return path
     what = f"{place!r} is a folder" if path.is_dir() else f"There is no file {place!r}"
-    raise TaskError(f"{what}{_near(path)}. Pass the path of a Python file, as in tasks/mine.py:MyTask.")
+    raise TaskError(f"{what}{_suggest_file(path)}. Pass the path of a Python file, as in tasks/mine.py:MyTask.")
 
 
-def _near(path: Path) -> str:
+def _suggest_file(path: Path) -> str:
     """Suggest a Python file with a similar name in the same folder, or return ""."""
     near = difflib.get_close_matches(path.name, [each.name for each in path.parent.glob("*.py")], n=1)
     return f" (did you mean {str(path.with_name(near[0]))!r}?)" if near else ""

@@ -26,18 +26,18 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
     module = _Module(source, file)
     possible, tasks, whole = [], [], []
     for name in module.classes:
-        line = list(_line(name, module))
+        line = list(_ancestors(name, module))
         methods = {method for each in line if isinstance(each, ast.ClassDef) for method in _methods(each)}
         outside = [each for each in line if isinstance(each, str)]
         inherits = any(each.endswith("Task") or each.startswith(SHIPPED) for each in outside)
-        inherits |= bool(methods.intersection(REQUIRED)) and any(not is_other(each) for each in outside)
+        inherits |= bool(methods.intersection(REQUIRED)) and any(not is_unrelated_base(each) for each in outside)
         if inherits or methods.issuperset(REQUIRED):
             tasks.append(name)
             # an external base may define all required methods
             comes_whole = any(not each.endswith(ABSTRACT) for each in outside)
             if not name.startswith("_") and (comes_whole or methods.issuperset(REQUIRED)):
                 whole.append(name)
-        elif any("." in each and not is_other(each) and module.find(each) is None for each in outside):
+        elif any("." in each and not is_unrelated_base(each) and module.find(each) is None for each in outside):
             possible.append(name)
     return whole or tasks or possible
 
@@ -133,7 +133,7 @@ def _methods(each: ast.ClassDef) -> set[str]:
     return names
 
 
-def _line(
+def _ancestors(
     name: str, module: _Module, seen: frozenset[tuple[_Module, str]] = frozenset()
 ) -> Iterator[ast.ClassDef | str]:
     """Yield a class and all its ancestors. An ancestor whose source is not parsed is yielded as its full name."""
@@ -143,17 +143,17 @@ def _line(
     if own := module.classes.get(name):
         yield own
         for base in _bases(own):
-            yield from _line(base, module, seen)
+            yield from _ancestors(base, module, seen)
         return
     origin = module.origin(name)
-    home = None if is_other(origin) or origin.startswith("weft.") else module.find(origin)
+    home = None if is_unrelated_base(origin) or origin.startswith("weft.") else module.find(origin)
     own_name = origin.rpartition(".")[2]
     if home is not None and (own_name in home.classes or own_name in home.origins):
-        yield from _line(own_name, home, seen)
+        yield from _ancestors(own_name, home, seen)
     else:
         yield origin
 
 
-def is_other(base: str) -> bool:
+def is_unrelated_base(base: str) -> bool:
     """Return True if ``base`` is known not to provide the task methods, such as ``nn.Module`` or ``ABC``."""
     return base.startswith("torch.") or base.endswith(("Module", *ABSTRACT))

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 
-class Shipped(NamedTuple):
+class BuiltinTask(NamedTuple):
     """A built-in task: its "module:Class" path, a one-line summary, and the option that takes a data file, if any."""
 
     target: str
@@ -18,53 +18,53 @@ class Shipped(NamedTuple):
     file: str = ""
 
 
-TASKS: dict[str, Shipped] = {
-    "digits": Shipped(
+TASKS: dict[str, BuiltinTask] = {
+    "digits": BuiltinTask(
         "weft.tasks.digits:Digits", "A small CNN that classifies scikit-learn's 1,797 handwritten digits."
     ),
-    "digits-mlp": Shipped(
+    "digits-mlp": BuiltinTask(
         "weft.tasks.digits:DigitsMLP", "A multilayer perceptron that classifies the same handwritten digits."
     ),
-    "codelm": Shipped(
+    "codelm": BuiltinTask(
         "weft.tasks.codelm:CodeLM", "A byte-level transformer trained on the source of Python's standard library."
     ),
-    "field": Shipped(
+    "field": BuiltinTask(
         "weft.tasks.field:Field", "A neural field that fits a scikit-learn photograph from 16 sensors, one per patch."
     ),
-    "fraud": Shipped(
+    "fraud": BuiltinTask(
         "weft.tasks.fraud:Fraud",
         "Card fraud detection with card and merchant embeddings (generated data, 1% fraud).",
     ),
-    "diabetes": Shipped(
+    "diabetes": BuiltinTask(
         "weft.tasks.diabetes:Diabetes", "Regression of diabetes progression on scikit-learn's 442 patients."
     ),
-    "hospitals": Shipped(
+    "hospitals": BuiltinTask(
         "weft.tasks.hospitals:Hospitals",
         "Tumor classification across five simulated hospitals that do not share their records.",
     ),
-    "keyboard": Shipped(
+    "keyboard": BuiltinTask(
         "weft.tasks.keyboard:Keyboard",
         "Next-word prediction, with each package of the standard library as a client.",
     ),
-    "synthetic": Shipped(
+    "synthetic": BuiltinTask(
         "weft.tasks.synthetic:Synthetic",
         "The FedProx paper's Synthetic(alpha, beta), with one labeling model per client (generated data).",
     ),
-    "series": Shipped(
+    "series": BuiltinTask(
         "weft.tasks.series:Series",
         "A GRU that forecasts the Mackey-Glass series (generated) or a column of your CSV file.",
         file="data",
     ),
-    "wordvec": Shipped(
+    "wordvec": BuiltinTask(
         "weft.tasks.wordvec:WordVec",
         "Skip-gram word vectors trained on Python's standard library or on your own text.",
         file="text",
     ),
-    "recommend": Shipped(
+    "recommend": BuiltinTask(
         "weft.tasks.recommend:Recommend",
         "Matrix factorization that predicts which functions a standard library file calls.",
     ),
-    "text": Shipped(
+    "text": BuiltinTask(
         "weft.tasks.text:Text", "The codelm transformer, streaming your own text files (--data FILE).", file="data"
     ),
 }
@@ -74,6 +74,6 @@ def check_file(task: str, options: Mapping[str, Any]) -> None:
     """Raise DataError if a built-in task's data file is missing, so that the run fails before any slow setup."""
     file = str(options.get(TASKS[task].file, "none")) if task in TASKS else "none"
     if file != "none":
-        from weft.data.shards import check_there
+        from weft.data.shards import check_files_exist
 
-        check_there(file)
+        check_files_exist(file)

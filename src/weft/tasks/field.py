@@ -55,7 +55,7 @@ def by_patch(image: Tensor) -> Tensor:
     return cut.reshape(PATCHES**2, height * width, channels)
 
 
-class Waves(nn.Module):
+class FourierFeatures(nn.Module):
     """Fourier features: sines and cosines of a position at many frequencies.
 
     Without them a network learns only a blurred image.
@@ -90,7 +90,7 @@ class Field(Task):
 
     def model(self) -> nn.Module:
         h = self.hidden
-        layers = [Waves(self.finest), nn.Linear(2 * FREQUENCIES, h), nn.ReLU(), nn.Linear(h, h), nn.ReLU()]
+        layers = [FourierFeatures(self.finest), nn.Linear(2 * FREQUENCIES, h), nn.ReLU(), nn.Linear(h, h), nn.ReLU()]
         return nn.Sequential(*layers, nn.Linear(h, 3), nn.Sigmoid())
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:

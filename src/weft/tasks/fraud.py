@@ -44,7 +44,7 @@ from weft.data.seeding import keyed
 from weft.errors import ConfigError
 from weft.settings.options import check_positive
 from weft.task import Defaults, Task
-from weft.tasks.sparse import decline_checks
+from weft.tasks.sparse import disable_sparse_checks
 
 Floats = npt.NDArray[np.float64]
 Ints = npt.NDArray[np.int64]
@@ -241,7 +241,7 @@ def average_precision(histogram: Tensor) -> float:
 
 #: Initial value of Adagrad's accumulator. At 0, the first step has size lr however small the gradient is, so rare IDs
 #: overfit and validation average precision drops in the third epoch.
-HELD_BACK = 1e-4
+INITIAL_ACCUMULATOR = 1e-4
 
 
 class FraudNet(nn.Module):
@@ -320,8 +320,8 @@ class Fraud(Task):
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
         if self.sparse:
-            decline_checks()
-        return torch.optim.Adagrad(params, lr=self.lr, initial_accumulator_value=HELD_BACK)
+            disable_sparse_checks()
+        return torch.optim.Adagrad(params, lr=self.lr, initial_accumulator_value=INITIAL_ACCUMULATOR)
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, tuple[float | Tensor, float]]:
         *inputs, fraud = batch

@@ -129,10 +129,10 @@ class Hospitals(Task):
 
     def summarise(self, totals: dict[str, tuple[Tensor, float]]) -> dict[str, float | Tensor]:
         scores, _ = totals.pop("auc")
-        return super().summarise(totals) | {"auc": area(scores)}
+        return super().summarise(totals) | {"auc": roc_auc(scores)}
 
 
-def area(scores: Tensor) -> float:
+def roc_auc(scores: Tensor) -> float:
     """Return the area under the ROC curve, or NaN if a class is absent.
 
     ``scores`` has shape (2, bins) and counts benign and malignant cases by ascending score.

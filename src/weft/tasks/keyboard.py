@@ -34,7 +34,7 @@ LEFT_OUT = {"test", "site-packages", "dist-packages", "pydoc_data", "idlelib", "
 TEXTS = re.compile(rb'"""(.*?)"""', re.DOTALL)
 WORDS = re.compile(r"[a-z]+(?:'[a-z]+)?|[.!?]")
 HELD_OUT = 5  # one in five of a user's texts is used for validation
-LEAST_WORDS = 400  # minimum number of words per user
+MIN_WORDS = 400  # minimum number of words per user
 CONTEXT = 2
 SUGGESTED = 3
 UNKNOWN, START = 0, 1  # token IDs for an out-of-vocabulary word and for the start of a text
@@ -56,7 +56,7 @@ class Corpus(NamedTuple):
 
 
 def read_people(root: Path) -> dict[str, list[list[str]]]:
-    """Return the tokenized docstrings of each top-level package that has at least ``LEAST_WORDS`` words."""
+    """Return the tokenized docstrings of each top-level package that has at least ``MIN_WORDS`` words."""
     people: dict[str, list[list[str]]] = {}
     for path in sorted(root.rglob("*.py")):
         inside = path.relative_to(root)
@@ -65,7 +65,7 @@ def read_people(root: Path) -> dict[str, list[list[str]]]:
         person = inside.parts[0].removesuffix(".py").lstrip("_")
         texts = [WORDS.findall(text.decode("utf-8", "replace").lower()) for text in TEXTS.findall(path.read_bytes())]
         people.setdefault(person, []).extend(text for text in texts if len(text) > 1)
-    return {person: texts for person, texts in sorted(people.items()) if sum(map(len, texts)) >= LEAST_WORDS}
+    return {person: texts for person, texts in sorted(people.items()) if sum(map(len, texts)) >= MIN_WORDS}
 
 
 @functools.lru_cache(maxsize=1)

@@ -40,8 +40,8 @@ from weft.tasks.sparse import Rule, check_rule, make_optimizer
 #: Excluded folders. `test` and `pydoc_data` are not installed everywhere. The hundred generated files in `encodings`
 #: call the same few names, which would inflate recall by about 0.07.
 LEFT_OUT = {"test", "encodings", "pydoc_data", "__pycache__"}
-LEAST_FILES = 5  # minimum number of files that must call a name
-LEAST_NAMES = 5  # minimum number of such names that a file must call
+MIN_FILES = 5  # minimum number of files that must call a name
+MIN_NAMES = 5  # minimum number of such names that a file must call
 HELD_OUT = 0.2  # fraction of each file's names that is used for validation
 TOP = 10
 
@@ -93,10 +93,10 @@ class Table(NamedTuple):
 def split(calls: Mapping[str, set[str]]) -> Table:
     """Drop rare names and files with few calls, then hold out a fifth of each file's names, seeded by its path."""
     files_of = Counter(name for names in calls.values() for name in names)
-    names = sorted(name for name, num in files_of.items() if num >= LEAST_FILES)
+    names = sorted(name for name, num in files_of.items() if num >= MIN_FILES)
     column = {name: k for k, name in enumerate(names)}
     columns = {file: sorted(column[name] for name in own if name in column) for file, own in calls.items()}
-    files = [file for file, own in columns.items() if len(own) >= LEAST_NAMES]
+    files = [file for file, own in columns.items() if len(own) >= MIN_NAMES]
     known = np.zeros((len(files), len(names)), np.bool_)
     held = known.copy()
     for row, file in enumerate(files):
@@ -112,7 +112,7 @@ def read_table(root: Path) -> Table:
     table = split(read_calls(root))
     if not table.files:
         raise TaskError(
-            f"recommend needs a file with at least {LEAST_NAMES} names that are each called by {LEAST_FILES} files, "
+            f"recommend needs a file with at least {MIN_NAMES} names that are each called by {MIN_FILES} files, "
             f"but found none in {root}. Use a Python whose standard library is installed as .py files."
         )
     return table

@@ -87,10 +87,10 @@ def read_column(
     ``column`` is a name or a zero-based index, and may be empty if the table has one column. Raises DataError for
     invalid data and UnknownName for an unknown column.
     """
-    return torch.cat(read_stretches(path, column, stated, missing, na_values))
+    return torch.cat(read_segments(path, column, stated, missing, na_values))
 
 
-def read_stretches(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
+def read_segments(path: Path, column: str, stated: TableOptions, missing: Missing, na_values: str) -> list[Tensor]:
     """Read a column like ``read_column``, but split it into segments at gaps in time."""
     found = read_series(str(path), stated, lambda table: _position(table, column), missing, na_values)
     return list(map(torch.from_numpy, found))
@@ -263,7 +263,7 @@ class Series(Task):
     def _stretches(self) -> list[Tensor]:
         if self.path is None:
             return [generated()]
-        return read_stretches(self.path, self.column, self.stated, self.missing, self.na_values)
+        return read_segments(self.path, self.column, self.stated, self.missing, self.na_values)
 
     def _split(self) -> tuple[list[Tensor], list[Tensor]]:
         """Return the training and validation segments, standardized with training statistics."""

@@ -27,11 +27,11 @@ def make_optimizer(rule: Rule, params: Iterable[nn.Parameter], lr: float) -> tor
         return torch.optim.SGD(params, lr=lr)
     if rule == "adam":
         return torch.optim.SparseAdam(params, lr=lr)
-    decline_checks()
+    disable_sparse_checks()
     return torch.optim.Adagrad(params, lr=lr)
 
 
-def decline_checks() -> None:
+def disable_sparse_checks() -> None:
     """Explicitly disable torch's checks of sparse indices, unless they have been enabled.
 
     They are off by default, but torch warns of that in Adagrad's sparse step unless it is set explicitly.

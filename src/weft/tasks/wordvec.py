@@ -45,10 +45,10 @@ Ints = npt.NDArray[np.int64]
 WORD = re.compile(r"\b[^\W\d]\w*")
 JOINERS = "\u200c\u200d"
 NO_WIDTH = "\u200b"  # zero-width space, which separates words in Thai
-LEAST = 5  # minimum count in the training text for a word to enter the vocabulary
+MIN_COUNT = 5  # minimum count in the training text for a word to enter the vocabulary
 HELD_OUT = 10  # the last tenth of a file is used for validation
-FLATTENED = 0.75  # negatives are sampled in proportion to count ** FLATTENED
-OWN = "none"
+NOISE_EXPONENT = 0.75  # negatives are sampled in proportion to count ** FLATTENED
+NO_FILE = "none"
 LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.01, "sgd": 60.0}
 
 # -- words
@@ -71,7 +71,9 @@ def read_corpus(path: Path | None, changed: int, vocabulary: int, encoding: str 
     counts: collections.Counter[str] = collections.Counter()
     for document in train:
         counts.update(document)
-    order = sorted((word for word, count in counts.items() if count >= LEAST), key=lambda word: (-counts[word], word))
+    order = sorted(
+        (word for word, count in counts.items() if count >= MIN_COUNT), key=lambda word: (-counts[word], word)
+    )
     words = order[:vocabulary]
     number = {word: k for k, word in enumerate(words)}
 
@@ -140,7 +142,7 @@ class Noise:
     """The noise distribution for negative sampling: unigram counts raised to the power 3/4."""
 
     def __init__(self, counts: Ints) -> None:
-        weights = torch.from_numpy(counts).double() ** FLATTENED
+        weights = torch.from_numpy(counts).double() ** NOISE_EXPONENT
         self.upto = weights.cumsum(0) / weights.sum()  # (V,)
 
     def draw(self, num: int, each: int, generator: torch.Generator | None = None) -> Tensor:
@@ -191,7 +193,7 @@ def prepare(
         raise DataError(
             (
                 f"{path or 'The standard library'} has too little text. Both the training and validation splits need a "
-                f"pair of nearby words that each occur at least {LEAST} times in the training split. Add more text"
+                f"pair of nearby words that each occur at least {MIN_COUNT} times in the training split. Add more text"
             )
             + ("." if path else ", or use a Python whose standard library is installed as .py files.")
         )
@@ -200,7 +202,7 @@ def prepare(
     noise = Noise(corpus.counts)
     drawn = noise.draw(some, negatives, torch.Generator().manual_seed(0))
     frequency = torch.from_numpy(corpus.counts)
-    wins = won(frequency[torch.from_numpy(test[:, 1:])], frequency[drawn])
+    wins = win_rate(frequency[torch.from_numpy(test[:, 1:])], frequency[drawn])
 
     def as_rows(words: Ints) -> Tensor:
         return torch.from_numpy(row[words].astype(np.int32))
@@ -215,7 +217,7 @@ def prepare(
     )
 
 
-def won(true: Tensor, false: Tensor) -> Tensor:
+def win_rate(true: Tensor, false: Tensor) -> Tensor:
     """Return the fraction of its negatives (B, K) that each positive score (B, 1) beats. A tie counts as half."""
     return ((true > false).double() + 0.5 * (true == false)).mean(1)
 
@@ -251,12 +253,12 @@ class WordVec(Task):
     defaults: ClassVar[Defaults] = Defaults(batch=2048, epochs=1)
     metric_goals = {"auc": "max"}
 
-    text: str = field(default=OWN, metadata={"doc": "Text file to train on. none uses Python's standard library."})
+    text: str = field(default=NO_FILE, metadata={"doc": "Text file to train on. none uses Python's standard library."})
     dim: int = field(default=64, metadata={"doc": "Dimension of the word vectors."})
     vocabulary: int = field(
         default=50_000,
         metadata={
-            "doc": f"Maximum vocabulary size. The most frequent words that occur at least {LEAST} times are kept."
+            "doc": f"Maximum vocabulary size. The most frequent words that occur at least {MIN_COUNT} times are kept."
         },
     )
     rows: int = field(
@@ -296,7 +298,7 @@ class WordVec(Task):
     def __post_init__(self) -> None:
         check_rule(self.rule)
         check_encoding(self.encoding)
-        if self.encoding != AUTO and self.text == OWN:
+        if self.encoding != AUTO and self.text == NO_FILE:
             raise ConfigError(f"encoding={self.encoding!r} requires a text file. Add text=FILE, or remove the option.")
         for name in ("dim", "vocabulary", "window", "negatives", "test_pairs"):
             check_positive(name, getattr(self, name))
@@ -308,7 +310,7 @@ class WordVec(Task):
             if not 0 <= (value := getattr(self, name)) < math.inf:
                 raise ConfigError(f"{name}={value} is invalid. Use a positive number, or 0 for {meaning}.")
         self.lr = self.lr or LEARNING_RATES[self.rule]
-        self._path = None if self.text == OWN else Path(self.text)
+        self._path = None if self.text == NO_FILE else Path(self.text)
         self._changed = 0 if self._path is None else last_change(self._path)
 
     def model(self) -> nn.Module:
@@ -327,7 +329,7 @@ class WordVec(Task):
 
     def evaluate(self, model: nn.Module, batch: Any) -> dict[str, tuple[float | Tensor, float]]:
         true, false = self._scores(model, batch)
-        return {"loss": (nats(true, false).sum(), len(true)), "auc": (won(true, false).sum(), len(true))}
+        return {"loss": (nats(true, false).sum(), len(true)), "auc": (win_rate(true, false).sum(), len(true))}
 
     def notes(self) -> dict[str, float]:
         return {

@@ -32,7 +32,7 @@ from weft.machine.descriptors import wait_ready
 
 DEADLINE_S = 20.0
 SHORT_DEADLINE_S = 2.5  # leaves room for late heartbeats on an overloaded machine
-PATIENCE_S = 30.0  # time past the link's timeout after which a rank counts as hung
+GRACE_S = 30.0  # time past the link's timeout after which a rank counts as hung
 
 
 @dataclass
@@ -109,7 +109,7 @@ class _Threads:
             outcomes[rank] = _outcome(fn, lambda: self._connect(rank, self._world, shared, deadline_s))
 
         threads = [threading.Thread(target=go, args=(rank,), daemon=True) for rank in range(self._world)]
-        until = time.monotonic() + deadline_s + PATIENCE_S
+        until = time.monotonic() + deadline_s + GRACE_S
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -129,7 +129,7 @@ class _Processes:
         try:
             for rank in range(self._world):
                 children[rank] = self._fork(fn, rank, shared, deadline_s)
-            return self._collect(children, time.monotonic() + deadline_s + PATIENCE_S)
+            return self._collect(children, time.monotonic() + deadline_s + GRACE_S)
         finally:
             for pid, pipe in children.values():
                 os.kill(pid, signal.SIGKILL)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import optuna
 
-from weft.config import COMPARED
+from weft.config import COMPARISON_SETTINGS
 from weft.driver import Interrupts
 from weft.driver.task_digest import code_of
 from weft.errors import ConfigError, DeadlineExceeded, Interrupted, RunFolderError
@@ -38,7 +38,7 @@ from weft.utils.shell_commands import weft_command
 if TYPE_CHECKING:
     from weft.task import Task
 
-MOST_TRIALS = 10_000
+MAX_TRIALS = 10_000
 
 
 def tune(
@@ -105,7 +105,7 @@ def tune(
         >>> print(study.best.params, study.best.metrics["accuracy"])
         >>> print(study.command(study.best))
     """
-    settings = {name: value for name, value in locals().items() if name in COMPARED and value is not None}
+    settings = {name: value for name, value in locals().items() if name in COMPARISON_SETTINGS and value is not None}
     counts = _checked_counts(trials, seeds, parallel, show)
     if isinstance(pattern, Pattern):
         pattern, pattern_options = pattern.name, {**arguments_of(pattern), **(pattern_options or {})}
@@ -149,8 +149,8 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
     """Validate the counts, and return those of ``trials`` and ``seeds`` that were given."""
     counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
     for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
-        if not 1 <= value <= MOST_TRIALS:
-            raise ConfigError(f"{name}={value} is invalid. Use an integer from 1 to {MOST_TRIALS}.")
+        if not 1 <= value <= MAX_TRIALS:
+            raise ConfigError(f"{name}={value} is invalid. Use an integer from 1 to {MAX_TRIALS}.")
         if show:
             raise ConfigError(f"{name}={value} has no effect with --show, which does not train. Remove one of them.")
     return counts

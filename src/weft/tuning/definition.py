@@ -43,13 +43,13 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             is_open = value is None or (value in ("", {}, []) and name != "task_options")
             if not is_open and value != had.get(name):
                 raise ConfigError(
-                    f"The study {study} has {name.replace('_', ' ')} {_in_words(had.get(name))}, but "
-                    f"{_in_words(value)} was requested. Omit that argument to resume the study, or choose another "
+                    f"The study {study} has {name.replace('_', ' ')} {_describe_value(had.get(name))}, but "
+                    f"{_describe_value(value)} was requested. Omit that argument to resume the study, or choose another "
                     "--study."
                 )
 
 
-def _in_words(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     if isinstance(value, dict | list):
         value = " ".join(_assignments(value)) if isinstance(value, dict) else ",".join(value)
     return "unset" if value in (None, "") else repr(value)

@@ -14,14 +14,14 @@ import numpy as np
 from weft.tuning.results import Trial
 from weft.tuning.space import Dimension
 
-LEAST_TRIALS = 8
+MIN_TRIALS = 8
 RELIABLE_TRIALS = 50
 
 
 def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str, float]:
     """Return importances that sum to 1, largest first, or an empty dict if they cannot be estimated."""
     ended = [trial for trial in ranking if trial.ended]
-    if len(ended) < LEAST_TRIALS or len(space) < 2:
+    if len(ended) < MIN_TRIALS or len(space) < 2:
         return {}
     explained = {each.name: _explained(_groups(each, ended)) for each in space}
     total = sum(explained.values())

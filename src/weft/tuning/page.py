@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from weft.config import REPORT, RunFolder, write_whole
-from weft.errors import RunFolderError, cure_of
+from weft.config import REPORT, RunFolder, write_atomically
+from weft.errors import RunFolderError, remedy_for
 from weft.report.html import render
 from weft.report.html_elements import html_table
 from weft.report.templating import render_template
@@ -19,9 +19,9 @@ def write_page(study: Study) -> None:
     try:
         for folder in map(study.run_dir, study.front):
             if folder.is_dir() and not (folder / REPORT).exists():
-                write_whole(folder / REPORT, render(RunFolder.open(folder)).encode())
-        write_whole(study.folder / PAGE, page.encode())
+                write_atomically(folder / REPORT, render(RunFolder.open(folder)).encode())
+        write_atomically(study.folder / PAGE, page.encode())
     except OSError as error:
         raise RunFolderError(
-            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {cure_of(error)}; --show writes it again."
+            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {remedy_for(error)}; --show writes it again."
         ) from error

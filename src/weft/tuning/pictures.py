@@ -10,7 +10,7 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from weft.patterns.report_sections import Chart, Line
-from weft.report.charts import NUM_COLOURS, Axis, format_tick, line_chart, make_axis, share_bars
+from weft.report.charts import NUM_COLORS, Axis, format_tick, line_chart, make_axis, share_bars
 from weft.report.formatting import format_metric, format_share
 from weft.report.html_elements import note
 from weft.tuning.goals import BYTES, SECONDS, Goal
@@ -120,7 +120,7 @@ def pareto_fronts(study: Study) -> Markup:
 def curves(study: Study) -> Markup:
     lines = [
         Line(f"trial {t.number}", [t.steps * (k + 0.5) / len(t.curve) for k in range(len(t.curve))], t.curve)
-        for t in study.ranking[:NUM_COLOURS]
+        for t in study.ranking[:NUM_COLORS]
         if t.curve
     ]
     lines[:2] = reversed(lines[:2])  # the best trial has the second color in every chart

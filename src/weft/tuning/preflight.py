@@ -10,7 +10,7 @@ import msgspec
 from weft.clusters.base import ProcessHandle, Session
 from weft.config import TaskRef
 from weft.driver.planning.prepare import prepare
-from weft.driver.request import refer
+from weft.driver.request import make_task_ref
 from weft.driver.temporary_workers import call
 from weft.errors import ConfigError, DataError, TaskError, UnknownName, WeftError
 from weft.patterns.registry import PATTERNS
@@ -32,7 +32,9 @@ def define(request: Request, space: Sequence[Dimension], task_class: type | None
     if task_class is not None:
         of_task = option_types(task_class)
     else:
-        of_task = call(session, Silent(), f"{__name__}:tell_options", {"target": refer(request.task, {}).target})
+        of_task = call(
+            session, Silent(), f"{__name__}:tell_options", {"target": make_task_ref(request.task, {}).target}
+        )
     space = sorted((with_owner(each, of_task, patterns) for each in space), key=lambda each: each.name != "pattern")
     _check_not_fixed(request, space)
     exchanges = list(patterns) != [DEFAULT_PATTERN] or request.pattern_options or BYTES in request.goal

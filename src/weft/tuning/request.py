@@ -9,7 +9,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from weft.driver.request import refer
+from weft.driver.request import make_task_ref
 from weft.driver.task_pickling import pickled
 from weft.errors import ConfigError, WeftError
 from weft.settings.options import construct, parse_assignments
@@ -25,7 +25,7 @@ def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str
     if task is None:
         return "", flat_options(options) or None, None
     if isinstance(task, str):
-        return task if task in TASKS else refer(task, {}).target, flat_options(options) or None, None
+        return task if task in TASKS else make_task_ref(task, {}).target, flat_options(options) or None, None
     if isinstance(task, type):
         return _target_of(task), flat_options(options) or None, task
     if options:

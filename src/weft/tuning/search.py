@@ -28,7 +28,7 @@ from weft.errors import (
     RunFolderError,
     WeftError,
     cause_of,
-    kind_of,
+    normalize_cause,
 )
 from weft.report.progress import Progress
 from weft.tuning import halving
@@ -43,8 +43,8 @@ from weft.tuning.watcher import Watcher
 from weft.utils.shell_commands import weft_command
 
 TURN_S = 0.5
-MOST_KILLS = 3  # a trial that is killed more often than this fails, since it may be running out of memory
-HOPELESS = 6  # the search stops after this many failures if no trial has a result
+MAX_KILLS = 3  # a trial that is killed more often than this fails, since it may be running out of memory
+MAX_INITIAL_FAILURES = 6  # the search stops after this many failures if no trial has a result
 SILENCE_S = 900.0  # timeout for other launchers' trials to show activity, while this launcher only waits for them
 
 
@@ -71,7 +71,7 @@ class Search:
         self.progress: dict[int, float] = {}
         self.warnings: list[str] = []
         self.error: WeftError | None = None  # raised once the running trials have saved their checkpoints
-        self._sign_of_life: tuple[object, float] = (None, 0.0)
+        self._last_activity: tuple[object, float] = (None, 0.0)
         self._read()
         self._failed_before = sum(trial.state == "failed" for trial in self.trials)  # their cause may be fixed by now
 
@@ -103,7 +103,7 @@ class Search:
             self._take_over()
             self._prune()
             self._start_more()
-            self._tell_ended()
+            self._report_ended()
         for each in self.running.values():
             each.interrupts.once, each.interrupts.count = not signals, int(self.error is not None)
         self.watcher.on_turn(
@@ -146,14 +146,14 @@ class Search:
                 trial.state = "finished" if outcome.finished else "waiting"
         self._save(trial)
         if trial.failure and trial.results:
-            self._replace(trial)
+            self._revive_pruned(trial)
 
     def _record_error(self, trial: Trial, error: WeftError) -> None:
         cause = cause_of(error)
         if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
             # A storage problem is not the trial's fault, so it stops the search instead.
             self.error = self.error or RunFolderError(f"Trial {trial.number}: {cause}")
-        elif cause.startswith("killed by") and trial.killed < MOST_KILLS:
+        elif cause.startswith("killed by") and trial.killed < MAX_KILLS:
             trial.killed += 1
             self.watcher.on_killed(trial, f"one of its processes was {cause}")
         else:
@@ -178,22 +178,22 @@ class Search:
                 trial.state = "pruned"
                 self._save(trial)
 
-    def _replace(self, failed: Trial) -> None:
+    def _revive_pruned(self, failed: Trial) -> None:
         """Revive the trials in the bracket that were pruned only because the ``failed`` trial ranked above them."""
-        searched, untold = self._searched, self.storage.untold()
+        searched, untold = self._searched, self.storage.unreported_trials()
         for trial in halving.bracket_of(failed, searched):
             may_go_on = trial.state == "pruned" and trial.number in untold
             if may_go_on and halving.decide(trial, searched, self.total, self.definition.goals) == "run":
                 trial.state = "waiting"
                 self._save(trial)
 
-    def _tell_ended(self) -> None:
+    def _report_ended(self) -> None:
         """Report ended trials to Optuna.
 
         Optuna's states are final, and a failure can revive a pruned trial. That one is reported once its bracket has
         ended.
         """
-        for trial in (self.trials[number] for number in self.storage.untold()):
+        for trial in (self.trials[number] for number in self.storage.unreported_trials()):
             deciding = halving.bracket_of(trial, self._searched) if trial.state == "pruned" else [trial]
             if all(each.ended for each in deciding):
                 self.storage.tell(trial, self.definition)
@@ -205,7 +205,7 @@ class Search:
         candidates = self._candidates()
         while self.error is None and not self.resources.is_full(taken := [r.allocation for r in self.running.values()]):
             if self._is_hopeless():
-                if self._one_trains():
+                if self._early_trial_running():
                     break  # wait for its outcome before giving up
                 self.error = common_failure(self.trials, self.storage.shown, self.total)
             elif (trial := next(candidates, None)) is None or not self._start(trial, taken):
@@ -213,14 +213,14 @@ class Search:
 
     def _is_hopeless(self) -> bool:
         failed = sum(trial.state == "failed" for trial in self.trials) - self._failed_before
-        return failed >= HOPELESS and not any(trial.results for trial in self.trials)
+        return failed >= MAX_INITIAL_FAILURES and not any(trial.results for trial in self.trials)
 
-    def _one_trains(self) -> bool:
+    def _early_trial_running(self) -> bool:
         """Return True if one of the first trials is still running.
 
         Diverging trials end sooner than those that learn.
         """
-        return any(trial.state == "running" for trial in self.trials[: self._failed_before + HOPELESS])
+        return any(trial.state == "running" for trial in self.trials[: self._failed_before + MAX_INITIAL_FAILURES])
 
     def _candidates(self) -> Iterator[Trial]:
         """Yield the trials that can continue, and then new ones. A new trial is added to the study as it is yielded."""
@@ -268,9 +268,9 @@ class Search:
         for number in sizes:
             with contextlib.suppress(OSError):
                 sizes[number] = (trial_folder(self.storage.folder, number) / EVENTS).stat().st_size
-        if sizes != self._sign_of_life[0]:
-            self._sign_of_life = sizes, time.monotonic()
-        elif running and time.monotonic() - self._sign_of_life[1] > SILENCE_S:
+        if sizes != self._last_activity[0]:
+            self._last_activity = sizes, time.monotonic()
+        elif running and time.monotonic() - self._last_activity[1] > SILENCE_S:
             raise DeadlineExceeded(
                 f"Trial {running[0].number} has written no events for {SILENCE_S:g} s, but its launcher "
                 f"({running[0].launcher}) still holds its lock. Kill that launcher if it hangs."
@@ -281,8 +281,8 @@ class Search:
 def common_failure(trials: Sequence[Trial], study: str, total: int) -> MemberFailed:
     """Return the error for a study in which no trial has finished. It names the most common cause."""
     failures = [trial.failure for trial in trials if trial.failure]
-    ((kind, count),) = Counter(map(kind_of, failures)).most_common(1)
-    cause = next(failure for failure in failures if kind_of(failure) == kind)
+    ((kind, count),) = Counter(map(normalize_cause, failures)).most_common(1)
+    cause = next(failure for failure in failures if normalize_cause(failure) == kind)
     more = ("--trials", str(2 * total)) if len(trials) >= total else ()
     return MemberFailed(
         f"No trial has finished, and {count} of the {len(failures)} failed trials have the same cause: "

@@ -19,8 +19,8 @@ from optuna.exceptions import DuplicatedStudyError, OptunaError
 from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, JournalStorage
 from optuna.trial import TrialState
 
-from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, cure_of
-from weft.events import cut_torn_line
+from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, remedy_for
+from weft.events import truncate_partial_line
 from weft.serialization.bounded_json import TOO_DEEP, is_too_deep
 from weft.tuning.database_url import DatabaseURL
 from weft.tuning.definition import FORMAT, Definition
@@ -56,7 +56,7 @@ class _JournalGuard(JournalFileOpenLock):
 
     def acquire(self) -> bool:
         with self.path.open("r+b", buffering=0) as file:
-            cut_torn_line(file)
+            truncate_partial_line(file)
         return True
 
     def release(self) -> None:
@@ -101,7 +101,7 @@ class Storage:
         with self._explained():
             return [_convert(each.user_attrs[KEY], Trial) for each in self._study().get_trials(deepcopy=False)]
 
-    def untold(self) -> set[int]:
+    def unreported_trials(self) -> set[int]:
         """Return the numbers of the trials that can still change, because Optuna has no final state for them."""
         with self._explained():
             return {each.number for each in self._study().get_trials(deepcopy=False, states=[TrialState.RUNNING])}
@@ -195,7 +195,7 @@ class Storage:
         except WeftError:
             raise
         except OSError as error:
-            cure = cure_of(error) or "The study needs a file system that supports locks (flock)"
+            cure = remedy_for(error) or "The study needs a file system that supports locks (flock)"
             raise RunFolderError(f"Cannot use the study {self.shown}: {error.strerror}. {cure}.") from error
         # each database driver has its own exceptions, and a damaged journal can raise anything
         except Exception as error:

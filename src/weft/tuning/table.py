@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 from collections import Counter
 
-from weft.errors import kind_of
+from weft.errors import normalize_cause
 from weft.report.formatting import format_bytes, format_metric, format_seconds
 from weft.tuning.goals import BYTES, SECONDS
 from weft.tuning.results import Study, Trial
@@ -62,7 +62,7 @@ def remarks(study: Study) -> list[str]:
     failed: dict[str, list[Trial]] = {}
     for trial in study.trials:
         if trial.failure:
-            failed.setdefault(kind_of(trial.failure), []).append(trial)
+            failed.setdefault(normalize_cause(trial.failure), []).append(trial)
     lines = [f"{len(same)} failed (first: trial {same[0].number}): {same[0].failure}" for same in failed.values()]
     if len(study.finalists) < 2:
         return lines

@@ -18,7 +18,7 @@ from weft.tuning.importance import importance_caveat
 from weft.tuning.results import PAGE, Study, Trial
 from weft.tuning.watcher import Watcher
 
-MOST_ROWS = 12  # rows printed after a search; --show prints all
+MAX_ROWS = 12  # rows printed after a search; --show prints all
 CURVE_WIDTH = 10
 
 
@@ -61,7 +61,7 @@ class Live(Watcher):
         heads = [Column(Text(name), no_wrap=True) for name in (*table.columns(study), "train loss")]
         shown = Table(*heads, box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
         rows, front = list(zip(study.ranking, table.rows(study))), study.front
-        for trial, row in rows if whole else rows[: max(MOST_ROWS, len(front))]:
+        for trial, row in rows if whole else rows[: max(MAX_ROWS, len(front))]:
             curve = braille_curve(trial.curve, CURVE_WIDTH, 1)[0] if trial.curve else ""
             shown.add_row(*map(Text, [*row, curve]), style="bold green" if trial in front else "")
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum

@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 HASH_SEED = "PYTHONHASHSEED"
-USUAL_SEED = 0  # fixed, so that separately started processes agree and a warm process can serve any run
-MOST_SEED = 2**32 - 1
+DEFAULT_HASH_SEED = 0  # fixed, so that separately started processes agree and a warm process can serve any run
+MAX_HASH_SEED = 2**32 - 1
 CLOSE = 1e-5  # relative tolerance for the same sum on another machine or with other threads
 
 
-class Surroundings(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessEnvironment(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of the process environment that a task's data may depend on.
 
     ``hash_seed`` is PYTHONHASHSEED, which determines the order of sets of strings, or None if it is random. ``folder``
@@ -32,8 +32,8 @@ def hash_seed_for(environ: Mapping[str, str]) -> int:
     """Return the hash seed for the processes of a new run. The user's PYTHONHASHSEED takes precedence."""
     given = environ.get(HASH_SEED, "")
     if given == "random":
-        return secrets.randbelow(MOST_SEED + 1)
-    return int(given) if given.isdecimal() else USUAL_SEED
+        return secrets.randbelow(MAX_HASH_SEED + 1)
+    return int(given) if given.isdecimal() else DEFAULT_HASH_SEED
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
@@ -74,7 +74,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     requeued: int = 0
     number: int = 1
 
-    def is_again(self, before: Launch, finished: bool) -> bool:
+    def is_restart_of(self, before: Launch, finished: bool) -> bool:
         """Return True if this launch is a restart of ``before``.
 
         If the run has ``finished``, an equal --rdzv-id is not sufficient, because users reuse one id for many runs.
@@ -100,5 +100,5 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     begun_by: Launch | None = None
     command: dict[str, str] = {}
     resumed_by: Launch | None = None
-    surroundings: Surroundings = Surroundings()
+    surroundings: ProcessEnvironment = ProcessEnvironment()
     samples: list[Sample] = []

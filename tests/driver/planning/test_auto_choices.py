@@ -25,7 +25,7 @@ from weft.codecs.selection import Probe, choose
 from weft.comm import link_benchmark
 from weft.config import RunFolder
 from weft.cost import LinkSpeed
-from weft.driver.planning.auto_choices import TABLE
+from weft.driver.planning.auto_choices import PROBED_CODECS
 from weft.driver.request import make_probe_config
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import read_events
@@ -55,7 +55,7 @@ def assert_whole(found: Probe, world: int) -> None:
     assert pairs == [[a, b] for a in range(world) for b in range(a + 1, world)]
     assert found.links[-1].members == list(range(world))
     assert all(row.latency_s > 0 and row.bytes_per_s > 0 for row in found.links)
-    assert [way.compress for way in found.ways] == ["none", *TABLE]
+    assert [way.compress for way in found.ways] == ["none", *PROBED_CODECS]
     assert all(way.encode_s > 0 and way.decode_s > 0 for way in found.ways[1:])
     assert all(way.bytes_sent < 1.01 * found.ways[0].bytes_sent for way in found.ways)
     assert {way.compress: way.arrivals for way in found.ways}["int8"] == world
@@ -115,7 +115,7 @@ def test_a_task_without_momentum_is_probed_and_runs_by_auto(
     )
     with place.open(PRELOAD) as session:
         found = driver.probe(config, session, Silent(), lambda _: None)
-    assert [way.compress for way in found.ways] == ["none", *TABLE]
+    assert [way.compress for way in found.ways] == ["none", *PROBED_CODECS]
     auto = AllReduce(compress="auto")
     result = weft.run(WithoutMomentum(kind), auto, "inprocess", workers=2, steps=2, run_dir=tmp_path / "run")
     assert result.steps == 2

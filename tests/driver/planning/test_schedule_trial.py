@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import weft
 from weft import Mesh, Pipeline
 from weft.clusters.base import LinkSpec
-from weft.config import Config, Measured, RunFolder, Settled, TaskRef
+from weft.config import Config, Measurements, PipelineChoice, RunFolder, TaskRef
 from weft.driver import explain
 from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto_choices import Resolved
@@ -27,7 +27,13 @@ from weft.driver.request import make_config, open_cluster
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
 from weft.patterns.facts import Facts
-from weft.patterns.model_parallel.pipeline.schedule_choice import MOST, WITHIN, Known, _rank, contenders
+from weft.patterns.model_parallel.pipeline.schedule_choice import (
+    MAX_CANDIDATES,
+    MAX_SLOWDOWN,
+    ScheduleInputs,
+    _rank,
+    contenders,
+)
 from weft.report.exporters import Silent
 from weft.testing import kill
 
@@ -47,7 +53,7 @@ class Watching(Silent):
 def resolved_of(pattern: Pipeline, facts: Facts | None = None) -> Resolved:
     facts = pattern.placement.choose(facts or facts_of(microbatches=8), 2, None)
     assert facts.pipeline is not None
-    measured = Measured(world=2, transport="shm", pipeline=facts.pipeline.settled)
+    measured = Measurements(world=2, transport="shm", pipeline=facts.pipeline.settled)
     config = Config(task=TaskRef("none"), pattern="pipeline", workers=2, batch=24, measured=measured)
     return Resolved(config, facts, pattern, None)
 
@@ -81,7 +87,7 @@ class Takes:
         while going:
             for k in going:
                 took[k].append(self.pace(turn) * self.seconds.get(names[k], 1.0))
-            going, turn = schedule_trial.going_on(took, order.turns), turn + 1
+            going, turn = schedule_trial.remaining_candidates(took, order.turns), turn + 1
         return took
 
 
@@ -96,7 +102,7 @@ def decided(
     return schedule_trial.decide(resolved, links_of, 100_000, steps, None, watching or Watching())  # type: ignore[arg-type]
 
 
-def settled_in(resolved: Resolved) -> Settled:
+def settled_in(resolved: Resolved) -> PipelineChoice:
     assert resolved.facts.pipeline is not None
     assert resolved.facts.pipeline.settled is not None
     return resolved.facts.pipeline.settled
@@ -108,16 +114,20 @@ def settled_in(resolved: Resolved) -> Settled:
 @pytest.mark.parametrize(("workers", "output_mb"), [(2, 0), (2, 8), (4, 1)])
 def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(workers: int, output_mb: int) -> None:
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
-    ranked = _rank(Known(facts, pattern.pipelined), pattern.pipelined, workers)
+    ranked = _rank(ScheduleInputs(facts, pattern.pipelined), pattern.pipelined, workers)
     found = pattern.placement.candidates(facts, workers)
     chosen = pattern.placement.choose(facts, workers, None).pipeline
     assert chosen is not None
     assert chosen.settled is not None
     assert (found[0].schedule, found[0].items) == (chosen.settled.schedule, chosen.settled.items)
     step_s = {(one.schedule.name, one.stages_per_rank): one.step_s for one in ranked}
-    near = [one for one in ranked if one.step_s <= (1 + WITHIN) * step_s[found[0].schedule, found[0].stages_per_worker]]
+    near = [
+        one
+        for one in ranked
+        if one.step_s <= (1 + MAX_SLOWDOWN) * step_s[found[0].schedule, found[0].stages_per_worker]
+    ]
     programs = {one.predicted.program.actions for one in near}
-    assert len(found) == min(MOST, len(programs)), "as many as there are, and no more than that"
+    assert len(found) == min(MAX_CANDIDATES, len(programs)), "as many as there are, and no more than that"
     simplest = min(near, key=lambda one: one.simplicity)
     assert simplest.schedule.name in [one.schedule for one in found]
     left_out = [s for s in step_s.values() if s not in [step_s[one.schedule, one.stages_per_worker] for one in found]]
@@ -131,7 +141,7 @@ def test_contenders_are_the_quickest_by_prediction_and_the_simplest_of_them(work
 
 def test_what_does_not_fit_is_not_tried() -> None:
     facts = facts_of(microbatches=8, memory_left=4 * 100 * MB)
-    assert _rank(Known(facts, Pipeline().pipelined), Pipeline().pipelined, 2)[0].fits is False
+    assert _rank(ScheduleInputs(facts, Pipeline().pipelined), Pipeline().pipelined, 2)[0].fits is False
     assert Pipeline(trial="always").placement.candidates(facts, 2) == []
 
 
@@ -168,7 +178,7 @@ def test_trials_end_when_they_have_taken_what_they_may(monkeypatch: pytest.Monke
     clock = [0.0]
     monkeypatch.setattr(schedule_trial.time, "monotonic", lambda: clock[0])
     resolved, given = resolved_of(Pipeline()), list[float]()
-    allowed = schedule_trial.PART * 10_000 * schedule_trial.predicted_s(resolved, links_of)
+    allowed = schedule_trial.TRIAL_FRACTION * 10_000 * schedule_trial.predicted_s(resolved, links_of)
 
     class Slow(Takes):
         def __call__(self, resolved: Resolved, order: schedule_trial.Trial, *rest: Any) -> list[list[float]]:
@@ -241,7 +251,7 @@ def race(seconds: Sequence[float], pace_sd: float, own_sd: float, seed: int) -> 
     """Who is found to be quickest, and what all turns took, where each turn has a pace and each step a noise of its own."""
     draw = random.Random(seed)
     paces, took = (
-        [math.exp(draw.gauss(0, pace_sd)) for _ in range(schedule_trial.TURNS)],
+        [math.exp(draw.gauss(0, pace_sd)) for _ in range(schedule_trial.MAX_TURNS)],
         [list[float]() for _ in seconds],
     )
     going = list(range(len(seconds)))
@@ -249,7 +259,7 @@ def race(seconds: Sequence[float], pace_sd: float, own_sd: float, seed: int) -> 
         pace = paces[len(took[going[0]])]
         for k in going:
             took[k].append(pace * seconds[k] * math.exp(draw.gauss(0, own_sd)))
-        going = schedule_trial.going_on(took, schedule_trial.TURNS)
+        going = schedule_trial.remaining_candidates(took, schedule_trial.MAX_TURNS)
     found = schedule_trial.steps_of(dict(enumerate(took)))
     return min(found, key=found.__getitem__), took
 
@@ -260,16 +270,20 @@ def test_the_quickest_is_found_however_the_pace_changes() -> None:
     found = [race(seconds, 0.2, 0.05, seed) for seed in range(300)]
     assert sum(best == 1 for best, _ in found) >= 0.95 * len(found)
     turns = [sum(map(len, took)) for _, took in found]
-    assert sum(turns) / len(turns) < 0.75 * schedule_trial.TURNS * len(seconds), "who is behind leaves early"
+    assert sum(turns) / len(turns) < 0.75 * schedule_trial.MAX_TURNS * len(seconds), "who is behind leaves early"
 
 
 def test_who_is_far_behind_leaves_first_and_one_that_is_left_has_won() -> None:
     _, took = race([1.0, 1.0, 1.5], 0.2, 0.01, seed=1)
-    assert [len(turns) for turns in took] == [schedule_trial.TURNS, schedule_trial.TURNS, schedule_trial.LEAST]
+    assert [len(turns) for turns in took] == [
+        schedule_trial.MAX_TURNS,
+        schedule_trial.MAX_TURNS,
+        schedule_trial.MIN_TURNS,
+    ]
     _, took = race([1.0, 1.3, 1.5], 0.2, 0.01, seed=1)
-    assert [len(turns) for turns in took] == [schedule_trial.LEAST] * 3
+    assert [len(turns) for turns in took] == [schedule_trial.MIN_TURNS] * 3
     _, took = race([1.0], 0.2, 0.01, seed=1)
-    assert [len(turns) for turns in took] == [schedule_trial.TURNS]
+    assert [len(turns) for turns in took] == [schedule_trial.MAX_TURNS]
 
 
 def test_seconds_are_told_as_if_all_had_run_at_one_pace() -> None:
@@ -306,12 +320,12 @@ class Lazy(Blocks):
 def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """What was tried is real; what it is said to take makes it the one that simulations like least."""
     run_dir, watching, real = tmp_path / "run", Watching(), schedule_trial.try_out
-    tried: list[tuple[Settled, list[float]]] = []
+    tried: list[tuple[PipelineChoice, list[float]]] = []
 
     def try_out(resolved: Resolved, order: schedule_trial.Trial, *rest: Any) -> list[list[float]]:
         took = real(resolved, order, *rest)
         tried.extend(zip(order.contenders, took, strict=True))
-        return [[1.0 / (1 + k)] * schedule_trial.LEAST for k in range(len(took))]
+        return [[1.0 / (1 + k)] * schedule_trial.MIN_TURNS for k in range(len(took))]
 
     monkeypatch.setattr(schedule_trial, "try_out", try_out)
     task = Lazy()
@@ -333,7 +347,7 @@ def test_a_run_goes_by_its_trial_and_a_resume_keeps_to_it(tmp_path: Path, monkey
     settled = config.measured.pipeline
     assert settled is not None
     assert len(tried) >= 2, "side by side"
-    assert all(min(seconds) > 4 * 0.01 and len(seconds) >= schedule_trial.LEAST for _, seconds in tried), (
+    assert all(min(seconds) > 4 * 0.01 and len(seconds) >= schedule_trial.MIN_TURNS for _, seconds in tried), (
         "as the task is"
     )
     assert [weft.Pipeline().placement.describe(one) for one, _ in tried] == watching.tried[: len(tried)]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from weft.cli import app
 from weft.clusters import pick_cluster
-from weft.driver.supervision.bottleneck import Setting, Spent, diagnose
+from weft.driver.supervision.bottleneck import Setting, WorkerTotals, diagnose
 from weft.driver.supervision.results import Totals
 from weft.events import Event
 from weft.patterns.registry import PATTERNS
@@ -23,10 +23,10 @@ STEPS = 100
 HERE = Setting(transport="tcp", cores=4, batch=96, patterns=("allreduce", "localsgd"), can_balance=True)
 
 
-def worker(compute: float = 0, data: float = 0, wait: float = 0, skew: float = 0, **more: Any) -> Spent:
+def worker(compute: float = 0, data: float = 0, wait: float = 0, skew: float = 0, **more: Any) -> WorkerTotals:
     """In ms a step."""
     per_step: dict[str, Any] = {"exchange": 0.0, "messages": 0, "num_bytes": 0} | more
-    return Spent(
+    return WorkerTotals(
         steps=STEPS,
         compute_s=compute * STEPS / 1e3,
         data_s=data * STEPS / 1e3,
@@ -44,7 +44,7 @@ LOADER = [worker(compute=10, data=0.1, wait=30, skew=30), worker(compute=10, dat
 FAR = [worker(compute=5, wait=21, exchange=0.5, messages=4)] * 3
 THIN = [worker(compute=5, wait=1, exchange=40, messages=4, num_bytes=4_000_000)] * 2
 
-CASES: dict[str, tuple[list[Spent], Setting, str, str]] = {
+CASES: dict[str, tuple[list[WorkerTotals], Setting, str, str]] = {
     "one worker": (
         [worker(compute=20)],
         HERE,
@@ -180,7 +180,7 @@ CASES: dict[str, tuple[list[Spent], Setting, str, str]] = {
         "nothing",
         r"compute 49%, bandwidth 19%, latency 18%, loading 15%",
     ),
-    "too short": ([Spent()], HERE, "nothing", "too few steps"),
+    "too short": ([WorkerTotals()], HERE, "nothing", "too few steps"),
     "nobody": ([], HERE, "nothing", "too few steps"),
     "no time": ([worker()], HERE, "nothing", "no time was measured"),
 }
@@ -201,7 +201,7 @@ def test_a_balanced_run_is_judged_by_its_last_shares() -> None:
     """The waiting that new shares have taken away is no bottleneck any more, however long it lasted."""
     totals = Totals(2 * STEPS + 1)
 
-    def kind_after(first: int, workers: list[Spent]) -> str:
+    def kind_after(first: int, workers: list[WorkerTotals]) -> str:
         for member, spent in enumerate(workers):
             values = asdict(spent) | {"first": first, "last": first + STEPS - 1, "examples": 96 * STEPS}
             totals.add(Event(kind="ticks", member=member, step=values["last"], values=values))
@@ -219,7 +219,7 @@ TIMES = st.floats(0, 1e3)
 @given(
     st.lists(
         st.builds(
-            Spent,
+            WorkerTotals,
             steps=st.integers(0, 1000),
             compute_s=TIMES,
             data_s=TIMES,
@@ -235,7 +235,9 @@ TIMES = st.floats(0, 1e3)
     st.booleans(),
     TIMES,
 )
-def test_any_numbers_give_a_sentence(workers: list[Spent], transport: str, balanced: bool, saving_s: float) -> None:
+def test_any_numbers_give_a_sentence(
+    workers: list[WorkerTotals], transport: str, balanced: bool, saving_s: float
+) -> None:
     setting = replace(HERE, transport=transport, balance="auto" if balanced else "none", saving_s=saving_s)
     found = diagnose(workers, setting)
     assert found.text.startswith(found.kind)

@@ -16,11 +16,11 @@ import pytest
 
 import weft
 import weft.runtime.main as runtime
-from weft.clusters.base import Asked
-from weft.comm.flight_recorder import Board, LastCall, recorder
+from weft.clusters.base import ProcessSnapshot
+from weft.comm.flight_recorder import CallBoard, LastCall, recorder
 from weft.driver.supervision.hang_report import Hang, frames_in
 from weft.errors import MemberFailed
-from weft.resilience.failure_policy import Failure, culprit
+from weft.resilience.failure_policy import Failure, root_cause
 from weft.tasks.digits import DigitsMLP
 from weft.testing import skip
 
@@ -151,12 +151,16 @@ class FromFile(Stuck):
 # -- the page, from facts
 
 
-def asked(member: int, number: int, step: int, ended: bool, what: str = "all_reduce", **more) -> Asked:
+def asked(member: int, number: int, step: int, ended: bool, what: str = "all_reduce", **more) -> ProcessSnapshot:
     call = LastCall(step, "world", number, what, 1.0, 2.0 if ended else 0.0)
-    return Asked(member, 100 + member, more.pop("state", "S"), more.pop("stack", ""), call, 3.0, 2.0 if ended else None)
+    return ProcessSnapshot(
+        member, 100 + member, more.pop("state", "S"), more.pop("stack", ""), call, 3.0, 2.0 if ended else None
+    )
 
 
-def hang(*answers: Asked, missing: int = 1, failed: tuple[int, ...] = (0,), kind: str = "DeadlineExceeded") -> Hang:
+def hang(
+    *answers: ProcessSnapshot, missing: int = 1, failed: tuple[int, ...] = (0,), kind: str = "DeadlineExceeded"
+) -> Hang:
     failures = [Failure(m, kind=kind, message="late", blames=(missing,)) for m in failed]
     blamed = Failure(missing, kind=kind, message="late")
     return Hang(blamed, failures, {a.member: a for a in answers}, 5.0, {0: 3, 1: 3}, {0: 0.1, 1: 4.0})
@@ -220,7 +224,7 @@ def test_frames_of_the_thread_that_does_the_work() -> None:
 @pytest.mark.smoke
 @pytest.mark.multiprocess
 def test_the_newest_call_is_read_by_another_process() -> None:
-    board = Board([4, 7])
+    board = CallBoard([4, 7])
     assert board.read(7) is None
     if (pid := os.fork()) == 0:
         on_call = recorder("world", lambda call: board.write(7, call), step=lambda: 12)
@@ -253,22 +257,22 @@ def test_of_those_who_waited_it_is_none(
     blames: dict[int, tuple[int, ...]], stopped: tuple[int, ...], expected: int
 ) -> None:
     failures = [Failure(m, kind=LATE, message=f"{m} waited", blames=who) for m, who in blames.items()]
-    found = culprit(failures, stopped)
+    found = root_cause(failures, stopped)
     assert found.member == expected
-    assert found.is_echo
+    assert found.is_secondary
 
 
 def test_an_error_of_its_own_comes_before_who_is_stopped() -> None:
     failures = [Failure(0, kind=LATE, blames=(3,)), Failure(1, kind="ValueError", message="mine")]
-    assert culprit(failures, (3,)).member == 1
+    assert root_cause(failures, (3,)).member == 1
 
 
 def test_who_is_missing_is_called_by_its_own_role() -> None:
     failures = [Failure(0, kind=LATE, blames=(3,)), Failure(2, "server", kind=LATE, blames=(3,))]
-    assert culprit(failures, roles={0: "worker", 2: "server", 3: "server"}).role == "server"
-    assert culprit(failures, (3,), {3: "server"}).role == "server"
+    assert root_cause(failures, roles={0: "worker", 2: "server", 3: "server"}).role == "server"
+    assert root_cause(failures, (3,), {3: "server"}).role == "server"
     missing = Failure(3, "server", kind=LATE, message="late")
-    asked = {m: Asked(m, 100 + m, "S", "", None, 0.0, None) for m in (0, 2)}
+    asked = {m: ProcessSnapshot(m, 100 + m, "S", "", None, 0.0, None) for m in (0, 2)}
     page = Hang(missing, failures, asked, 2.0, {}, {}, {0: "worker", 2: "server", 3: "server"}).page()
     assert "worker 0 (process 100)" in page
     assert "server 2 (process 102)" in page
@@ -286,5 +290,5 @@ def test_who_is_missing_is_called_by_its_own_role() -> None:
 )
 def test_who_had_no_memory_may_be_done_without(kind: str, message: str, spared: bool) -> None:
     failure = Failure(3, "server", kind=kind, message=message)
-    assert failure.may_be_spared is spared
+    assert failure.is_tolerable is spared
     assert failure.cause == f"{kind}: {message or 'out of memory'}"

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 import weft
 from weft import AllReduce, LocalSGD, cost
-from weft.comm.async_all_reduce import Background
+from weft.comm.async_all_reduce import AsyncAllReduce
 from weft.comm.link import DEADLINE_S, SoloLink
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.config import Config, TaskRef
@@ -34,17 +34,17 @@ OVERLAPPED: dict[str, Any] = {"cluster": "local", "link": "tcp", "pattern": AllR
 
 
 def test_buckets_are_cut_from_the_last_parameter_on() -> None:
-    assert cost.cut_buckets([5, 3, 1, 4, 2], 6) == [range(3, 5), range(0, 3)]
-    assert cost.cut_buckets([5, 3, 1, 4, 2], 1) == [range(k, k + 1) for k in (4, 3, 2, 1, 0)]
-    assert cost.cut_buckets([1, 9, 9], 9) == [range(2, 3), range(1, 2), range(0, 1)], "what is left is the last"
-    assert cost.cut_buckets([], 9) == []
+    assert cost.split_buckets([5, 3, 1, 4, 2], 6) == [range(3, 5), range(0, 3)]
+    assert cost.split_buckets([5, 3, 1, 4, 2], 1) == [range(k, k + 1) for k in (4, 3, 2, 1, 0)]
+    assert cost.split_buckets([1, 9, 9], 9) == [range(2, 3), range(1, 2), range(0, 1)], "what is left is the last"
+    assert cost.split_buckets([], 9) == []
 
 
 def test_a_bucket_is_as_small_as_latency_lets_it() -> None:
     slow, far = cost.LinkSpeed(1e-4, 12.5e6), cost.LinkSpeed(20e-3, 12.5e6)
     assert cost.bucket_bytes(2, slow) == cost.MIN_BUCKET_BYTES
     nbytes = cost.bucket_bytes(4, far)
-    assert pytest.approx(cost.LATENCY_SHARE * 2 * 3 / 4 * nbytes / 12.5e6) == 2 * 3 * 20e-3
+    assert pytest.approx(cost.LATENCY_FRACTION * 2 * 3 / 4 * nbytes / 12.5e6) == 2 * 3 * 20e-3
 
 
 # -- the thread
@@ -72,7 +72,7 @@ def exchange_threads() -> list[threading.Thread]:
 
 def test_exchanges_go_on_in_order_while_the_caller_does_something_else() -> None:
     link = Slow()
-    background = Background(link)
+    background = AsyncAllReduce(link)
     for name in "abc":
         background.all_reduce([name])
     assert link.begun.acquire(timeout=DEADLINE_S), "it has begun before anyone joins"
@@ -84,7 +84,7 @@ def test_exchanges_go_on_in_order_while_the_caller_does_something_else() -> None
 
 def test_an_error_is_the_callers_and_nothing_is_begun_after_it() -> None:
     link = Slow()
-    background = Background(link)
+    background = AsyncAllReduce(link)
     for name in ("a", "bad", "c"):
         background.all_reduce([name])
     link.leave.release(9)
@@ -96,7 +96,7 @@ def test_an_error_is_the_callers_and_nothing_is_begun_after_it() -> None:
 
 def test_after_an_error_of_the_caller_only_what_has_begun_ends() -> None:
     link = Slow()
-    background = Background(link)
+    background = AsyncAllReduce(link)
     for name in "abc":
         background.all_reduce([name])
     assert link.begun.acquire(timeout=DEADLINE_S)

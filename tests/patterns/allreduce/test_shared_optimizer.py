@@ -21,17 +21,17 @@ from torch import Tensor, nn
 import weft
 from weft.comm.link import Link
 from weft.comm.shm import Region, ShmLink, supported
-from weft.config import FIRST_PART, Config, RunFolder, TaskRef
+from weft.config import COMMON_PART, Config, RunFolder, TaskRef
 from weft.cost import all_reduce_bytes
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.allreduce.shared_optimizer import SharedMean, cut
+from weft.patterns.allreduce.shared_optimizer import SharedStepAllReduce, slice_state
 from weft.patterns.context import Context, Resume
 from weft.patterns.preflight.trial import preflight
 from weft.patterns.training.loop import set_up, train
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
 from weft.testing.conformance import in_processes
 
 multiprocess = pytest.mark.multiprocess
@@ -94,7 +94,7 @@ def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, option
         own = kind([{"params": [p for p, _, _ in params]}, {"params": []}], lr=0.01, **options)
         own.state.clear()
         for p, number, part in params:
-            own.state[p] = copy.deepcopy(cut(optimizer.state[whole[number]], part))
+            own.state[p] = copy.deepcopy(slice_state(optimizer.state[whole[number]], part))
         pieces.append((own, params))
     for k in range(10, 30):
         step(k, [*everything, *pieces])
@@ -103,7 +103,7 @@ def test_elementwise_optimizers_step_a_cut_tensor_as_the_whole(kind: Any, option
             assert torch.equal(p, whole[number].detach().reshape(-1)[part])
             state = optimizer.state[whole[number]]
             for key, value in own.state[p].items():
-                want = state[key].reshape(-1)[part] if is_large(key, value) else state[key]
+                want = state[key].reshape(-1)[part] if is_per_element(key, value) else state[key]
                 assert torch.equal(torch.as_tensor(value), torch.as_tensor(want)), key
                 assert key in PER_PARAMETER or value is None or state[key].shape == whole[number].shape
 
@@ -204,7 +204,7 @@ def in_ranks(
 
 
 def saved(outcomes: list[Any]) -> Mapping[str, Any]:
-    return outcomes[0][0][FIRST_PART]
+    return outcomes[0][0][COMMON_PART]
 
 
 def parameters(outcomes: list[Any]) -> dict[str, Tensor]:
@@ -307,15 +307,15 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
     def fn(link: Link) -> Any:
         params = sum(p.numel() for p in exchange_of(link).replica.params.values())
         state = exchange_of(link).replica.optimizer.state
-        return params, sum(t.numel() for s in state.values() for k, t in s.items() if is_large(k, t))
+        return params, sum(t.numel() for s in state.values() for k, t in s.items() if is_per_element(k, t))
 
-    def exchange_of(link: Link) -> SharedMean:
+    def exchange_of(link: Link) -> SharedStepAllReduce:
         if not made:
             ctx = Context(
                 task, pattern, config, facts, link.rank, 2, 5, torch.device("cpu"), link, stop_requested=lambda: False
             )
             _, exchange = set_up(ctx)
-            assert isinstance(exchange, SharedMean)
+            assert isinstance(exchange, SharedStepAllReduce)
             exchange.replica.apply(exchange.gradients(exchange.replica.gradients()))
             exchange.parameters(1)
             starts = {p.data_ptr() for p in exchange.replica.params.values()}
@@ -325,7 +325,7 @@ def test_each_rank_keeps_its_part_of_the_state_and_no_parameters() -> None:
             made.append(exchange)
         return made[0]
 
-    made: list[SharedMean] = []
+    made: list[SharedStepAllReduce] = []
     task, pattern = Regression("adamw"), AllReduce()
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=24, steps=5)
     facts = preflight(task, pattern, config)
@@ -476,7 +476,7 @@ def test_what_cannot_be_is_refused_or_left(transport: str, cluster: str, compres
     """With advice that helps."""
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5, cluster=cluster)
     facts = preflight(Regression(), AllReduce(), config)
-    assert AllReduce(compress=compress).unshared(facts, 2, transport)
+    assert AllReduce(compress=compress).why_not_shared(facts, 2, transport)
     with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: .*{end}"):
         AllReduce(compress=compress, shared_step="on").resolver.choices(facts, config, transport)
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from weft.errors import Incompatible
-from weft.patterns.federated.client.personalization import own_parts
+from weft.patterns.federated.client.personalization import personal_parameter_names
 from weft.patterns.federated.client_state import ClientState
 
 
@@ -47,7 +47,7 @@ def test_what_does_not_fit_into_memory_leaves_no_file(tmp_path: Path, monkeypatc
 
 def test_parts_that_stay() -> None:
     model = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3), nn.LayerNorm(3), nn.Linear(3, 2))
-    assert own_parts(model, "norms") == ["1.weight", "1.bias", "2.weight", "2.bias"]
-    assert own_parts(model, "head") == ["3.weight", "3.bias"]
+    assert personal_parameter_names(model, "norms") == ["1.weight", "1.bias", "2.weight", "2.bias"]
+    assert personal_parameter_names(model, "head") == ["3.weight", "3.bias"]
     with pytest.raises(Incompatible, match="nothing to train jointly"):
-        own_parts(nn.Linear(2, 1), "head")
+        personal_parameter_names(nn.Linear(2, 1), "head")

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 import weft
 from weft.patterns.facts import Casting
-from weft.patterns.federated.client.vectorized import why_not
-from weft.patterns.training.batches import Batches
+from weft.patterns.federated.client.vectorized import why_not_vectorizable
+from weft.patterns.training.batches import BatchLoader
 from weft.tasks.digits import Digits, DigitsMLP
 
 
@@ -74,8 +74,8 @@ def test_says_why_not(task: weft.Task, says: str) -> None:
     torch.manual_seed(1)
     train, _ = task.data()
     model = task.model().double()
-    batches = Batches(train, task, torch.device("cpu"), Casting(dtype="float64"))
-    found = why_not(task, model, lambda n: batches(np.arange(n)))
+    batches = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float64"))
+    found = why_not_vectorizable(task, model, lambda n: batches(np.arange(n)))
     assert says in found
     assert bool(found) == bool(says)
     assert all(p.grad is None for p in model.parameters())

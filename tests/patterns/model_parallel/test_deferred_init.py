@@ -82,7 +82,7 @@ def test_late_is_the_same_as_at_once_whatever_comes_first(make: Callable[[], nn.
     late = list(all_tensors(model))
     assert any(tensor.is_meta for _, tensor in late)
     for name, tensor in reversed(late):
-        deferred.materialise([tensor])
+        deferred.materialize([tensor])
         assert torch.equal(tensor, dict(all_tensors(truth))[name])
     assert torch.equal(drawn, torch.get_rng_state())
     torch.manual_seed(1)
@@ -98,7 +98,7 @@ def test_tied_parameters_stay_one() -> None:
 
     with DeferredInit() as deferred:
         model = tied()
-    deferred.materialise(model.parameters())
+    deferred.materialize(model.parameters())
     assert model["a"].weight is model["b"].weight is model.also[0]
     assert isinstance(model["a"].weight, nn.Parameter)
     assert not model["a"].weight.is_meta

@@ -35,7 +35,7 @@ def test_each_axis_parts_the_workers(layout: Layout) -> None:
 @few_examples
 @given(layouts)
 def test_as_many_workers_draw_each_share(layout: Layout) -> None:
-    drawn = [layout.share_of(rank) for rank in range(layout.world)]
+    drawn = [layout.local_batch_of(rank) for rank in range(layout.world)]
     assert {drawn.count(share) for share in range(layout.shares)} == {layout.pipeline * layout.tensor}
 
 

@@ -11,14 +11,14 @@ from weft.codecs.spec import parse
 from weft.patterns.facts import BufferFact
 from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.sharding import Piece
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 
 SHAPES = {"big": (64, 40), "bias": (40,), "half": (40, 30), "whole": (50, 50)}
 
 
-def flat_of(dtype: torch.dtype = torch.float32) -> Flat:
+def flat_of(dtype: torch.dtype = torch.float32) -> ShardLayout:
     pieces = [Piece("big", 100, 2560), Piece("bias", 0, 40), Piece("half", 0, 700), Piece("whole", 0, 2500)]
-    return Flat(pieces, dict.fromkeys(SHAPES, dtype), [BufferFact("mean", "float32", 28, True)])
+    return ShardLayout(pieces, dict.fromkeys(SHAPES, dtype), [BufferFact("mean", "float32", 28, True)])
 
 
 @pytest.mark.parametrize(

@@ -10,17 +10,17 @@ from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
 from weft.errors import PeerLost
-from weft.patterns.parameter_server.membership import CopyState, Told, View, Voter, decide, first_view, majority
+from weft.patterns.parameter_server.membership import CopyState, ServerStatus, View, Voter, decide, first_view, majority
 
 SERVERS = st.integers(2, 5)
 
 
-def told_by(view: View, member: int, version: int, joined: set[int], batch: int = 7) -> Told:
+def told_by(view: View, member: int, version: int, joined: set[int], batch: int = 7) -> ServerStatus:
     copies = [
         CopyState(s, version, version + 1 if s in joined else -1, 1.0, batch if s in joined else -1)
         for s in view.held_by(member)
     ]
-    return Told(view.epoch, version, copies, version, [])
+    return ServerStatus(view.epoch, version, copies, version, [])
 
 
 @few_examples
@@ -44,7 +44,7 @@ def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
         assert all(chain[0] in view.chains[shard] for shard, chain in enumerate(made.view.chains))
         held = Counter(m for chain in made.view.chains for m in chain)
         assert max(held.values()) - min(held[m] for m in left) <= 1 + (replicas >= len(left))
-        assert made.view.is_of(members, n)
+        assert made.view.is_valid_for(members, n)
         view = made.view
 
 
@@ -67,7 +67,7 @@ def test_an_update_is_kept_if_all_that_are_left_have_it_and_given_up_if_not(n: i
     if applied:  # somebody was told to already
         some = data.draw(st.sampled_from(sorted(left)))
         copies_of = [CopyState(c.shard, 4, -1, 1.0) for c in told[some].copies]
-        told[some] = Told(0, 4, copies_of, 4, []) if copies_of else told[some]
+        told[some] = ServerStatus(0, 4, copies_of, 4, []) if copies_of else told[some]
     made = decide(1, min(left), view, told, 2)
     assert made.version == (3 if any(m in left for _, m in lacking) else 4)
     done = made.lowest + len(made.closed)
@@ -95,7 +95,7 @@ def test_a_view_that_only_some_have_is_not_in_the_way() -> None:
     first = first_view([0, 1, 2], 2)
     second = decide(1, 1, first, {m: told_by(first, m, 5, {0, 1, 2}) for m in (1, 2)}, 2)
     assert second.version == 6
-    one = Told(1, 6, [CopyState(s, 6) for s in second.view.held_by(1) if (s, 1) not in second.fresh], 6, [])
+    one = ServerStatus(1, 6, [CopyState(s, 6) for s in second.view.held_by(1) if (s, 1) not in second.fresh], 6, [])
     third = decide(2, 2, second.view, {1: one, 2: told_by(first, 2, 5, {0, 1, 2})}, 2)
     assert third.version == 6
 
@@ -139,9 +139,9 @@ def test_who_takes_a_place_is_bound_by_what_was_promised_there() -> None:
     before, after, fresh = Voter(view), Voter(view), Voter(view)
     before.adopts(View(2, 4, [[4], [4]], [[0], [0]]))
     before.grants(5, 4, before.view, lambda _: False)
-    after.be(bytes(before))
+    after.restore_from(bytes(before))
     assert (after.promised, after.view) == (5, before.view)
-    fresh.be(b"")
+    fresh.restore_from(b"")
     assert (fresh.promised, fresh.view) == (0, view)
 
 
@@ -158,10 +158,10 @@ def test_nobody_follows_one_whose_view_is_older_than_his_own() -> None:
 def test_the_norm_is_that_of_the_update_that_is_made() -> None:
     """One server has applied update 7, and its part of update 8 is joined already; the others have 7 joined."""
     view = first_view([1, 2], 2)
-    ahead = Told(0, 7, [CopyState(0, 7, 8, 100.0, 7), CopyState(1, 7, 8, 100.0, 7)], 7, [], norm=5.0)
-    behind = Told(0, 6, [CopyState(0, 6, 7, 9.0, 6), CopyState(1, 6, 7, 16.0, 6)], 6, [])
+    ahead = ServerStatus(0, 7, [CopyState(0, 7, 8, 100.0, 7), CopyState(1, 7, 8, 100.0, 7)], 7, [], norm=5.0)
+    behind = ServerStatus(0, 6, [CopyState(0, 6, 7, 9.0, 6), CopyState(1, 6, 7, 16.0, 6)], 6, [])
     decision = decide(1, 1, view, {1: ahead, 2: behind}, 2)
     assert (decision.version, decision.norm) == (7, 5.0)
-    both = Told(0, 6, [CopyState(0, 6, 7, 9.0, 6), CopyState(1, 6, 7, 16.0, 6)], 6, [])
+    both = ServerStatus(0, 6, [CopyState(0, 6, 7, 9.0, 6), CopyState(1, 6, 7, 16.0, 6)], 6, [])
     decision = decide(1, 1, view, {1: both, 2: behind}, 2)
     assert (decision.version, decision.norm) == (7, 5.0)

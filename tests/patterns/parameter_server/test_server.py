@@ -16,7 +16,7 @@ import weft
 from weft.comm.framing import Head, Kind
 from weft.errors import CommError, Incompatible, TaskError
 from weft.patterns.parameter_server import messages as m
-from weft.patterns.parameter_server.membership import Told, View
+from weft.patterns.parameter_server.membership import ServerStatus, View
 from weft.patterns.parameter_server.server_role import ServerProcess
 
 NUMBERS = (-(2**62), -1, 0, 1, 2, 3, 7, 100, 2**31, 2**62)
@@ -56,7 +56,7 @@ def message(dice: random.Random) -> Any:
             m.Busy(epoch, dice.random() < 0.5),
             m.Misses(epoch, number(dice)),
             m.Propose(number(dice), view),
-            m.Grant(number(dice), view, Told(number(dice), other, [], other, numbers(dice))),
+            m.Grant(number(dice), view, ServerStatus(number(dice), other, [], other, numbers(dice))),
             m.Deny(number(dice), number(dice)),
             m.Install(view, number(dice), real, [(0, other)], other, numbers(dice)),
             m.Ready(number(dice)),
@@ -80,7 +80,7 @@ def attack(process: ServerProcess, frames: int, senders: tuple[int, ...]) -> dic
     seen = {"refused": 0, "taken": 0, "ended": 0}
     server = process.server
     server.outbox.send = lambda *_: None  # type: ignore[method-assign,assignment]
-    server.ctx.tell = lambda *_, **__: None
+    server.ctx.emit = lambda *_, **__: None
     largest = max(64 * (max(flat.nbytes for flat in server.flats) + 4096), server.validator.most_state_bytes)
     for k in range(frames):
         dice = random.Random(k)

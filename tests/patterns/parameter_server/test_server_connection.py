@@ -18,9 +18,9 @@ from weft.errors import DeadlineExceeded
 from weft.patterns.context import ElasticContext
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.membership import View
-from weft.patterns.parameter_server.server_connection import Over, Redo, ServerConnection
+from weft.patterns.parameter_server.server_connection import RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.sharding import Piece
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.patterns.parameter_server.worker import ParameterTransfer
 
 
@@ -57,7 +57,7 @@ def connection_of(endpoint: Scripted, joins: bool) -> ServerConnection:
 def test_who_comes_when_all_servers_have_ended_has_nothing_to_do() -> None:
     endpoint = Scripted([])
     endpoint.peers = (0,)
-    with pytest.raises(Over):
+    with pytest.raises(RunEnded):
         connection_of(endpoint, joins=True).join([], 0)
 
 
@@ -66,10 +66,10 @@ def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed(
     moved = m.Moved(View(1, 1, [[1, 2], [1, 2]], [[0, 1], [0, 1]]))
     endpoint = Scripted([Arrival(1, Head(Kind.DATA, 1, 0, 0, m.encode(moved), 0), ()), Joined(2, 1)])
     connection = connection_of(endpoint, joins=False)
-    with pytest.raises(Redo):
-        connection.hear()
+    with pytest.raises(ViewChanged):
+        connection.receive_message()
     with pytest.raises(StopIteration):
-        connection.hear()
+        connection.receive_message()
     assert connection.view.epoch == 1
     assert connection.gone_since is None
 
@@ -77,7 +77,7 @@ def test_a_server_that_says_hello_after_the_view_that_takes_it_in_is_not_missed(
 def test_what_came_by_itself_after_what_was_lent_stays() -> None:
     """A server that has no room left to lend from sends its values; a worker that then does two shares of a batch reads them once."""
     p = nn.Parameter(torch.zeros(2))
-    flat = Flat([Piece("p", 0, 2)], {"p": torch.float32}, [])
+    flat = ShardLayout([Piece("p", 0, 2)], {"p": torch.float32}, [])
     connection: Any = SimpleNamespace(flats=[flat], lent=set[int](), read_of=lambda shard: came)
     transfer = ParameterTransfer(SimpleNamespace(params={"p": p}, running={}), connection, borrows=True)  # type: ignore[arg-type]
     came = np.array([1, 2], np.float32).view(np.uint8)
@@ -85,9 +85,9 @@ def test_what_came_by_itself_after_what_was_lent_stays() -> None:
     transfer.take([0])
     came, connection.lent = np.array([3, 4], np.float32).view(np.uint8), set[int]()
     transfer.take([0])
-    transfer.let_go()
+    transfer.release()
     assert p.tolist() == [3, 4]
     connection.lent = {0}
     transfer.take([0])
-    transfer.let_go()
+    transfer.release()
     assert p.tolist() == [0, 0]

@@ -16,22 +16,22 @@ from torch import nn
 from weft import ParameterServer
 from weft.comm.endpoint import Sending
 from weft.comm.inproc import inproc_endpoints
-from weft.comm.send_buffers import Buffers
+from weft.comm.send_buffers import SendBufferPool
 from weft.patterns.parameter_server import shard as shard_module
 from weft.patterns.parameter_server import tensor_layout
-from weft.patterns.parameter_server.shard import Pushed, ShardCopy, moved
+from weft.patterns.parameter_server.shard import Pushed, ShardCopy, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
-from weft.patterns.parameter_server.tensor_layout import Flat, copy_all
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, copy_all
 
 SIZES = {"a": 3, "b": 700, "c": 1}
 
 
 def held(pattern: ParameterServer, dtype: torch.dtype = torch.float32) -> ShardCopy:
     """SGD of rate 1 on three parameters of zeros."""
-    flat = Flat([Piece(n, 0, k) for n, k in SIZES.items()], dict.fromkeys(SIZES, dtype), [])
+    flat = ShardLayout([Piece(n, 0, k) for n, k in SIZES.items()], dict.fromkeys(SIZES, dtype), [])
     holding = object.__new__(ShardCopy)
     holding.flat, holding.pattern, holding.version, holding.schedule = flat, pattern, 0, None
-    holding.buffers = Buffers(inproc_endpoints(1)[0], flat.nbytes)
+    holding.buffers = SendBufferPool(inproc_endpoints(1)[0], flat.nbytes)
     holding.memory, holding.versions, holding.ahead = holding.buffers.take(), {}, None
     holding.values, holding.running = flat.views(holding.memory)
     holding.take(flat.memory(), frozenset(), [])
@@ -114,7 +114,7 @@ def test_before_start_and_after_a_copy_nothing_is_read_ahead() -> None:
     for n in range(5):
         assert (holding.read_ahead() is holding.memory) == (n < 4)
         step(holding, 1.0)
-    holding.become(holding.state(), holding.version)
+    holding.load_state(holding.state(), holding.version)
     assert holding.read_ahead() is holding.memory
 
 
@@ -162,7 +162,7 @@ def test_blocks_join_to_the_same_bits(shares: int, block: int, factor: float, co
     truth: Any = None
     for g, version in ((torch.from_numpy(g), v) for g, v in each):
         if correction == "dc" and version < 2:
-            g = moved(g, torch.from_numpy(now) - torch.from_numpy(read), pattern.dc_lambda)
+            g = compensate_delay(g, torch.from_numpy(now) - torch.from_numpy(read), pattern.dc_lambda)
         scale = 1.0 / (2 - version + 1) if correction == "rate" else 1.0
         truth = g * scale if truth is None else truth.add(g, alpha=scale)
     found = torch.cat(holding.summed)

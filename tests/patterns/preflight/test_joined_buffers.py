@@ -13,11 +13,11 @@ from torch import Tensor, nn
 
 import weft
 from weft.patterns.facts import Casting
-from weft.patterns.model_parallel.pipeline.data_flow import follow_data
+from weft.patterns.model_parallel.pipeline.data_flow import trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
-from weft.patterns.preflight.joined_buffers import about_joined_buffers
-from weft.patterns.training.batches import Batches
-from weft.patterns.training.parameters import about_hooks, about_joint_norm, about_max_norm
+from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning
+from weft.patterns.training.batches import BatchLoader
+from weft.patterns.training.parameters import gradient_hook_warning, max_norm_warning, sync_batch_norm_warning
 
 
 class Net(nn.Module):
@@ -71,9 +71,9 @@ def test_what_a_mean_does_not_join_is_named(how: str, named: str) -> None:
     train, _ = task.data()
     model = task.model()
     before = {name: t.clone() for name, t in model.state_dict().items()}
-    batches: Any = Batches(train, task, torch.device("cpu"), Casting(dtype="float32"))
+    batches: Any = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
     running = [name for name, _ in model.named_buffers()]
-    said = about_joined_buffers(task, model, lambda indices: batches(np.asarray(indices)), len(train), running)
+    said = buffer_averaging_warning(task, model, lambda indices: batches(np.asarray(indices)), len(train), running)
     assert (f"writes to buffer {named!r} of" in said) if named else not said
     assert all(torch.equal(t, before[name]) for name, t in model.state_dict().items())
 
@@ -81,17 +81,17 @@ def test_what_a_mean_does_not_join_is_named(how: str, named: str) -> None:
 def test_hooks_on_gradients_and_rows_that_are_shortened_are_told_where_there_are_several_workers() -> None:
     model = nn.Sequential(nn.Embedding(4, 8, max_norm=0.5), nn.Linear(8, 1))
     model[1].register_full_backward_hook(lambda module, given, taken: (given[0] / given[0].norm(),))
-    assert "gradient of '1' in Task's model" in about_hooks(model, "Task", 2)
-    assert "'0' of Task's model has max_norm=0.5" in about_max_norm(model, "Task", 2)
-    assert about_hooks(model, "Task", 1) == about_max_norm(model, "Task", 1) == ""
+    assert "gradient of '1' in Task's model" in gradient_hook_warning(model, "Task", 2)
+    assert "'0' of Task's model has max_norm=0.5" in max_norm_warning(model, "Task", 2)
+    assert gradient_hook_warning(model, "Task", 1) == max_norm_warning(model, "Task", 1) == ""
 
 
 def test_a_norm_that_is_to_join_workers_and_does_not_is_told() -> None:
     model = nn.Sequential(nn.Linear(4, 8), nn.SyncBatchNorm(8))
-    assert "'1' of Task's model is a SyncBatchNorm, which does not synchronize" in about_joint_norm(
+    assert "'1' of Task's model is a SyncBatchNorm, which does not synchronize" in sync_batch_norm_warning(
         model, "Task", 2, False
     )
-    assert about_joint_norm(model, "Task", 1, True) == about_joint_norm(model[:1], "Task", 2, False) == ""
+    assert sync_batch_norm_warning(model, "Task", 1, True) == sync_batch_norm_warning(model[:1], "Task", 2, False) == ""
 
 
 @pytest.mark.parametrize(
@@ -123,5 +123,5 @@ def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
 
     task, model = Regression(), nn.Sequential(nn.Linear(6, 6), Net("mean"), MakesMany(1, 1))
     batch = task.data()[0][:8]
-    flow = follow_data(StagedModel(task, model, ["0", "1", "2"]), batch, batch)
+    flow = trace_data_flow(StagedModel(task, model, ["0", "1", "2"]), batch, batch)
     assert flow.uses["1.kept"] == [1]

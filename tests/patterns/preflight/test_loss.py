@@ -20,10 +20,10 @@ import weft
 from weft.errors import Incompatible, TaskError
 from weft.events import read_events
 from weft.patterns.facts import Casting
-from weft.patterns.preflight.joined_gradients import about_joined_gradients
-from weft.patterns.preflight.loss import about_weights, fewest_examples
+from weft.patterns.preflight.gradient_averaging import gradient_averaging_warning
+from weft.patterns.preflight.loss import loss_weighting_warning, min_batch_size
 from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.batches import Batches
+from weft.patterns.training.batches import BatchLoader
 
 
 class Summed(Regression):
@@ -224,10 +224,10 @@ def told_of_gradients(task: weft.Task) -> str:
     torch.manual_seed(0)
     model, (train, _) = task.model(), task.data()
     attributes = AttributeState(task, model)
-    batch = Batches(train, task, torch.device("cpu"), Casting(dtype="float32"))
+    batch = BatchLoader(train, task, torch.device("cpu"), Casting(dtype="float32"))
     task.loss(model, batch(np.arange(4)))
     changed, before = attributes.places(), [t.clone() for t in model.state_dict().values()]
-    said = about_joined_gradients(task, model, batch, len(train), changed)
+    said = gradient_averaging_warning(task, model, batch, len(train), changed)
     assert all(map(torch.equal, model.state_dict().values(), before))
     assert all(p.requires_grad and p.grad is None for p in model.parameters())
     return said
@@ -249,8 +249,8 @@ def test_says_nothing_of_gradients_that_do(task: weft.Task) -> None:
 
 def test_adapters_are_out_of_the_weights_again_after_it() -> None:
     task, model = Regression(), nn.Sequential(Merging(6, 12), nn.Tanh(), Merging(12, 1))
-    batch = Batches(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
-    assert about_joined_gradients(task, model, batch, 100, []) == ""
+    batch = BatchLoader(task.data()[0], task, torch.device("cpu"), Casting(dtype="float32"))
+    assert gradient_averaging_warning(task, model, batch, 100, []) == ""
     assert not any(module.merged for module in model.modules() if isinstance(module, Merging))
 
 
@@ -261,8 +261,8 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None) -
         train = Subset(train, range(examples))
     model = task.model().to(getattr(torch, dtype))
     before = {n: t.clone() for n, t in model.state_dict().items()}
-    said = about_weights(
-        task, model, Batches(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
+    said = loss_weighting_warning(
+        task, model, BatchLoader(train, task, torch.device("cpu"), Casting(dtype=dtype)), len(train), train
     )
     assert all(torch.equal(t, before[n]) for n, t in model.state_dict().items())
     assert all(module.training for module in model.modules())
@@ -325,7 +325,7 @@ def test_a_norm_over_the_batch_takes_one_image_and_not_one_row(shape: tuple[int,
             return model(batch).pow(2).mean()
 
     model = nn.BatchNorm2d(4) if len(shape) == 3 else nn.BatchNorm1d(4)
-    assert fewest_examples(Normed(), model, lambda indices: torch.randn(len(np.asarray(indices)), *shape)) == fewest
+    assert min_batch_size(Normed(), model, lambda indices: torch.randn(len(np.asarray(indices)), *shape)) == fewest
     assert int(model.num_batches_tracked) == 0
 
 

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 import weft
 from weft.patterns.facts import Casting
 from weft.patterns.preflight.dtypes import choose
-from weft.patterns.training.batch_placement import Placing, place_model
-from weft.patterns.training.batches import Collated
+from weft.patterns.training.batch_placement import BatchPlacer, place_model
+from weft.patterns.training.batches import BatchCollator
 
 
 class Table(Regression):
@@ -64,7 +64,9 @@ class Scaled(Given):
 def chosen(task: weft.Task, asked: str = "auto") -> tuple[Casting, str]:
     train, test = task.data()
     few = np.arange(8)
-    return choose(task, task.model(), asked, lambda: (Collated(train, task).made(few), Collated(test, task).made(few)))
+    return choose(
+        task, task.model(), asked, lambda: (BatchCollator(train, task).load(few), BatchCollator(test, task).load(few))
+    )
 
 
 F32, F64, BF16 = torch.float32, torch.float64, torch.bfloat16
@@ -110,7 +112,7 @@ def test_a_model_s_own_types_stay() -> None:
 
 def test_a_tensor_in_two_batches_tells_each_its_number() -> None:
     """As an adjacency matrix that all examples share."""
-    place, shared = Placing(torch.device("cpu"), Casting()), torch.eye(3)
+    place, shared = BatchPlacer(torch.device("cpu"), Casting()), torch.eye(3)
     large, small = place({"edges": shared}, 5), place({"edges": shared}, 4)
     task = Regression()
     assert (task.num_examples(large), task.num_examples(small)) == (5, 4)

@@ -19,7 +19,7 @@ from weft.driver.planning import facts as driver_facts
 from weft.errors import ConfigError
 from weft.patterns.registry import PATTERNS
 from weft.patterns.training import devices
-from weft.patterns.training.devices import choose_device, identity, own_device
+from weft.patterns.training.devices import choose_device, gpu_uuid, worker_device
 
 
 @pytest.fixture
@@ -98,12 +98,12 @@ def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPa
 def test_a_worker_takes_the_gpu_of_its_place_on_its_host(show: Any) -> None:
     facts = msgspec.structs.replace(facts_of(), device="cuda", hosts=[[0, 1], [2, 3, 4]], gpus=3)
     show(3)
-    assert [own_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
+    assert [worker_device(facts, rank).index for rank in range(5)] == [0, 1, 0, 1, 2]
     show(2)
     with pytest.raises(ConfigError, match=r"Worker 4 is number 3 on its host, but torch sees 2 GPUs there"):
-        own_device(facts, 4)
+        worker_device(facts, 4)
     show(1)  # a launcher shows each process its own
-    assert {own_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}
+    assert {worker_device(msgspec.structs.replace(facts, gpus=1), rank).index for rank in range(5)} == {0}
 
 
 @pytest.mark.parametrize("apart", [True, False])
@@ -124,7 +124,7 @@ def test_under_a_launcher_workers_tell_which_gpu_they_see(
         told = []
         for rank in range(2):
             show(1, first=rank if apart else 0)
-            told.append(identity(rank, payload["hosts"]))
+            told.append(gpu_uuid(rank, payload["hosts"]))
         hear({"gpus": told})
 
     monkeypatch.setattr(driver_facts, "call", call)

@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import nn
 
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, plain_step
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, unwrapped_step
 
 
 def stepped(kind: Any, plain: bool) -> list[torch.Tensor]:
     torch.manual_seed(0)
     params = [nn.Parameter(torch.randn(5, 3)), nn.Parameter(torch.randn(4))]
     optimizer = kind(params, lr=0.1)
-    step = plain_step(optimizer) if plain else optimizer.step
+    step = unwrapped_step(optimizer) if plain else optimizer.step
     for _ in range(4):
         for p in params:
             p.grad = torch.randn_like(p)
@@ -32,9 +32,9 @@ def test_it_is_the_same_to_the_bit(kind: Any) -> None:
 def test_hooks_are_called() -> None:
     params, seen = [nn.Parameter(torch.ones(2))], list[str]()
     optimizer = torch.optim.SGD(params, lr=0.1)
-    assert plain_step(optimizer) != optimizer.step
+    assert unwrapped_step(optimizer) != optimizer.step
     optimizer.register_step_post_hook(lambda *_: seen.append("after"))
-    plain_step(optimizer)()
+    unwrapped_step(optimizer)()
     assert seen == ["after"]
 
 
@@ -44,4 +44,4 @@ def test_who_changes_step_has_its_own() -> None:
             raise NotImplementedError
 
     with pytest.raises(NotImplementedError):
-        plain_step(Own([nn.Parameter(torch.ones(2))], lr=0.1))()
+        unwrapped_step(Own([nn.Parameter(torch.ones(2))], lr=0.1))()

@@ -14,13 +14,13 @@ from tests.support.tiers import rest_full
 
 from weft.data.tables.layout import TableOptions
 from weft.errors import DataError
-from weft.tasks.series import Series, read_column, read_stretches
+from weft.tasks.series import Series, read_column, read_segments
 
 START = datetime.datetime(2022, 1, 3)
 
 
 def lengths(path: Path) -> list[int]:
-    return [len(some) for some in read_stretches(path, "load", TableOptions(), "refuse", "auto")]
+    return [len(some) for some in read_segments(path, "load", TableOptions(), "refuse", "auto")]
 
 
 def write(path: Path, times: Iterable[object]) -> Path:

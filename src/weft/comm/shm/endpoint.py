@@ -24,7 +24,7 @@ from weft.comm.tcp import Address, TcpEndpoint
 from weft.comm.tcp_connection import Connection, is_from
 from weft.errors import CommError
 
-LEAST_LENT = 64 << 10  # smaller payloads are faster to copy than to lend and return
+MIN_LOAN_BYTES = 64 << 10  # smaller payloads are faster to copy than to lend and return
 # loan number, offset in the sender's heap, size, and 1 + the number of a loan returned with this frame (or 0)
 _LOAN = struct.Struct("!QQQQ")
 _NUMBER = struct.Struct("!Q")
@@ -90,7 +90,7 @@ class ShmEndpoint(TcpEndpoint):
 
     def _place_of(self, view: memoryview) -> int | None:
         """Return the view's offset in our heap, or None if it is too small to lend or outside the heap."""
-        if len(view) < LEAST_LENT:
+        if len(view) < MIN_LOAN_BYTES:
             return None
         offset = np.frombuffer(view, np.uint8).ctypes.data - self._begin
         return offset if 0 <= offset <= len(self._heap) - len(view) else None
@@ -194,16 +194,16 @@ class ShmEndpoint(TcpEndpoint):
         self._borrowed.pop(connection, None)
         super()._drop(connection, reason, left, error)
 
-    def _has_lost(self, lost: Lost) -> None:
+    def _on_peer_lost(self, lost: Lost) -> None:
         """Keep the lost peer's loans open, because it may only be disconnected and still be reading them."""
         self._kept_by[lost.peer] += [self._lent.pop(key) for key in list(self._lent) if key[0] == lost.peer]
-        super()._has_lost(lost)
+        super()._on_peer_lost(lost)
 
-    def _has_joined(self, peer: int, incarnation: int) -> None:
+    def _on_peer_joined(self, peer: int, incarnation: int) -> None:
         """Close the loans of the peer's previous incarnation, which has exited."""
         for sending in self._kept_by.pop(peer, ()):
             sending.done = True
-        super()._has_joined(peer, incarnation)
+        super()._on_peer_joined(peer, incarnation)
 
     def close(self, error: CommError | None = None) -> None:
         self._give_back()

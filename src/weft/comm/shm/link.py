@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from weft.comm.link import DEADLINE_S, Link, Op, Traffic
 from weft.comm.shm.arrays import flat_of, name_of, write_back
-from weft.comm.shm.plan import OUTSIDE, SCATTERED, CallsAgain, Kept, Plan, calls_again, make_plan
+from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, Plan, make_cached_calls, make_plan
 from weft.comm.shm.region import (
     ARRIVED,
     BROKEN,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-GLANCES = 12  # polls of a counter before reading the clock; about half a microsecond in total
+FAST_POLLS = 12  # polls of a counter before reading the clock; about half a microsecond in total
 MAX_PLANS = 256
 
 
@@ -52,8 +52,8 @@ class ShmLink(Link):
         self._ranks = RankSync(region, rank, deadline_s, tuple(members) or tuple(range(region.world)))
         self._transfers = Transfers(region, rank, self._ranks)
         self._plans: dict[Hashable, Plan] = {}
-        self._kept: dict[int, Kept] = {}  # keyed by the ID of a heap buffer, which the entry keeps alive
-        self._again: dict[Hashable, CallsAgain] = {}
+        self._kept: dict[int, CachedAllReduce] = {}  # keyed by the ID of a heap buffer, which the entry keeps alive
+        self._again: dict[Hashable, CachedCalls] = {}
         self._error: CommError | None = None
 
     @property
@@ -88,7 +88,7 @@ class ShmLink(Link):
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
         if len(buffers) == 1 and not self.purpose and (kept := self._kept.get(id(buffers[0]))) is not None:
             if kept[1].is_set_to(buffers[0]) and kept[2] == op and self._error is None:
-                self._all_reduce_again(kept)
+                self._all_reduce_cached(kept)
                 return
         if op not in ("sum", "max"):
             raise ValueError(f"Unknown op {op!r}. Use one of: sum, max.")
@@ -151,7 +151,7 @@ class ShmLink(Link):
 
     def fail(self, error: CommError) -> None:
         if self._error is None:
-            self._error = self._ranks.give_up(error)
+            self._error = self._ranks.publish_error(error)
 
     def close(self) -> None:
         if self._error is None:
@@ -186,13 +186,13 @@ class ShmLink(Link):
         if (calls := self._again.get((op, place))) is None:
             if len(self._again) >= MAX_PLANS:
                 self._again.clear()
-            calls = self._again[op, place] = calls_again(self.region, self.rank, op, place)
+            calls = self._again[op, place] = make_cached_calls(self.region, self.rank, op, place)
         if len(self._kept) >= MAX_PLANS:
             self._kept.clear()
         sent = self.all_reduce_bytes(buffer.nbytes)
-        self._kept[id(buffer)] = Kept(buffer, buffer.detach(), op, sent, calls)
+        self._kept[id(buffer)] = CachedAllReduce(buffer, buffer.detach(), op, sent, calls)
 
-    def _all_reduce_again(self, kept: Kept) -> None:
+    def _all_reduce_cached(self, kept: CachedAllReduce) -> None:
         """Run a cached all-reduce. This inlines ``_exchange``, because Python overhead dominates small calls.
 
         Only waits longer than GLANCES polls are timed, plus the remaining work of a call with two syncs.
@@ -203,15 +203,15 @@ class ShmLink(Link):
         if traffic.on_call is not None:
             traffic.on_call(ranks.calls + 1, ranks.now.text)
         try:
-            if ranks.said[parity] is not ranks.now:
-                ranks.say()
-                ranks.said[parity] = ranks.now
+            if ranks.published_calls[parity] is not ranks.now:
+                ranks.publish_call()
+                ranks.published_calls[parity] = ranks.now
             stage[:] = home
             words[my_signature] = signature
             ranks.count = words[ranks.mine + ARRIVED] = target = ranks.count + 1
             agreed = True
             for arrived, their_signature in others:
-                looks = GLANCES
+                looks = FAST_POLLS
                 while words[arrived] < target:
                     if looks:
                         looks -= 1
@@ -223,7 +223,7 @@ class ShmLink(Link):
                 if words[their_signature] != signature:
                     agreed = False
             if words[BROKEN]:
-                ranks.heed_who_gave_up()
+                ranks.raise_peer_error()
             ranks.passed = target
             if not agreed:
                 ranks.raise_mismatch()
@@ -233,7 +233,7 @@ class ShmLink(Link):
                 for step in work:
                     step()
         except BaseException as error:
-            self._error = ranks.give_up(error)
+            self._error = ranks.publish_error(error)
             raise
         ranks.calls += 1
         traffic.messages += 1
@@ -246,7 +246,7 @@ class ShmLink(Link):
         ranks.wait_until(began, self.deadline_s)
         for step in work:
             if words[BROKEN]:
-                ranks.heed_who_gave_up()
+                ranks.raise_peer_error()
             step()
         ranks.sync()
         traffic.busy_s += perf_counter() - began
@@ -278,7 +278,7 @@ class ShmLink(Link):
         try:
             result = body(plan, *args)
         except BaseException as error:
-            self._error = self._ranks.give_up(error)
+            self._error = self._ranks.publish_error(error)
             raise
         self._ranks.calls += 1
         if traffic.on_call is not None:

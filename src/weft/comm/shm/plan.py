@@ -90,7 +90,7 @@ def make_plan(
     )
 
 
-class CallAgain(NamedTuple):
+class CachedCall(NamedTuple):
     """A cached all-reduce: copy ``home`` to ``stage``, sync, run ``work``, and sync again if ``second_sync``."""
 
     plan: Plan
@@ -103,10 +103,10 @@ class CallAgain(NamedTuple):
     second_sync: bool
 
 
-CallsAgain = tuple[CallAgain, CallAgain]  # for even and for odd calls
+CachedCalls = tuple[CachedCall, CachedCall]  # for even and for odd calls
 
 
-class Kept(NamedTuple):
+class CachedAllReduce(NamedTuple):
     """The cached all-reduce of one buffer in the heap.
 
     ``twin`` aliases the buffer's original memory, to detect whether the buffer has since been pointed elsewhere.
@@ -116,10 +116,10 @@ class Kept(NamedTuple):
     twin: torch.Tensor
     op: str
     bytes_sent: int
-    calls: CallsAgain
+    calls: CachedCalls
 
 
-def calls_again(region: Region, rank: int, op: str, place: Place) -> CallsAgain:
+def make_cached_calls(region: Region, rank: int, op: str, place: Place) -> CachedCalls:
     offset, shape, dtype = place
     arrays, heap, nbytes = arrays_of(dtype), region.heap(rank) + offset, shape.numel() * dtype.itemsize
     memory, controls = memoryview(region.memory), [region.control(r) // 8 for r in range(region.world)]
@@ -130,7 +130,7 @@ def calls_again(region: Region, rank: int, op: str, place: Place) -> CallsAgain:
             return functools.partial(add, first, second, block.mine)
         return functools.partial(block.combine, block.parts, block.mine)
 
-    def call(parity: int) -> CallAgain:
+    def call(parity: int) -> CachedCall:
         plan = make_plan(region, rank, "all_reduce", op, [place], parity)
         (only,) = plan.rounds
         told = [(control + ARRIVED, control + SIGNATURE + parity) for control in controls]
@@ -139,12 +139,12 @@ def calls_again(region: Region, rank: int, op: str, place: Place) -> CallsAgain:
             slot, into = region.slot(rank, parity), arrays.view(region.memory, heap, shape.numel())
             stage, home = memory[slot : slot + nbytes], memory[heap : heap + nbytes]
             work = [combining(block._replace(mine=into)) for block in only.blocks]  # the slots hold the inputs
-            return CallAgain(plan, plan.signature, my_signature, stage, home, told, work, False)
+            return CachedCall(plan, plan.signature, my_signature, stage, home, told, work, False)
         work = []
         for block in only.blocks:
             work.append(combining(block))
             work += [functools.partial(block.copy, other, block.mine) for other in block.theirs]
-        return CallAgain(plan, plan.signature, my_signature, memory[:0], memory[:0], told, work, True)
+        return CachedCall(plan, plan.signature, my_signature, memory[:0], memory[:0], told, work, True)
 
     return call(0), call(1)
 

@@ -23,7 +23,7 @@ GAVE_UP = 7  # also in the first line: the first sync that a failed rank did not
 DEAD = 8  # second cache line, written by the supervisor
 TAKEN = 16  # third cache line: heap bytes that an endpoint has allocated
 TEXT, TEXT_BYTES = 3 * LINE, 512  # byte offset and size of the call's description, also a pair
-LAST_WORDS = TEXT + 2 * TEXT_BYTES  # byte offset of the rank's error, which may fill the rest of the page
+ERROR_TEXT = TEXT + 2 * TEXT_BYTES  # byte offset of the rank's error, which may fill the rest of the page
 
 BROKEN = 0  # word in the global page: 1 + the rank that failed, or 0
 

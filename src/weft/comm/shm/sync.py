@@ -14,15 +14,15 @@ from typing import NoReturn
 import msgspec
 
 from weft.comm.call_site import call_site
-from weft.comm.link import Traffic, late_error, name_ranks
+from weft.comm.link import Traffic, name_ranks, timeout_error
 from weft.comm.shm.plan import Plan
 from weft.comm.shm.region import (
     ARRIVED,
     BROKEN,
     CLOSED,
     DEAD,
+    ERROR_TEXT,
     GAVE_UP,
-    LAST_WORDS,
     PAGE,
     PID,
     SIGNATURE,
@@ -63,7 +63,7 @@ class RankSync:
         self._spins = SPINS if region.world <= usable_cores() else 0
         self.calls = self.count = self.passed = 0
         self.now = Plan("no call")
-        self.said: list[Plan | None] = [None, None]
+        self.published_calls: list[Plan | None] = [None, None]
         self.interruption: CommError | None = None
         self._limit_s, self._deadline = deadline_s, 0.0
 
@@ -74,9 +74,9 @@ class RankSync:
     def meet(self) -> None:
         """Perform a call's first sync: publish its signature, wait for all ranks, and check that theirs match."""
         plan, words, parity = self.now, self._words, self.calls & 1
-        if self.said[parity] is not plan:
-            self.say()
-            self.said[parity] = plan
+        if self.published_calls[parity] is not plan:
+            self.publish_call()
+            self.published_calls[parity] = plan
         words[self.mine + SIGNATURE + parity] = plan.signature
         before = perf_counter()
         self.sync()
@@ -85,7 +85,7 @@ class RankSync:
             if words[control + SIGNATURE + parity] != plan.signature:
                 self.raise_mismatch()
 
-    def say(self, where: str = "") -> None:
+    def publish_call(self, where: str = "") -> None:
         """Write the current call's description, followed by ``where``, to our control page."""
         site = where.encode()[-TEXT_BYTES // 2 :]
         text = self.now.text.encode()[: TEXT_BYTES - 1 - len(site)] + site
@@ -100,7 +100,7 @@ class RankSync:
             if words[control + ARRIVED] < target:
                 self.wait(control + ARRIVED, target)
         if words[BROKEN]:
-            self.heed_who_gave_up()
+            self.raise_peer_error()
         self.passed = target
         self.traffic.messages += 1
 
@@ -115,7 +115,7 @@ class RankSync:
         nap_from = begin if aside else begin + YIELD_S
         while words[counter] < target:
             if words[BROKEN]:
-                self.heed_who_gave_up()
+                self.raise_peer_error()
             if self.interruption is not None:
                 raise self.interruption
             now = perf_counter()
@@ -144,7 +144,7 @@ class RankSync:
                 self._members(lost),
             )
         if missing and late:
-            raise late_error(self._members(missing), self._limit_s, self._call_text())
+            raise timeout_error(self._members(missing), self._limit_s, self._call_text())
 
     def missing(self, target: int) -> list[int]:
         return [rank for rank, control in enumerate(self.controls) if self._words[control + ARRIVED] < target]
@@ -152,7 +152,7 @@ class RankSync:
     def raise_mismatch(self) -> NoReturn:
         """Raise Mismatch. Every rank detects it, so one more sync lets them exchange their call sites."""
         parity, callers = self.calls & 1, dict[tuple[int, str], list[int]]()
-        self.say(f" at {call_site()}")
+        self.publish_call(f" at {call_site()}")
         self._deadline = min(self._deadline, time.perf_counter() + TELL_S)
         with contextlib.suppress(CommError):  # a lost rank has still published its call, without the call site
             self.sync()
@@ -170,7 +170,7 @@ class RankSync:
     def close(self) -> None:
         self._words[self.mine + CLOSED] = 1
 
-    def give_up(self, error: BaseException) -> CommError:
+    def publish_error(self, error: BaseException) -> CommError:
         """Publish ``error``, so that other ranks need not wait for their timeout. Return the error for later calls."""
         if not isinstance(error, CommError):
             cause = f"{type(error).__name__}: {error}".rstrip(": ")
@@ -180,12 +180,12 @@ class RankSync:
             )
         if not self._words[BROKEN]:
             wire = to_wire(error) | {"message": error.message[:600], "ranks": error.ranks[:64]}
-            self._region.write_text(self._rank, LAST_WORDS, msgspec.json.encode(wire))
+            self._region.write_text(self._rank, ERROR_TEXT, msgspec.json.encode(wire))
             self._words[self.mine + GAVE_UP] = self.passed + 1
             self._words[BROKEN] = 1 + self._rank
         return error
 
-    def heed_who_gave_up(self) -> None:
+    def raise_peer_error(self) -> None:
         """Raise the error of the rank that failed, whose buffers may no longer be used.
 
         Do nothing if it failed in a later sync. All ranks reached the current one, and the next will raise.
@@ -193,7 +193,7 @@ class RankSync:
         first = self._words[BROKEN] - 1
         if self._words[self.controls[first] + GAVE_UP] > self.passed + 1:
             return
-        error = from_wire(msgspec.json.decode(self._region.read_text(first, LAST_WORDS, PAGE - LAST_WORDS)))
+        error = from_wire(msgspec.json.decode(self._region.read_text(first, ERROR_TEXT, PAGE - ERROR_TEXT)))
         assert isinstance(error, CommError)
         raise type(error)(f"Error on {self._named([first])}: {error}", error.ranks)
 

@@ -32,7 +32,7 @@ class Transfers:
             sync()
             for combine, parts, mine, copy, theirs in now.blocks:
                 if words[BROKEN]:
-                    self._ranks.heed_who_gave_up()
+                    self._ranks.raise_peer_error()
                 combine(parts, mine)
                 for other in theirs:
                     copy(other, mine)

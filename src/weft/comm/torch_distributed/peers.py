@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from weft.comm.endpoint import ranks_are
-from weft.comm.link import late_error
+from weft.comm.link import timeout_error
 from weft.errors import CommError, DeadlineExceeded, PeerLost, from_wire, to_wire
 
 if TYPE_CHECKING:
@@ -43,10 +43,10 @@ class Peers:
         """The ranks that have not called ``meet``."""
         return tuple(k for k in range(self._world) if not self._store.check([f"process/{k}"]))
 
-    def tell_error(self, error: CommError) -> None:
+    def report_error(self, error: CommError) -> None:
         self._note("error", msgspec.json.encode(to_wire(error)).decode())
 
-    def tell_left(self) -> None:
+    def report_closed(self) -> None:
         """Record that this rank closed its link without an error."""
         self._note("left", "")
 
@@ -72,13 +72,13 @@ class Peers:
             if dead:
                 return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead)
             if stopped:
-                return late_error(stopped, deadline_s, doing, "the process is stopped")
+                return timeout_error(stopped, deadline_s, doing, "the process is stopped")
             missing = tuple(k for k in self._others if self._noted("failing", k) is None)
             if time.monotonic() >= until or not missing:
                 break
             time.sleep(0.01)
         if late and missing:
-            return late_error(missing, deadline_s, doing)
+            return timeout_error(missing, deadline_s, doing)
         if late:
             return DeadlineExceeded(
                 f"{doing} did not finish within {deadline_s:g} s, although no rank is missing ({error}). Use a longer "

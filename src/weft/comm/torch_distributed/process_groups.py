@@ -139,9 +139,9 @@ class ProcessGroups:
     def close(self, error: CommError | None) -> None:
         """Notify the other ranks that this one is leaving, with ``error`` if any, and release the groups."""
         if error is not None:
-            self._peers.tell_error(error)
+            self._peers.report_error(error)
         else:
-            self._peers.tell_left()
+            self._peers.report_closed()
         if self._nccl is not None:
             self._nccl.abort() if error is not None else self._nccl.shutdown()
         self._gloo = self._nccl = None  # stops their threads and closes their sockets

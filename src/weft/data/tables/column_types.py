@@ -32,16 +32,16 @@ from weft.data.tables.layout import (
     lines_before,
     matches,
     parse,
+    quoting_error,
     split,
-    wrong_quotes,
 )
 from weft.data.tables.number_format import NotNumber, numbers
 from weft.data.tables.records import Part
 from weft.errors import DataError
 
 #: Prefix of a schema entry that holds an error message instead of a type. It is raised only if the column is used.
-REASON = "!"
-MOST_THREADS = 8
+ERROR_PREFIX = "!"
+MAX_SCAN_THREADS = 8
 FIRST = 4  # parts that are scanned sequentially before using threads
 EXACT = 2**53  # float64 cannot distinguish consecutive integers from here on
 TRUE, FALSE = ["true", "True", "TRUE"], ["false", "False", "FALSE"]
@@ -52,7 +52,7 @@ MAY_BE_IDS = "ids"
 ESCAPED = rb'\\"[^"%b\r\n]'  # a quote escaped with a backslash, which is not valid CSV
 
 
-class Found(NamedTuple):
+class PartType(NamedTuple):
     """The type of a column within one part: null, bool, int64, double, ``MAY_BE_IDS`` or string."""
 
     kind: str
@@ -62,7 +62,7 @@ class Found(NamedTuple):
     example: str = ""
 
 
-def classify(texts: Any, decimal: str) -> Found:
+def classify(texts: Any, decimal: str) -> PartType:
     import pyarrow as pa
     from pyarrow import compute as pc
 
@@ -70,23 +70,23 @@ def classify(texts: Any, decimal: str) -> Found:
     some = pc.filter(trimmed, pc.invert(pc.is_in(trimmed, pa.array(MISSING))))
     missing, filled = len(some) < len(texts), len(some)
     if not filled:
-        return Found("null", missing)
+        return PartType("null", missing)
     if pc.all(pc.is_in(some, pa.array(TRUE + FALSE))).as_py():
-        return Found("bool", missing, filled)
+        return PartType("bool", missing, filled)
     if pc.any(pc.match_substring_regex(some, r"^[+-]?(0[0-9]+|[0-9]{19,})$")).as_py():
-        return Found("string", missing, filled, filled)
+        return PartType("string", missing, filled, filled)
     may_be_ids = _may_be_ids(some, decimal)
     try:
         values = numbers(some, decimal)
     except NotNumber as error:
-        return Found(MAY_BE_IDS if may_be_ids else "double", missing, filled, error.count, error.value)
+        return PartType(MAY_BE_IDS if may_be_ids else "double", missing, filled, error.count, error.value)
     if may_be_ids:
-        return Found(MAY_BE_IDS, missing, filled)
+        return PartType(MAY_BE_IDS, missing, filled)
     if pc.any(pc.match_substring_regex(some, rf"[{decimal}eEnN]")).as_py():
-        return Found("double", missing, filled)
+        return PartType("double", missing, filled)
     if missing and pc.max(pc.abs(values)).as_py() >= EXACT:
-        return Found("string", missing, filled, filled)
-    return Found("int64", missing, filled)
+        return PartType("string", missing, filled, filled)
+    return PartType("int64", missing, filled)
 
 
 def _may_be_ids(texts: Any, decimal: str) -> bool:
@@ -117,34 +117,34 @@ class ColumnTypes:
 
         Parts are parsed in threads, because parsing dominates the scan and releases the GIL.
         """
-        threads = min(MOST_THREADS, len(os.sched_getaffinity(0)))
-        waiting: deque[tuple[Part, Future[tuple[int, dict[str, Found]]]]] = deque()
+        threads = min(MAX_SCAN_THREADS, len(os.sched_getaffinity(0)))
+        waiting: deque[tuple[Part, Future[tuple[int, dict[str, PartType]]]]] = deque()
         with ThreadPoolExecutor(threads) as pool:
             for number, part in enumerate(parts):
                 if number < FIRST:  # the first parts establish the types that the fast path expects
-                    yield part, self._merge(part, *self.look_at(part))
+                    yield part, self._merge(part, *self.inspect_part(part))
                     continue
-                waiting.append((part, pool.submit(self.look_at, part)))
+                waiting.append((part, pool.submit(self.inspect_part, part)))
                 if len(waiting) > threads:
                     part, looked = waiting.popleft()
                     yield part, self._merge(part, *looked.result())
             for part, looked in waiting:
                 yield part, self._merge(part, *looked.result())
 
-    def look_at(self, part: Part) -> tuple[int, dict[str, Found]]:
+    def inspect_part(self, part: Part) -> tuple[int, dict[str, PartType]]:
         """Return the part's number of records, and the type of each column that is not yet known to be text."""
         open_ones = {name: kind for name, kind in self.kinds.items() if kind != "string"}
         data = part.read(self.file)
         if not data.isascii():
             self._check_utf8(data, part)
         if open_ones and all(kind in NUMERIC for kind in open_ones.values()) and not matches(data, self._codes):
-            if quick := self._quickly(data, part, open_ones):
+            if quick := self._parse_numeric(data, part, open_ones):
                 check_stray_quotes(data, part, self.table, self.file)
                 return quick
         records = records_in(data, part, self.table, self.file)
         return records.num_rows, {name: classify(records[name], self.table.decimal) for name in open_ones}
 
-    def _quickly(self, data: bytes, part: Part, kinds: dict[str, str]) -> tuple[int, dict[str, Found]] | None:
+    def _parse_numeric(self, data: bytes, part: Part, kinds: dict[str, str]) -> tuple[int, dict[str, PartType]] | None:
         """Parse the part directly as the numeric types seen so far. Return None if it does not match them."""
         import pyarrow as pa
         from pyarrow import compute as pc
@@ -162,10 +162,10 @@ class ColumnTypes:
                 ends = pc.min_max(column).as_py()
                 self._has_long |= max(abs(ends["min"] or 0), abs(ends["max"] or 0)) >= EXACT
             num = len(column) - column.null_count
-            found[name] = Found(kind if num else "null", column.null_count > 0, num)
+            found[name] = PartType(kind if num else "null", column.null_count > 0, num)
         return parsed.table.num_rows, found
 
-    def _merge(self, part: Part, count: int, found: Mapping[str, Found]) -> int:
+    def _merge(self, part: Part, count: int, found: Mapping[str, PartType]) -> int:
         for name, now in found.items():
             before = self.kinds[name]
             if now.missing:
@@ -177,13 +177,13 @@ class ColumnTypes:
             if before == "null" or now.kind == "null":
                 self.kinds[name] = now.kind if before == "null" else before
             elif before != now.kind:
-                self.kinds[name] = _joined(before, now.kind)
+                self.kinds[name] = _common_type(before, now.kind)
             if self.strange[name] > (1 - MOSTLY) * self.filled[name]:
                 self.kinds[name] = "string"
         return count
 
     def result(self) -> dict[str, str]:
-        """Return the type of each column, or ``REASON`` and an error message if the column is unusable."""
+        """Return the type of each column, or ``ERROR_PREFIX`` and an error message if the column is unusable."""
         return {name: self._type(name) for name in self.table.names}
 
     def _type(self, name: str) -> str:
@@ -193,7 +193,7 @@ class ColumnTypes:
             why = self.not_utf8.get(name, "")
         if not why and kind in NUMERIC and name in self.kinds:
             why = self._strange(name) if name in self.examples else self.table.doubts.get(name, "")
-        return REASON + why if why else kind
+        return ERROR_PREFIX + why if why else kind
 
     def _check_utf8(self, data: bytes, part: Part) -> None:
         if is_valid(data):
@@ -222,7 +222,7 @@ class ColumnTypes:
         )
 
 
-def _joined(*kinds: str) -> str:
+def _common_type(*kinds: str) -> str:
     """Return the common type of a column whose parts have different types."""
     if not {*kinds} <= {*NUMERIC, MAY_BE_IDS}:
         return "string"
@@ -250,7 +250,7 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
     parsed = _parse_text(data, part, table, file, only)
     if b'\\"' in data and (escape := re.search(ESCAPED % re.escape(table.separator).encode(), data)):
         line = lines_before(file, part.begin) + data.count(b"\n", 0, escape.start()) + 1
-        raise wrong_quotes(table.path, line, line)
+        raise quoting_error(table.path, line, line)
     if parsed.wrong:
         text = parsed.wrong[0]
         line = lines_before(file, part.begin) + data[: max(0, data.find(text.encode()))].count(b"\n") + 1
@@ -262,7 +262,7 @@ def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *onl
         )
     if parsed.table.num_rows + parsed.blank != part.lines:
         first = lines_before(file, part.begin) + 1
-        raise wrong_quotes(table.path, first, first + data.count(b"\n"))
+        raise quoting_error(table.path, first, first + data.count(b"\n"))
     check_stray_quotes(data, part, table, file)
     return parsed.table
 
@@ -340,7 +340,9 @@ class TextColumns:
         data = part.read(file)
         if len(data) < part.end - part.begin:
             raise DataError(f"{table.path} ended unexpectedly. It was longer when it was scanned.")
-        quick = {name: kind for name, kind in schema.items() if kind not in ("null", "bool?") and kind[0] != REASON}
+        quick = {
+            name: kind for name, kind in schema.items() if kind not in ("null", "bool?") and kind[0] != ERROR_PREFIX
+        }
         try:
             records = parse(data, table, quick).table
         except pa.ArrowInvalid:
@@ -357,8 +359,8 @@ class TextColumns:
 
     def _take(self, name: str, rows: Indices) -> npt.NDArray[Any]:
         kind = self.schema[name]
-        if kind.startswith(REASON):
-            raise DataError(kind.removeprefix(REASON))
+        if kind.startswith(ERROR_PREFIX):
+            raise DataError(kind.removeprefix(ERROR_PREFIX))
         if kind not in ("string", "null"):
             if name not in self._arrays:
                 self._arrays[name] = self._numbers(name, kind)

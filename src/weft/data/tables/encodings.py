@@ -15,7 +15,7 @@ from weft.errors import ConfigError, DataError
 
 AUTO = "auto"
 #: Legacy encodings in order of preference. If several decode a text identically, the first is suggested.
-OLD = (
+LEGACY_ENCODINGS = (
     *(
         "cp1252",
         "cp1251",
@@ -32,13 +32,13 @@ OLD = (
     ),
     *("cp874", "mac_roman", "cp850", "cp437", "cp852", "cp866", "koi8-r", "euc_jp"),
 )
-FOREIGN = "[\udc80-\udcff]"  # the surrogates that stand for invalid UTF-8 bytes
+INVALID_BYTE = "[\udc80-\udcff]"  # the surrogates that stand for invalid UTF-8 bytes
 ONLY_LAST = "ςךםןףץ"  # letters that occur only at the end of a word
 CJK = ("HIRAGANA", "KATAKANA", "FULLWIDTH", "IDEOGRAPHIC")
-MOST_STRANGE = 0.1  # limit on the fraction of implausible non-ASCII characters
-SURELY = 10  # valid continuation bytes needed to be sure that text is UTF-8
-LOOKED_AT = 4096  # bytes of non-ASCII lines that are sampled to compare encodings
-MOST_SHOWN = 5
+MAX_STRANGENESS = 0.1  # limit on the fraction of implausible non-ASCII characters
+MIN_CONTINUATION_BYTES = 10  # valid continuation bytes needed to be sure that text is UTF-8
+SAMPLE_BYTES = 4096  # bytes of non-ASCII lines that are sampled to compare encodings
+MAX_SUGGESTIONS = 5
 
 
 def check_encoding(encoding: str) -> str:
@@ -78,7 +78,7 @@ def is_surely_utf8(head: bytes) -> bool:
         text = codecs.getincrementaldecoder("utf-8")().decode(head)  # the last character may be incomplete
     except UnicodeDecodeError:
         return False
-    return len(head) - len(text) >= SURELY
+    return len(head) - len(text) >= MIN_CONTINUATION_BYTES
 
 
 def is_valid(data: bytes) -> bool:
@@ -97,7 +97,7 @@ def decoded(data: bytes) -> str:
 
 def is_utf8(text: str) -> bool:
     """Return True if ``text``, as returned by ``decoded``, came from valid UTF-8."""
-    return not re.search(FOREIGN, text)
+    return not re.search(INVALID_BYTE, text)
 
 
 def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
@@ -105,7 +105,7 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
 
     ``data`` holds complete lines of the file, starting at ``first_line``. More lines narrow down the suggestions.
     """
-    good = re.split(FOREIGN, decoded(data), maxsplit=1)[0].encode()
+    good = re.split(INVALID_BYTE, decoded(data), maxsplit=1)[0].encode()
     line, column = first_line + good.count(b"\n"), len(good) - good.rfind(b"\n")
     what = f"{path}, line {line}: byte {column} ({data[len(good)]:#04x}) is not UTF-8."
     shown = [f"encoding={name} reads '{word}'" for name, word in readings(data)]
@@ -119,19 +119,19 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
 
 def readings(data: bytes) -> list[tuple[str, str]]:
     """Return the plausible encodings of ``data``, each with its decoding of a word that distinguishes them."""
-    lines = [line for line in data[: 16 * LOOKED_AT].split(b"\n") if not line.isascii()]
+    lines = [line for line in data[: 16 * SAMPLE_BYTES].split(b"\n") if not line.isascii()]
     found: dict[str, str] = {}
-    for encoding, text in decoded_by_all(b"\n".join(lines)[:LOOKED_AT]):
-        if "\ufffd" not in text[:-1] and _strangeness(text) < MOST_STRANGE:
+    for encoding, text in decoded_by_all(b"\n".join(lines)[:SAMPLE_BYTES]):
+        if "\ufffd" not in text[:-1] and _strangeness(text) < MAX_STRANGENESS:
             found.setdefault(text, encoding)
-    words = zip(*(re.split(r'[ \t\r\n,;|"]+', text) for text in [*found][:MOST_SHOWN]))
+    words = zip(*(re.split(r'[ \t\r\n,;|"]+', text) for text in [*found][:MAX_SUGGESTIONS]))
     telling = max((some for some in words if not "".join(some).isascii()), key=lambda some: len(set(some)), default=())
     return [(encoding, word[:24]) for encoding, word in zip(found.values(), telling)]
 
 
 def decoded_by_all(data: bytes) -> Iterator[tuple[str, str]]:
     """Yield (encoding, text) for each legacy encoding, with U+FFFD in place of invalid bytes."""
-    for encoding in OLD:
+    for encoding in LEGACY_ENCODINGS:
         yield encoding, data.decode(encoding, "replace")
 
 

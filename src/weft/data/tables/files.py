@@ -36,7 +36,7 @@ RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
 MARK = codecs.BOM_UTF8
 
 #: Magic numbers of common binary formats, for error messages.
-OTHERS = {
+BINARY_MAGIC = {
     b"%PDF": "a PDF document",
     b"\x89PNG": "a PNG image",
     b"\xff\xd8\xff": "a JPEG image",
@@ -47,9 +47,9 @@ OTHERS = {
     b"\x80\x04": "a Python pickle",
     b"\x80\x05": "a Python pickle",
 }
-PACKED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
+COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 #: Compression suffixes, which do not indicate the format of the content.
-PACKED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
 SPREADSHEETS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 OLD_OFFICE = b"\xd0\xcf\x11\xe0"
 CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"})  # fixed-width exports may contain a few NULs
@@ -127,7 +127,7 @@ def identify(
     head = file.read(CHUNK)
     if not head:
         raise DataError(f"{path} is empty (0 bytes). Check the program that wrote it.")
-    packed = _packing(head, file)
+    packed = _detect_compression(head, file)
     if packed == "spreadsheet":
         return Content(packed, sheet=_sheet(file, path, sheet))
     if sheet:
@@ -168,7 +168,7 @@ def plain(file: BinaryIO, path: str, content: Content) -> BinaryIO:
     return _copy(chunks, path)
 
 
-def begin_of_text(file: BinaryIO) -> int:
+def text_start(file: BinaryIO) -> int:
     """Return the offset of the text after any UTF-8 byte-order mark."""
     file.seek(0)
     return len(MARK) if file.read(len(MARK)) == MARK else 0
@@ -180,7 +180,7 @@ def read_text(path: str, encoding: str = AUTO) -> str:
         content = identify(file, path, encoding=encoding)
         check_no_sheet(content, path)
         text = plain(file, path, content)
-        text.seek(begin_of_text(text))
+        text.seek(text_start(text))
         data = text.read()
     try:
         return data.decode()
@@ -201,8 +201,8 @@ def shortened(text: str, most: int = 60) -> str:
     return text if len(text) <= most else f"{text[: most - 4]} ..."
 
 
-def _packing(head: bytes, file: BinaryIO) -> str:
-    for magic, name in PACKED.items():
+def _detect_compression(head: bytes, file: BinaryIO) -> str:
+    for magic, name in COMPRESSION_MAGIC.items():
         if head.startswith(magic):
             return name
     if head.startswith(OLD_OFFICE):
@@ -253,10 +253,10 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
     return names[0]
 
 
-def packed_name(path: str) -> str:
+def uncompressed_name(path: str) -> str:
     """Return the name of a compressed file's content, such as clicks.csv for clicks.csv.gz, or the member of a ZIP."""
     stem, suffix = os.path.splitext(path)
-    if suffix.lower() not in PACKED_SUFFIXES:
+    if suffix.lower() not in COMPRESSION_SUFFIXES:
         return path
     if suffix.lower() == ".zip" and os.path.isfile(path):
         with open_file(path) as file:
@@ -271,7 +271,7 @@ def _chunks(file: BinaryIO) -> Iterator[bytes]:
 
 
 def _check_is_text(text: bytes, path: str, cure: str) -> None:
-    known = next((what for magic, what in OTHERS.items() if text.startswith(magic)), "")
+    known = next((what for magic, what in BINARY_MAGIC.items() if text.startswith(magic)), "")
     strange = len(text) - len(text.translate(None, CONTROLS)) + max(0, text.count(0) - len(text) // 100)
     if known or strange > 0.02 * len(text):
         raise DataError(f"{path} is not a text file: it {f'is {known}' if known else 'contains binary data'}. {cure}")

@@ -33,10 +33,10 @@ QUOTED = re.compile(rb'"[^"\\]*"|"|\\.', re.DOTALL)
 #: A formula cell without a cached value. String formulas are excluded, because their value may be empty.
 UNCALCULATED = re.compile(rb'<c(?![^>]*t="str")[^>]*>\s*<f[^>]*>[^<]*</f>\s*(<v\s*/>|<v></v>|</c>)')
 SPREADSHEETML = {"row": "tr", "cell": "td"}
-ENOUGH = 4  # a page's main table must have this many times the cells of any other
+MAIN_TABLE_RATIO = 4  # a page's main table must have this many times the cells of any other
 
 
-def form_of(head: bytes) -> str:
+def detect_foreign_format(head: bytes) -> str:
     """Return ``HTML`` or ``BACKSLASHES`` based on the first bytes of a text, or "" for standard CSV."""
     if PAGE.match(head):
         return HTML
@@ -57,7 +57,7 @@ def stated_encoding(head: bytes) -> str:
 
 
 def as_csv(chunks: Iterator[bytes], form: str, path: str) -> Iterator[bytes]:
-    return _without_backslashes(chunks) if form == BACKSLASHES else _of_page(chunks, path)
+    return _without_backslashes(chunks) if form == BACKSLASHES else _page_as_csv(chunks, path)
 
 
 def _without_backslashes(chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -110,7 +110,7 @@ class _Page(HTMLParser):
         elif tag in ("td", "th"):
             self._end_cell()
             self._open[-1] += [] if self._open[-1] else [[]]
-            self._go_on()
+            self._continue_rowspans()
             self._open[-1][-1] += [""] * (_number(given, "index", 1) - 1 - len(self._open[-1][-1]))
             self._width = _number(given, "colspan", 1) + _number(given, "mergeacross", 0)
             self._height = _number(given, "rowspan", 1) + _number(given, "mergedown", 0)
@@ -132,7 +132,7 @@ class _Page(HTMLParser):
         elif self._in_title:
             self.title += data.strip()
 
-    def _go_on(self) -> None:
+    def _continue_rowspans(self) -> None:
         """Append the cells that span into the current position from earlier rows."""
         row = self._open[-1][-1]
         while len(row) in self._below:
@@ -150,7 +150,7 @@ class _Page(HTMLParser):
             if self._height > 1:
                 self._below[len(row)] = self._height - 1, cell
             row.append(cell)
-        self._go_on()
+        self._continue_rowspans()
 
 
 def _number(given: dict[str, str], name: str, default: int) -> int:
@@ -158,7 +158,7 @@ def _number(given: dict[str, str], name: str, default: int) -> int:
     return min(int(value), 1000) if value.isdecimal() else default
 
 
-def _of_page(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
+def _page_as_csv(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
     page = _Page()
     page.feed(b"".join(chunks).decode("utf-8", "surrogateescape"))
     page.close()
@@ -171,7 +171,7 @@ def _of_page(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
             f"{path} is a web page{title} without a table. It may be a login or error page that was downloaded "
             "instead of the data. Open it in a browser to check."
         )
-    if len(tables) > 1 and sum(map(len, tables[0])) < ENOUGH * sum(map(len, tables[1])):
+    if len(tables) > 1 and sum(map(len, tables[0])) < MAIN_TABLE_RATIO * sum(map(len, tables[1])):
         raise DataError(
             f"{path} is a web page{title} with {len(tables)} tables. Open it in a spreadsheet program, and save the "
             "table that you need as CSV."

@@ -31,8 +31,8 @@ from weft.data.tables.cells import (
     trimmed,
 )
 from weft.data.tables.encodings import AUTO, check_encoding, decoded, decoded_by_all, is_utf8, is_valid, not_utf8
-from weft.data.tables.files import CHUNK, Content, begin_of_text, identify, plain, shortened
-from weft.data.tables.foreign_tables import HTML, form_of, stated_encoding
+from weft.data.tables.files import CHUNK, Content, identify, plain, shortened, text_start
+from weft.data.tables.foreign_tables import HTML, detect_foreign_format, stated_encoding
 from weft.data.tables.number_format import find_decimal
 from weft.data.tables.records import MAX_LINE_BYTES, line_too_long, record_ends
 from weft.data.tables.table_header import find_header
@@ -129,7 +129,7 @@ def open_table(
     text = plain(file, path, content)
     from_sheet = content.packed == "spreadsheet"
     head = os.pread(text.fileno(), CHUNK, 0)
-    if not from_sheet and (form := form_of(head)):
+    if not from_sheet and (form := detect_foreign_format(head)):
         encoding = content.encoding or ("" if form != HTML or is_valid(head) else stated_encoding(head))
         content = msgspec.structs.replace(content, form=form, encoding=encoding)
         text = plain(file, path, content)
@@ -241,10 +241,10 @@ def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
             "\n" in row.text.rstrip("\r\n")
             and len([*csv.reader(io.StringIO(allow_long_cells(row.text), newline=""), delimiter=separator)]) > 1
         ):
-            raise wrong_quotes(path, row.line, row.line + row.text.rstrip("\r\n").count("\n"))
+            raise quoting_error(path, row.line, row.line + row.text.rstrip("\r\n").count("\n"))
 
 
-def wrong_quotes(path: str, first: int, last: int) -> DataError:
+def quoting_error(path: str, first: int, last: int) -> DataError:
     return DataError(
         f"{path}: the quoting does not follow RFC 4180 "
         f"{f'somewhere in lines {first} to {last}' if last > first else f'on line {first}'}. Enclose values that "
@@ -254,7 +254,7 @@ def wrong_quotes(path: str, first: int, last: int) -> DataError:
 
 def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[Row]:
     """Return up to ``SAMPLE`` non-blank rows from the start of the file."""
-    begin = begin_of_text(file)
+    begin = text_start(file)
     file.seek(begin)
     data, size = b"", CHUNK
     while more := file.read(size):
@@ -304,7 +304,7 @@ def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) 
         return separator, decimal
     candidates = [s for s in SEPARATORS if s != decimal]
     scores = {s: _score(rows, s) for s in candidates}
-    best = _by_the_names(rows, max(candidates, key=lambda s: scores[s]), candidates)
+    best = _separator_from_header(rows, max(candidates, key=lambda s: scores[s]), candidates)
     if scores[best] == 0:
         unused = next((s for s in candidates if not any(s in row.text for row in rows)), "\x1f")
         return unused, decimal
@@ -326,7 +326,7 @@ def _score(rows: list[Row], separator: str) -> float:
     return num / len(rows) * (1 - unclean / len(some))
 
 
-def _by_the_names(rows: list[Row], best: str, candidates: list[str]) -> str:
+def _separator_from_header(rows: list[Row], best: str, candidates: list[str]) -> str:
     """Return ``best``, unless the header shows that another candidate is the separator.
 
     The other candidate must split the header and the records into the same number of cells. It wins if ``best`` does
@@ -337,7 +337,7 @@ def _by_the_names(rows: list[Row], best: str, candidates: list[str]) -> str:
     start = next((k for k in range(len(rows)) if any(len(cells[s][k]) > 1 for s in candidates)), 0)  # skip titles
     width = _width(cells[best])
     full = next((k for k, row in enumerate(cells[best]) if len(row) == width), 0)
-    alike = [s for s in candidates if _cuts_alike(cells[s][start:])]
+    alike = [s for s in candidates if _splits_evenly(cells[s][start:])]
     if full <= start:
         alike = [s for s in alike if not _is_followed_by_space(rows[start:], s)]
         return alike[0] if len(alike) == 1 and _is_followed_by_space(rows[start:], best) else best
@@ -346,7 +346,7 @@ def _by_the_names(rows: list[Row], best: str, candidates: list[str]) -> str:
     return alike[0] if len(alike) == 1 and not has_names else best
 
 
-def _cuts_alike(cells: list[list[str]]) -> bool:
+def _splits_evenly(cells: list[list[str]]) -> bool:
     """Return True if the first row has several cells and most rows have the same number."""
     width = len(cells[0])
     return width > 1 and sum(len(row) == width for row in cells) >= MOSTLY * len(cells)
@@ -468,7 +468,7 @@ def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
         return False
     cells = split(text, separator)[: len(kinds)]
     first = next((k for k, cell in enumerate(cells) if cell), 0)
-    at_column = next((k for k, cell in enumerate(cells) if _says_total(cell)), None)
+    at_column = next((k for k, cell in enumerate(cells) if _is_total_label(cell)), None)
     if at_column is not None:
         if kinds[at_column] in ("number", "date"):
             return True
@@ -478,7 +478,7 @@ def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
     return None if kinds[first] == "date" or not has_digit(cells[first]) else False  # A17 is an ID
 
 
-def _says_total(cell: str) -> bool:
+def _is_total_label(cell: str) -> bool:
     """Return True if the cell is a word for "total". Legacy encodings are tried if it is not valid UTF-8."""
     readings = [cell] if is_utf8(cell) else [text for _, text in decoded_by_all(cell.encode(errors="surrogateescape"))]
     return any(TOTAL.fullmatch(text.rstrip(":")) for text in readings)

@@ -115,7 +115,7 @@ class _TopRows:
             if all(row[column].isdecimal() or self._is_beyond(column) for column in beside):
                 return True
         if any(kind == "date" and is_word(cell) and not has_digit(cell) for cell, kind in zip(row, self.kinds)):
-            raise self._doubt()
+            raise self._ambiguous_header_error()
         return False
 
     def _is_beyond(self, column: int) -> bool:
@@ -172,7 +172,7 @@ class _TopRows:
         if index is not None and first != as_pandas and all(map(str.isdecimal, filter(None, first))):
             others = first[:index] + first[index + 1 :]
             if first[index] or not (_are_consecutive(others) or others == ["0"]):
-                raise self._doubt()
+                raise self._ambiguous_header_error()
             return first
         above = [cell for cell, kind in zip(first, kinds) if kind == "number"]
         if "date" in kinds or not above or not all(map(str.isdecimal, above)) or len(set(above)) < len(above):
@@ -182,10 +182,10 @@ class _TopRows:
         else:
             named = len(rest) >= 3 and _above_numbers(first, columns)
         if named is None:
-            raise self._doubt()
+            raise self._ambiguous_header_error()
         return first if named else []
 
-    def _doubt(self) -> DataError:
+    def _ambiguous_header_error(self) -> DataError:
         line, row = self.lines[self.start], ", ".join(self.cells[self.start])
         return DataError(
             f"{self.path}, line {line} ({shortened(row)}) could be a header or data. Set header={line} or header=no."

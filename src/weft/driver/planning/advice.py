@@ -11,12 +11,12 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.plan import Alternative, StepPlan
 
-CLEARLY = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
+MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
 MIN_SAVED_S = 0.5  # over the whole run
 #: Pattern options that keep their meaning in a single process.
 KEPT_OPTIONS = ("accumulate", "autocast", "clip_norm")
 #: Settings that require several workers, with their defaults.
-OF_SEVERAL = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
+MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balance": "none"}
 
 
 def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:
@@ -34,12 +34,12 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     else:
         return ""
     others = [other for other in others if not facts.memory_left or other.bytes_on_host <= facts.memory_left]
-    enough_s = min(step_s / CLEARLY, step_s - MIN_SAVED_S / steps)
+    enough_s = min(step_s / MIN_SPEEDUP, step_s - MIN_SAVED_S / steps)
     fewer = [other for other in others if other.workers < config.workers and other.step_s <= enough_s]
     if not fewer:
         return ""
     # Predictions favor more workers, so choose the fewest workers among near ties.
-    close_s = CLEARLY * min(other.step_s for other in fewer)
+    close_s = MIN_SPEEDUP * min(other.step_s for other in fewer)
     best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
     who = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
     text = (
@@ -47,7 +47,7 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
         f"{format_time(step_s)}, because {cause(facts, config)}. For a faster run, use {flags(best, pattern, config)}"
     )
     quickest = min(others, key=lambda other: other.step_s)
-    if CLEARLY * quickest.step_s <= best.step_s:
+    if MIN_SPEEDUP * quickest.step_s <= best.step_s:
         text += f", or {flags(quickest, pattern, config)} ({format_time(quickest.step_s)})"
     return f"{text}."
 
@@ -76,7 +76,7 @@ def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
     words += [f"-o {option}" for option in other.options]
     dropped = dropped_options(pattern, config) if other.pattern != pattern.name or other.workers == 1 else []
     if other.workers == 1:
-        dropped += [f"--{name}" for name, default in OF_SEVERAL.items() if getattr(config, name) != default]
+        dropped += [f"--{name}" for name, default in MULTI_WORKER_DEFAULTS.items() if getattr(config, name) != default]
     if dropped:
         words.append(f"without {' and '.join(dropped)}")
     if config.cluster == "torchrun" and other.workers < config.workers:

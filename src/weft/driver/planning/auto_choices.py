@@ -1,6 +1,6 @@
 """Measurement of links and codecs, for resolving "auto" settings and for `weft probe`.
 
-The measurements and choices are saved in the run's config (``Measured``). A resume with the same workers and transport
+The measurements and choices are saved in the run's config (``Measurements``). A resume with the same workers and transport
 reuses them, because new measurements could change the codec or the order of summation.
 """
 
@@ -16,11 +16,11 @@ import msgspec
 
 from weft.clusters import pick_transport
 from weft.clusters.base import LinkSpec, Session, hosts_of
-from weft.codecs.selection import Choice, LinkRow, Probe, Way, choose
+from weft.codecs.selection import Choice, ExchangeOption, LinkRow, Probe, choose
 from weft.codecs.spec import AUTO, NONE, is_compressed, parse
 from weft.comm.link_benchmark import HEAP_BYTES
-from weft.config import Config, Measured
-from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, transport_aside
+from weft.config import Config, Measurements
+from weft.cost import HIERARCHICAL, SAME_MEMORY, LinkSpeed, background_transport
 from weft.driver.planning.facts import learn_facts
 from weft.driver.temporary_workers import call_all
 from weft.errors import ConfigError
@@ -32,7 +32,7 @@ from weft.report.exporters import Observer
 ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring neighbors are measured
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The instructions for the measuring workers.
 
     ``codecs`` are the codecs to time, and ``pairs`` are the pairs of ranks to measure separately. ``hosts`` holds the
@@ -49,11 +49,11 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 @dataclass
-class Found:
+class MeasureResults:
     """The results that the measuring workers have reported."""
 
     links: list[LinkRow]  # the last row is for all workers communicating at once
-    ways: list[Way]
+    ways: list[ExchangeOption]
 
     def among(self, pairs: Sequence[tuple[int, ...]]) -> LinkSpeed:
         """Return the worst latency and bandwidth among ``pairs``, or those of all workers if no pair was measured."""
@@ -72,13 +72,18 @@ def pairs_of(world: int, transport: str) -> list[tuple[int, int]]:
 
 
 def measure(
-    order: Order, link: LinkSpec, session: Session, observer: Observer, say: Callable[[str], None], of_pairs: str = ""
-) -> Found:
+    order: MeasureRequest,
+    link: LinkSpec,
+    session: Session,
+    observer: Observer,
+    say: Callable[[str], None],
+    of_pairs: str = "",
+) -> MeasureResults:
     """Run the measurements in temporary workers that are connected by ``link``.
 
     Each pair gets a separate link with the same transport, or with ``of_pairs`` if that is given.
     """
-    found = Found([], [])
+    found = MeasureResults([], [])
 
     def hear(said: dict[str, Any]) -> None:
         if "doing" in said:
@@ -86,7 +91,7 @@ def measure(
         if "link" in said:
             found.links.append(msgspec.convert(said["link"], LinkRow))
         if "ways" in said:
-            found.ways += msgspec.convert(said["ways"], list[Way])
+            found.ways += msgspec.convert(said["ways"], list[ExchangeOption])
 
     whole = dataclasses.replace(link, nbytes=HEAP_BYTES, port=0)
     pairs = [
@@ -137,31 +142,33 @@ def resolve(
         settled = None  # it was chosen for a different layout
     here = known if known is not None and (known.world, known.transport) == (link.world, link.transport) else None
     if here is not None and settled is not None:
-        return _settled(config, facts, link, here, "as recorded")
+        return _apply_measured(config, facts, link, here, "as recorded")
     if settled is not None and pattern.recovery.extra_state(config.workers):
         # Keep the pipeline even if the transport changed, because its saved state depends on the split points.
-        return _settled(config, facts, link, Measured(world=link.world, transport=link.transport, pipeline=settled))
+        return _apply_measured(
+            config, facts, link, Measurements(world=link.world, transport=link.transport, pipeline=settled)
+        )
     neighbours = pattern.placement.links_to_measure(facts, config)
     if here is not None and not neighbours:
         here = msgspec.structs.replace(here, pipeline=None, neighbours={})  # the neighbors were those of another layout
-        return _settled(config, facts, link, here, "as recorded")
+        return _apply_measured(config, facts, link, here, "as recorded")
     # within one host, the default estimate is good enough
     predicts = pattern.capabilities.splits_model and facts.between_hosts
     speed_matters = between or predicts or (known is not None and known.bytes_per_s > 0)
     kept = known.compress if known is not None and known.compress != NONE else ""
     why_kept = "chosen when the run started, and kept together with its state" if kept else ""
-    fresh = Measured(world=link.world, transport=link.transport)
+    fresh = Measurements(world=link.world, transport=link.transport)
     if not neighbours and (link.world == 1 or link.transport in SAME_MEMORY or not (asked or speed_matters)):
         alone = "a single worker does not communicate" if link.world == 1 else "compression does not help on one host"
         if asked:
             fresh = msgspec.structs.replace(fresh, compress=kept or NONE, why=why_kept or alone)
-        return _settled(config, facts, link, fresh if asked else None)
+        return _apply_measured(config, facts, link, fresh if asked else None)
     candidates, left_out = candidates_of(pattern, facts) if asked else ([], [])
     leaders = [ranks[0] for ranks in link.hosts] if link.transport == HIERARCHICAL else []
     among_leaders = list(itertools.pairwise(leaders))
-    stands_for = alike(neighbours, session.hosts)
-    aside = transport_aside(link.transport, config.link)
-    order = Order(
+    stands_for = representative_pairs(neighbours, session.hosts)
+    aside = background_transport(link.transport, config.link)
+    order = MeasureRequest(
         config=with_compress(config, kept or NONE) if asked or kept else config,
         facts=facts,
         transport=link.transport,
@@ -187,12 +194,12 @@ def resolve(
         neighbours={name: found.among([stands_for[pair] for pair in pairs]) for name, pairs in neighbours.items()},
     )
     anew = f"measured again for {link.world} workers over {link.transport}" if known is not None else ""
-    resolved = _settled(config, facts, link, measured, anew)
+    resolved = _apply_measured(config, facts, link, measured, anew)
     news = {**msgspec.to_builtins(resolved.config.measured), "ways": msgspec.to_builtins(found.ways)}
     return dataclasses.replace(resolved, news=news)
 
 
-def alike(
+def representative_pairs(
     neighbours: Mapping[str, Sequence[tuple[int, int]]], hosts: Sequence[Sequence[int]]
 ) -> dict[tuple[int, int], tuple[int, int]]:
     """Map each pair of ranks to the pair that is measured for it. Pairs on the same hosts share one measurement."""
@@ -202,7 +209,9 @@ def alike(
     return {(a, b): first.setdefault((host_of.get(a, 0), host_of.get(b, 0)), (a, b)) for a, b in pairs}
 
 
-def _settled(config: Config, facts: Facts, link: LinkSpec, measured: Measured | None, how: str = "") -> Resolved:
+def _apply_measured(
+    config: Config, facts: Facts, link: LinkSpec, measured: Measurements | None, how: str = ""
+) -> Resolved:
     """Apply ``measured``, which is None if nothing had to be measured. Choose and record a pipeline if needed."""
     if measured is not None and measured.compress:
         config = with_compress(config, measured.compress)
@@ -211,7 +220,7 @@ def _settled(config: Config, facts: Facts, link: LinkSpec, measured: Measured | 
     facts = msgspec.structs.replace(facts, speed=speed)
     news, is_new = None, False
     if facts.pipeline is not None:
-        measured = measured or Measured(world=link.world, transport=link.transport)
+        measured = measured or Measurements(world=link.world, transport=link.transport)
         pipeline = msgspec.structs.replace(facts.pipeline, speeds=measured.neighbours)
         facts = pattern.placement.choose(
             msgspec.structs.replace(facts, pipeline=pipeline), link.world, measured.pipeline
@@ -241,7 +250,7 @@ def candidates_of(pattern: Pattern, facts: Facts) -> tuple[list[str], list[str]]
 
 
 #: The codecs that `weft probe` times, least lossy first.
-TABLE = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.01", "randomk:0.01", "blocks:0.01")
+PROBED_CODECS = ("bf16", "fp16", "int8", "qsgd", "sign", "powersgd:4", "topk:0.01", "randomk:0.01", "blocks:0.01")
 
 
 def survey(config: Config, session: Session, observer: Observer, say: Callable[[str], None]) -> Probe:
@@ -250,7 +259,7 @@ def survey(config: Config, session: Session, observer: Observer, say: Callable[[
         raise ConfigError("A single worker has no link to measure. Use --workers 2 or more, or start more processes.")
     alone = not (config.task.target or config.task.pickled)
     say("the task" if not alone else "the device")
-    entry = "weft.runtime.benchmark:look" if alone else "weft.runtime.main:learn_facts"
+    entry = "weft.runtime.benchmark:report_default_facts" if alone else "weft.runtime.main:learn_facts"
     config, facts = learn_facts(session, observer, config, entry, run_dir="")
     if alone:
         config = msgspec.structs.replace(config, steps=1, batch=config.workers)
@@ -259,11 +268,11 @@ def survey(config: Config, session: Session, observer: Observer, say: Callable[[
     link = LinkSpec(transport, config.workers, config.deadline_s, device=facts.device, hosts=hosts)
     pattern = registry.build(config.pattern, config.pattern_options)
     candidates, _ = candidates_of(pattern, facts)
-    order = Order(
+    order = MeasureRequest(
         config=config,
         facts=facts,
         transport=transport,
-        codecs=[NONE, *TABLE],
+        codecs=[NONE, *PROBED_CODECS],
         pairs=pairs_of(config.workers, transport),
         hosts=[len(ranks) for ranks in hosts],
         thorough=True,

@@ -16,7 +16,7 @@ F16 = 2.0**-8  # float16 has 11 bits of precision, and summation loses some
 BF16 = 2.0**-8  # the largest relative error of rounding to bfloat16
 
 
-class Loop(msgspec.Struct, frozen=True):
+class LoopOptions(msgspec.Struct, frozen=True):
     """The pattern options that affect the arithmetic of a step."""
 
     accumulate: int
@@ -24,22 +24,22 @@ class Loop(msgspec.Struct, frozen=True):
     clip_norm: float | None
 
 
-class Order(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The instructions for both the workers and the single reference process."""
 
     config: Config
     facts: Facts
     total_steps: int
     steps: int  # the number of steps to compare
-    loop: Loop
+    loop: LoopOptions
     tolerance: float
     folder: str
 
 
-def loop_of(pattern: Pattern, microbatches: int = 1) -> Loop:
-    """Extract the ``Loop`` of a pattern. A pipeline's ``microbatches`` count as gradient accumulation."""
+def loop_of(pattern: Pattern, microbatches: int = 1) -> LoopOptions:
+    """Extract the ``LoopOptions`` of a pattern. A pipeline's ``microbatches`` count as gradient accumulation."""
     inner = getattr(pattern, "within", pattern)
-    return Loop(
+    return LoopOptions(
         max(getattr(inner, "accumulate", 1), microbatches),
         getattr(inner, "autocast", "none") == "bf16",
         getattr(inner, "clip_norm", None),
@@ -50,7 +50,7 @@ def microbatches_of(facts: Facts) -> int:
     return facts.pipeline.microbatches if facts.pipeline else 1
 
 
-def tolerance_of(config: Config, loop: Loop, facts: Facts) -> float:
+def tolerance_of(config: Config, loop: LoopOptions, facts: Facts) -> float:
     """Return the largest accepted gradient difference, relative to the gradient norm of a single process.
 
     A different order of summation changes a few ulps, far less than the float64 and float32 tolerances. Under autocast,
@@ -65,7 +65,7 @@ def tolerance_of(config: Config, loop: Loop, facts: Facts) -> float:
     return max(TOLERANCES.get(p.dtype, F16) for p in facts.params if p.trainable)
 
 
-def announce(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:
+def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:
     """Return the plan's entry for the check. Raises ConfigError if the run cannot be checked."""
     steps = config.check_equivalence
     if not steps:

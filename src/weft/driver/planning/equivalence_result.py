@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
-from weft.driver.planning.equivalence_plan import Loop
+from weft.driver.planning.equivalence_plan import LoopOptions
 from weft.patterns.facts import Facts
 
 
-class StepFound(msgspec.Struct, frozen=True, kw_only=True):
+class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
     """The comparison of one step.
 
     ``difference`` is the gradient difference over all parameters, and ``worst`` is that of the parameter ``name``,
@@ -39,11 +39,11 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
 
     tolerance: float
     by_shares: bool
-    steps: list[StepFound]
+    steps: list[StepComparison]
     agrees_by_shares: bool = False
 
     @property
-    def worst(self) -> StepFound:
+    def worst(self) -> StepComparison:
         return max(self.steps, key=lambda s: s.difference if math.isfinite(s.difference) else math.inf)
 
     @property
@@ -54,15 +54,15 @@ class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
     def text(self) -> str:
         count = f"{len(self.steps)} step{'s' * (len(self.steps) > 1)}"
         how = ", using each worker's random state for its local batch" if self.by_shares else ""
-        return f"equal to a single process within {at_most(self.worst.difference)} over {count}{how}"
+        return f"equal to a single process within {format_upper_bound(self.worst.difference)} over {count}{how}"
 
     @property
     def values(self) -> dict[str, Any]:
         """The values of the event that reports this result."""
-        return {"text": self.text, "detail": in_detail(self), **msgspec.to_builtins(self)}
+        return {"text": self.text, "detail": describe_worst_step(self), **msgspec.to_builtins(self)}
 
 
-def at_most(value: float) -> str:
+def format_upper_bound(value: float) -> str:
     """Format ``value`` with two significant digits, rounding up so that it remains an upper bound."""
     if not value or not math.isfinite(value):
         return f"{value:g}"
@@ -70,26 +70,30 @@ def at_most(value: float) -> str:
     return f"{math.ceil(value / unit - 1e-9) * unit:.2g}"
 
 
-def in_detail(found: Equivalence) -> str:
+def describe_worst_step(found: Equivalence) -> str:
     """Describe the step with the largest difference."""
     step = found.worst
     shape = "x".join(map(str, step.shape)) or "scalar"
-    own = f"{at_most(step.own)} of its own norm" if math.isfinite(step.own) else "no gradient in a single process"
+    own = (
+        f"{format_upper_bound(step.own)} of its own norm"
+        if math.isfinite(step.own)
+        else "no gradient in a single process"
+    )
     return (
-        f"step {step.step}: {at_most(step.difference)} of the gradient norm; largest in {step.name} ({shape}), "
-        f"{at_most(step.worst)} ({own}); loss {step.loss:.6g}, off by {at_most(step.loss_difference)}"
+        f"step {step.step}: {format_upper_bound(step.difference)} of the gradient norm; largest in {step.name} ({shape}), "
+        f"{format_upper_bound(step.worst)} ({own}); loss {step.loss:.6g}, off by {format_upper_bound(step.loss_difference)}"
     )
 
 
-def refusal(found: Equivalence, facts: Facts, loop: Loop) -> str:
+def failure_message(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
     return (
-        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {in_detail(found)}. "
+        f"Not equal to a single process: the difference exceeds {found.tolerance:.2g} at {describe_worst_step(found)}. "
         f"{cause(found, facts, loop)} Nothing was trained. To train anyway, remove --check-equivalence. To allow a "
         "larger difference, set --tolerance."
     )
 
 
-def cause(found: Equivalence, facts: Facts, loop: Loop) -> str:
+def cause(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
     """Explain the likely cause of a difference.
 
     If the difference disappears when the reference computes the local batches one by one, the task causes it.

@@ -30,7 +30,7 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
             f"the checkpoint with the {'highest' if keep.direction == 'max' else 'lowest'} {keep.metric} is also kept"
         )
     if stop:
-        said["early stopping"] = about_stop(stop, (total - 1) // every)
+        said["early stopping"] = describe_early_stopping(stop, (total - 1) // every)
         if not keep:
             said["early stopping"] += f"; {KEEP_BEST} {stop.metric} would keep the best model"
     if facts.schedule_metric:
@@ -57,7 +57,7 @@ def eval_interval(config: Config, facts: Facts, pattern: Pattern, total: int) ->
     return max(1, round(every / period)) * period
 
 
-def about_stop(stop: Criterion, evaluations: int) -> str:
+def describe_early_stopping(stop: Criterion, evaluations: int) -> str:
     """Describe the early-stopping rule. ``evaluations`` is the number of evaluations before the last step."""
     by = f" by more than {stop.min_delta:g}" if stop.min_delta else ""
     moved = "increased" if stop.direction == "max" else "decreased"
@@ -67,7 +67,7 @@ def about_stop(stop: Criterion, evaluations: int) -> str:
     return text
 
 
-def about_changes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
+def changed_metric_notes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
     """Return notes on the progress that a resumed run discards because it monitors a different metric."""
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:

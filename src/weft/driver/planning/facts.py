@@ -42,7 +42,7 @@ def have_own_gpus(session: Session, observer: Observer, config: Config, hosts: l
     call_all(
         session,
         observer,
-        "weft.runtime.benchmark:tell_gpus",
+        "weft.runtime.benchmark:report_gpus",
         {"config": msgspec.to_builtins(config), "hosts": hosts},
         [LinkSpec("gloo", config.workers, config.deadline_s)],
         lambda told: found.extend(told["gpus"]),

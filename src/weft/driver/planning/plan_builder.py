@@ -8,12 +8,12 @@ from collections.abc import Sequence
 import msgspec
 
 from weft import cost
-from weft.clusters.base import LinkSpec, bytes_by
+from weft.clusters.base import LinkSpec, all_reduce_bytes_fn
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.memory import memory_of
-from weft.patterns.base import Pattern, numbered
+from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 from weft.plan import MemberPlan, Plan
 
@@ -42,13 +42,13 @@ def make_plan(
         tried_s: The step time measured in a trial, or 0 if there was none.
     """
     transport = specs[0].transport
-    step = pattern.costs.step_time(facts, config, bytes_by(specs), transport, tried_s)
+    step = pattern.costs.step_time(facts, config, all_reduce_bytes_fn(specs), transport, tried_s)
     choices = {"link": f"{transport} ({why})", "device": f"{facts.device} ({facts.why_device})"}
-    choices |= how_messages_travel(specs)
+    choices |= describe_collectives(specs)
     if config.balance == "auto":
         choices["balance"] = BALANCE_AUTO
     if config.max_workers:
-        choices["workers"] = room_in_words(config)
+        choices["workers"] = describe_worker_limits(config)
     return Plan(
         task=config.task.name,
         pattern=config.pattern,
@@ -69,7 +69,7 @@ def make_plan(
         fitting=pattern.resolver.suggested_options(facts, config),
         metric_goals=facts.metric_goals,
         members=plan_members(config, facts, pattern, transport),
-        links=pattern.costs.traffic(facts, config, bytes_by(specs), transport),
+        links=pattern.costs.traffic(facts, config, all_reduce_bytes_fn(specs), transport),
         step=step,
         advice=advise(pattern, facts, config, transport, total_steps, step),
         checkpoints=checkpoint_policy(config, save_every, total_steps),
@@ -100,7 +100,7 @@ def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str)
             if role.name == "worker"
             else pattern.costs.process_memory(role.name, m, facts, config.workers, transport),
         )
-        for m, role in numbered(pattern.roles(config.workers))
+        for m, role in enumerate_processes(pattern.roles(config.workers))
     ]
 
 
@@ -115,7 +115,7 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
     return [config.batch * (share + 1) // num - config.batch * share // num for share in shares]
 
 
-def how_messages_travel(specs: Sequence[LinkSpec]) -> dict[str, str]:
+def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
     """Describe each group's all-reduce algorithm by message size. Transports with a built-in one are omitted."""
     said: dict[str, str] = {}
     for spec in specs:
@@ -124,11 +124,11 @@ def how_messages_travel(specs: Sequence[LinkSpec]) -> dict[str, str]:
         between = len(spec.hosts) if spec.transport == cost.HIERARCHICAL else spec.world
         if spec.transport in (cost.HIERARCHICAL, *cost.MESSAGE_TRANSPORTS) and between > 1:
             name = "collective" if spec.group == WORLD else f"collective of {spec.group}"
-            said.setdefault(name, cost.picks_in_words(between, spec.collective, spec.speed))
+            said.setdefault(name, cost.describe_algorithms(between, spec.collective, spec.speed))
     return said
 
 
-def room_in_words(config: Config) -> str:
+def describe_worker_limits(config: Config) -> str:
     waits = f"; training waits if there are fewer than {config.min_workers}" if config.min_workers > 1 else ""
     return f"{config.workers} at the start; others may join, up to {config.max_workers}{waits}"
 

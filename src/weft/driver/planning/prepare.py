@@ -12,11 +12,11 @@ import msgspec
 from weft.clusters.base import LinkSpec, Session
 from weft.config import CHECKED_STEPS, Config, RunFolder
 from weft.driver import validation
-from weft.driver.newest_checkpoint import NewestCheckpoint, about_handover, about_samples, check_handover
+from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, check_pattern_switch, resume_notes
 from weft.driver.planning.auto_choices import Resolved, resolve
-from weft.driver.planning.equivalence_plan import announce
+from weft.driver.planning.equivalence_plan import describe_check
 from weft.driver.planning.equivalence_result import Equivalence
-from weft.driver.planning.evaluations import about_changes, with_evaluations
+from weft.driver.planning.evaluations import changed_metric_notes, with_evaluations
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.memory import Shortage, shortage_of
 from weft.driver.planning.plan_builder import make_plan, save_interval
@@ -63,7 +63,7 @@ def prepare(
     run_dir, saved = (str(folder.path) if folder else ""), (found.model if found else {})
     config, facts = learn_facts(session, observer, config, run_dir=run_dir, saved=saved)
     choices = choose(config, facts, session, observer, found, only_plan=folder is None)
-    notes, warnings = about_resuming(found, folder, config, choices.resolved, notes) if found else (notes, [])
+    notes, warnings = add_resume_notes(found, folder, config, choices.resolved, notes) if found else (notes, [])
     shown = observer.choices if isinstance(observer, Observers) else {}
     prepared = plan(choices, shown, [*notes, *choices.notes, *session.notes], warnings)
     observer.on_plan(prepared.plan)
@@ -73,15 +73,15 @@ def prepare(
     return prepared
 
 
-def about_resuming(
+def add_resume_notes(
     found: NewestCheckpoint, folder: RunFolder | None, config: Config, resolved: Resolved, notes: Sequence[str]
 ) -> tuple[list[str], list[str]]:
     """Add notes on what has changed since the checkpoint. Return all notes, and those that are also warnings."""
-    notes = [*about_handover(found, resolved.config), *notes]
+    notes = [*resume_notes(found, resolved.config), *notes]
     if folder is None:
         return notes, []
-    notes += about_changes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
-    other_data = about_samples(folder.origin().samples, resolved.facts.samples, config.cluster)
+    notes += changed_metric_notes(folder.config(), config, resolved.pattern.metric_goals(resolved.facts))
+    other_data = changed_data_warning(folder.origin().samples, resolved.facts.samples, config.cluster)
     return ([other_data, *notes], [other_data]) if other_data else (notes, [])
 
 
@@ -112,14 +112,14 @@ def choose(
     validation.check(config)
     pattern = registry.build(config.pattern, config.pattern_options)
     if found:
-        check_handover(found, pattern)
+        check_pattern_switch(found, pattern)
     transport = choose_transport(config, facts, pattern, session)
     resolved = resolve(config, facts, pattern, transport.links(pattern, facts)[0], session, observer)
     done = found.step if found else 0
-    resolved, total = suited(resolved, done)
+    resolved, total = adapt_to_task(resolved, done)
     config, watched = with_evaluations(resolved.config, resolved.facts, resolved.pattern, total)
     resolved = dataclasses.replace(resolved, config=config)
-    compared = announce(resolved.config, resolved.facts, resolved.pattern, total)
+    compared = describe_check(resolved.config, resolved.facts, resolved.pattern, total)
     short = shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session.hosts)
     if short and short.certain and not only_plan:
         raise ConfigError(short.text)
@@ -139,7 +139,7 @@ def choose(
     return Choices(resolved, transport, total, short, in_words | compared, [*watched, *notes])
 
 
-def suited(resolved: Resolved, done: int) -> tuple[Resolved, int]:
+def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
     """Adapt the pattern to the task and validate it. Return the result and the run's total number of steps.
 
     ``done`` is the number of steps completed before a resume.

@@ -32,7 +32,7 @@ def step_seconds(pattern: Pattern, facts: Facts, config: Config, transport: str)
     assert timed is not None
     here, pieces = facts.per_host or workers, getattr(getattr(pattern, "within", pattern), "accumulate", 1)
     own_s = LOOP_S + pieces * timed.fixed_s + timed.example_s * config.batch / workers
-    is_shared = isinstance(pattern, AllReduce) and not pattern.unshared(facts, workers, transport)
+    is_shared = isinstance(pattern, AllReduce) and not pattern.why_not_shared(facts, workers, transport)
     own_s += timed.optimizer_s / (workers if is_shared or not pattern.capabilities.workers_run_optimizer else 1)
     if workers == 1:
         return own_s

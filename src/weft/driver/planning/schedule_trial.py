@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
-from weft.clusters.base import LinkSpec, Session, bytes_by
+from weft.clusters.base import LinkSpec, Session, all_reduce_bytes_fn
 from weft.codecs.selection import format_time
-from weft.config import Config, Settled
+from weft.config import Config, PipelineChoice
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import Resolved
 from weft.driver.temporary_workers import call_all
@@ -30,14 +30,14 @@ from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 from weft.report.exporters import Observer
 
-TURNS = 16  # the maximum number of turns
-LEAST = 4  # turns before a candidate can be eliminated
-SURE = 2.5  # standard errors by which a candidate must trail to be eliminated
+MAX_TURNS = 16  # the maximum number of turns
+MIN_TURNS = 4  # turns before a candidate can be eliminated
+ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eliminated
 TURN_S = 0.2  # minimum duration of a candidate's turn; short steps are repeated to fill it
 START_S = 5.0  # estimated startup time of the workers
-PART = 0.05  # the fraction of the predicted remaining run time that a trial may take
+TRIAL_FRACTION = 0.05  # the fraction of the predicted remaining run time that a trial may take
 NO_END_S = 1e9
-TELL_S = 10.0  # report progress at this interval even if no candidate was eliminated
+PROGRESS_S = 10.0  # report progress at this interval even if no candidate was eliminated
 
 #: Returns the links of a pattern's groups. The speed, if known, applies to the first link.
 LinksOf = Callable[[Pattern, Facts, LinkSpeed | None], list[LinkSpec]]
@@ -48,7 +48,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     config: Config
     facts: Facts
-    contenders: list[Settled]
+    contenders: list[PipelineChoice]
     total_steps: int
     steps: int
     turns: int
@@ -58,7 +58,9 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
     """Return the predicted seconds per step, or 0 if the pattern makes no prediction."""
     links = links_of(resolved.pattern, resolved.facts, resolved.speed)
-    step = resolved.pattern.costs.step_time(resolved.facts, resolved.config, bytes_by(links), links[0].transport)
+    step = resolved.pattern.costs.step_time(
+        resolved.facts, resolved.config, all_reduce_bytes_fn(links), links[0].transport
+    )
     return step.whole_s if step is not None else 0.0
 
 
@@ -72,9 +74,9 @@ def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
         return bool(contenders)
     step_s = predicted_s(resolved, links_of)
     trial_s = START_S + len(contenders) * (
-        2 * step_s + LEAST * max(step_s, TURN_S)
+        2 * step_s + MIN_TURNS * max(step_s, TURN_S)
     )  # the first step takes twice as long
-    return len(contenders) > 1 and trial_s <= PART * steps * step_s
+    return len(contenders) > 1 and trial_s <= TRIAL_FRACTION * steps * step_s
 
 
 def decide(
@@ -88,11 +90,11 @@ def decide(
     contenders = resolved.pattern.placement.candidates(resolved.facts, resolved.config.workers)
     step_s = predicted_s(resolved, links_of)
     until = time.monotonic() + (
-        NO_END_S if resolved.pattern.placement.trial_mode == "always" else PART * steps * step_s
+        NO_END_S if resolved.pattern.placement.trial_mode == "always" else TRIAL_FRACTION * steps * step_s
     )
     took: dict[int, list[float]] = {}  # each candidate's step time in each turn
     waiting, alone, longest = list(range(len(contenders))), False, 0.0
-    each, turns = math.ceil(TURN_S / step_s) if step_s else 1, TURNS if len(contenders) > 1 else LEAST
+    each, turns = math.ceil(TURN_S / step_s) if step_s else 1, MAX_TURNS if len(contenders) > 1 else MIN_TURNS
 
     def say(kind: str, text: str) -> None:
         observer.on_event(Event(kind=kind, role="driver", values={"text": text}))
@@ -146,7 +148,7 @@ def try_out(
         if "first" in said:
             say([said["first"]], "first step")
         elif "going" in said:
-            if said["going"] != told[0] or time.monotonic() > told[1] + TELL_S:
+            if said["going"] != told[0] or time.monotonic() > told[1] + PROGRESS_S:
                 told = said["going"], time.monotonic()
                 say(said["going"], f"turn {said['turn']} of at most {order.turns}")
         else:
@@ -155,9 +157,9 @@ def try_out(
     call_all(
         session,
         observer,
-        "weft.runtime.benchmark:try_steps",
+        "weft.runtime.benchmark:time_candidates",
         msgspec.to_builtins(order),
-        links_beside(resolved, order, links_of),
+        trial_links(resolved, order, links_of),
         hear,
         doing=(
             f"in a trial of {', '.join(map(resolved.pattern.placement.describe, order.contenders))} (-o trial=never "
@@ -168,7 +170,7 @@ def try_out(
     return took
 
 
-def links_beside(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
+def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
     """Return the links that all candidates need together.
 
     Candidates share one link per group, sized for all of them. Each candidate gets its own ``aside`` links.
@@ -176,14 +178,14 @@ def links_beside(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[Li
     links: dict[Any, LinkSpec] = {}
     for k, one in enumerate(order.contenders):
         for link in links_of(resolved.pattern, with_settled(order.facts, one), resolved.speed):
-            name = group_beside(k, link.group, link.aside)
+            name = trial_group_name(k, link.group, link.aside)
             before = links.get((name, link.members))
             nbytes = link.nbytes + (before.nbytes if before else 0)
             links[name, link.members] = dataclasses.replace(link, group=name, nbytes=nbytes, port=0)
     return list(links.values())
 
 
-def group_beside(contender: int, name: str, aside: bool) -> str:
+def trial_group_name(contender: int, name: str, aside: bool) -> str:
     """Return the name of a candidate's group in a trial of several candidates."""
     return f"{name} ({contender})" if aside else name
 
@@ -209,24 +211,24 @@ def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
     return {k: math.exp(usual + statistics.fmean(turns)) for k, turns in logs.items()}
 
 
-def going_on(took: Sequence[Sequence[float]], turns: int) -> list[int]:
+def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[int]:
     """Return the candidates that take another turn. The list is empty once one has won or ``turns`` is reached."""
     most = max(map(len, took))
     going = {k: each for k, each in enumerate(took) if len(each) == most}
     if most >= turns:
         return []
-    if most < LEAST or len(took) == 1:
+    if most < MIN_TURNS or len(took) == 1:
         return list(going)
     logs, _ = logs_of(going)
     means = {k: statistics.fmean(each) for k, each in logs.items()}
     apart = sum((value - means[k]) ** 2 for k, each in logs.items() for value in each)
     variance = apart / ((len(going) - 1) * (most - 1))
-    behind = SURE * math.sqrt(2 * variance / most)
+    behind = ELIMINATION_Z * math.sqrt(2 * variance / most)
     left = [k for k, mean in means.items() if mean <= min(means.values()) + behind]
     return left if len(left) > 1 else []
 
 
-def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapping[int, float]) -> Resolved:
+def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], seconds: Mapping[int, float]) -> Resolved:
     """Record the fastest candidate in ``resolved``. ``seconds`` maps each candidate to its step time."""
     order = sorted(seconds, key=seconds.__getitem__)
     said = [
@@ -247,6 +249,6 @@ def with_choice(resolved: Resolved, contenders: Sequence[Settled], seconds: Mapp
     )
 
 
-def with_settled(facts: Facts, settled: Settled) -> Facts:
+def with_settled(facts: Facts, settled: PipelineChoice) -> Facts:
     assert facts.pipeline is not None
     return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=settled))

@@ -11,7 +11,7 @@ from weft.clusters.base import LinkSpec, Session, hosts_of
 from weft.comm.link import WORLD
 from weft.config import Config
 from weft.driver import validation
-from weft.patterns.base import Pattern, numbered
+from weft.patterns.base import Pattern, enumerate_processes
 from weft.patterns.facts import Facts
 
 HEAP_SLACK = 1 << 20
@@ -31,7 +31,7 @@ class TransportChoice:
         config = self.config
         return [
             LinkSpec(
-                cost.transport_aside(self.name, config.link) if group.aside else self.name,
+                cost.background_transport(self.name, config.link) if group.aside else self.name,
                 len(group.members),
                 config.deadline_s,
                 nbytes=group.nbytes + HEAP_SLACK,
@@ -54,11 +54,11 @@ class TransportChoice:
 
 
 def choose_transport(config: Config, facts: Facts, pattern: Pattern, session: Session) -> TransportChoice:
-    processes = len(numbered(pattern.roles(config.workers)))
+    processes = len(enumerate_processes(pattern.roles(config.workers)))
     transport, why = pick_transport(config.cluster, config.link, processes, facts.device, session.apart)
     comes_and_goes = any(group.frames for group in pattern.groups(facts, config.workers))
     if comes_and_goes and config.link == cost.AUTO:
-        transport = cost.transport_of_frames(transport)
+        transport = cost.endpoint_transport(transport)
         why = "workers may leave during the run"
         if transport == "shm":
             why += "; all are on one host, so large payloads are read in place"

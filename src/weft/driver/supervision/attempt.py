@@ -12,21 +12,30 @@ from dataclasses import dataclass
 
 import msgspec
 
-from weft.clusters.base import Asked, Exited, Listens, MemberSpec, Message, Output, Session, StopAsked
+from weft.clusters.base import (
+    Exited,
+    ListenAddresses,
+    MemberSpec,
+    Message,
+    Output,
+    ProcessSnapshot,
+    Session,
+    StopRequested,
+)
 from weft.config import RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.entrance import Hello
 from weft.driver.supervision.failures import FailedAttempt, Failures
 from weft.driver.supervision.job import Job
-from weft.driver.supervision.join_server import Joined, JoinServer, offer_of
+from weft.driver.supervision.join_listener import Hello
+from weft.driver.supervision.join_server import JoinedWorker, JoinServer, offer_of
 from weft.driver.supervision.restarts import ProcessRestarts, RestartLimit
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.supervision.stopping import Interrupts, StopRequest
 from weft.driver.temporary_workers import GRACE_S, failure_of
 from weft.errors import Interrupted
 from weft.events import Event
-from weft.patterns.base import numbered
+from weft.patterns.base import enumerate_processes
 from weft.resilience.failure_policy import Failure, RestartBudget
 from weft.utils.shell_commands import weft_command
 
@@ -68,9 +77,9 @@ class Attempt:
         payload = msgspec.to_builtins(self.job)
         self.members = [
             MemberSpec(m, role.name, "weft.runtime.main:work", payload, imports=role.modules)
-            for m, role in numbered(roles)
+            for m, role in enumerate_processes(roles)
         ]
-        self.spared = {role.name for role in roles if role.spared}
+        self.tolerated = {role.name for role in roles if role.tolerated}
         self.alive = {m.member: m.role for m in self.members}  # includes workers that join later
         self.stop = StopRequest(run.interrupts, run.session, run.log, config.deadline_s)
         self.failures = Failures(run.session, dict(self.alive), config.deadline_s)
@@ -89,11 +98,11 @@ class Attempt:
             for event in [*run.session.poll(0.1), *(run.join_server.poll() if run.join_server is not None else ())]:
                 run.folder.began = True  # set only now, because the cluster reports its setup errors in the first poll
                 self.handle(event)
-            self.start_again()
+            self.respawn_process()
             run.log.on_idle()
             self.stop.send_if_wanted()
             if not self.killed:
-                self.failures.ask_if_puzzling()
+                self.failures.request_stacks_if_needed()
                 self.end_if_due()
         return self.outcome()
 
@@ -107,13 +116,13 @@ class Attempt:
                 self.run.log.on_output(event.member, event.text)
             case Exited():
                 self.on_exit(event)
-            case StopAsked():
+            case StopRequested():
                 self.run.interrupts.count = max(1, self.run.interrupts.count)
-            case Asked():
-                self.failures.hear_answer(event)
-            case Listens():
+            case ProcessSnapshot():
+                self.failures.record_answer(event)
+            case ListenAddresses():
                 self.on_listens(event)
-            case (Hello() as hello, Joined() as joined):
+            case (Hello() as hello, JoinedWorker() as joined):
                 self.on_join(hello, joined)
 
     def on_message(self, message: Message) -> None:
@@ -139,7 +148,7 @@ class Attempt:
         """Continue without the failed process if possible, and schedule its restart if its role allows one."""
         log, member = self.run.log, failure.member
         came_later = member >= len(self.members) or member == self.restarts.coming
-        if not self.failures.spares(failure, self.can_do_without(failure.role), came_later):
+        if not self.failures.spares(failure, self.can_lose(failure.role), came_later):
             return
         log.tell("left", member=member, role=failure.role, cause=failure.cause)
         if not self.restarts.expect(failure, log.totals.step):
@@ -149,7 +158,7 @@ class Attempt:
             )
             log.tell("warning", text=text)
 
-    def can_do_without(self, role: str) -> bool:
+    def can_lose(self, role: str) -> bool:
         """Return True if the run can lose one process of ``role``.
 
         The role must tolerate failures. In addition, another process with that role must be running or able to join, or
@@ -158,9 +167,9 @@ class Attempt:
         is_left = any(own == role for member, own in self.alive.items() if member != self.restarts.coming)
         server = self.run.join_server
         may_come = server is not None and server.offer is not None and server.offer.role == role
-        return role in self.spared and (is_left or may_come or self.lead_ended_s < math.inf)
+        return role in self.tolerated and (is_left or may_come or self.lead_ended_s < math.inf)
 
-    def on_listens(self, listens: Listens) -> None:
+    def on_listens(self, listens: ListenAddresses) -> None:
         """Start accepting join requests, now that the processes have reported their addresses."""
         server = self.run.join_server
         assert server is not None
@@ -170,14 +179,14 @@ class Attempt:
     def count(self, role: str) -> int:
         return sum(each == role for each in self.alive.values())
 
-    def on_join(self, hello: Hello, joined: Joined) -> None:
+    def on_join(self, hello: Hello, joined: JoinedWorker) -> None:
         self.alive[joined.member] = joined.role
         self.heard_s = time.monotonic()
         self.run.log.tell("joined", member=joined.member, host=hello.host)
 
     # -- actions after each poll
 
-    def start_again(self) -> None:
+    def respawn_process(self) -> None:
         """Restart the next killed process, unless the attempt is about to end."""
         ends = self.failures or self.killed or self.run.interrupts.count or self.lead_ended_s < math.inf
         if not ends and (back := self.restarts.start_next()) is not None:
@@ -199,7 +208,7 @@ class Attempt:
     def is_done(self) -> bool:
         """True if training has finished and only processes that the run can do without remain."""
         ended_s = time.monotonic() - self.lead_ended_s
-        return not self.failures and set(self.alive.values()) <= self.spared and ended_s > GRACE_S
+        return not self.failures and set(self.alive.values()) <= self.tolerated and ended_s > GRACE_S
 
     def outcome(self) -> FailedAttempt | None:
         record, log = self.failures.record, self.run.log
@@ -212,5 +221,5 @@ class Attempt:
         if not (failures or self.run.interrupts.count or log.totals.ended_early) and log.totals.step < (
             self.run.pause_at or self.run.prepared.total_steps
         ):
-            failures = record.spared  # the others exited early without an error, so blame the tolerated failures
+            failures = record.tolerated  # the others exited early without an error, so blame the tolerated failures
         return self.failures.summary(failures, self.restarts.checkpoint) if failures else None

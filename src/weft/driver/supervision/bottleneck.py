@@ -13,14 +13,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-LOSS = 0.2  # an overhead below this fraction of the time is not reported
+MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reported
 COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
-APART = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
+STRAGGLER_FACTOR = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
 PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Python overhead
 
 
 @dataclass
-class Spent:
+class WorkerTotals:
     """One worker's totals over all its steps.
 
     ``wait_s`` is the time spent waiting for other workers' messages, and ``skew_s`` is the part of it during which the
@@ -76,7 +76,7 @@ class _Worker(NamedTuple):
         return self.compute + self.loading
 
 
-def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
+def diagnose(workers: Sequence[WorkerTotals], setting: Setting) -> Diagnosis:
     """Diagnose the bottleneck from the totals of ``workers``, in rank order.
 
     The bottleneck is the largest overhead if it is significant, and otherwise compute if that dominates.
@@ -89,10 +89,10 @@ def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
         return Diagnosis("nothing", "nothing to report: no time was measured.")
     shares = {name: sum(getattr(w, name) for w in split) / whole for name in _Worker._fields}
     lost = max((name for name in shares if name != "compute"), key=lambda name: shares[name])
-    if shares[lost] >= LOSS:
+    if shares[lost] >= MIN_OVERHEAD:
         if setting.transport == "inproc" and lost != "loading":
             return _threads(shares)
-        return _SAY[lost](split, workers, setting, shares[lost])
+        return _DIAGNOSES[lost](split, workers, setting, shares[lost])
     if shares["compute"] >= COMPUTE:
         return _compute(len(workers), setting, shares["compute"])
     parts = sorted(shares.items(), key=lambda item: -item[1])
@@ -100,7 +100,7 @@ def diagnose(workers: Sequence[Spent], setting: Setting) -> Diagnosis:
     return Diagnosis("nothing", f"nothing dominates: {named} of the time. No single change would help much.")
 
 
-def _split(workers: Sequence[Spent], setting: Setting) -> list[_Worker]:
+def _split(workers: Sequence[WorkerTotals], setting: Setting) -> list[_Worker]:
     own = [(w.compute_s + w.data_s) / w.steps for w in workers]
     result = []
     for rank, (w, own_s) in enumerate(zip(workers, own, strict=True)):
@@ -127,11 +127,11 @@ def _split(workers: Sequence[Spent], setting: Setting) -> list[_Worker]:
 # -- one diagnosis per kind of bottleneck
 
 
-def _waiting(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _waiting(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     who = max(range(len(split)), key=lambda r: split[r].own)
     others = [w for r, w in enumerate(split) if r != who]
     slow, usual = split[who], statistics.median(w.own for w in others)
-    if slow.own < APART * usual:
+    if slow.own < STRAGGLER_FACTOR * usual:
         return Diagnosis(
             "waiting",
             f"waiting: workers spend {_percent(share)} of the time waiting for the slowest one, which varies by step. "
@@ -139,7 +139,7 @@ def _waiting(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
         )
     if slow.loading - statistics.median(w.loading for w in others) > 0.5 * (slow.own - usual):
         return _slow_loader(split, who, setting)
-    cure = _smaller_share(setting, who) or f" Stop other work on worker {who}'s machine, or remove that worker."
+    cure = _balance_remedy(setting, who) or f" Stop other work on worker {who}'s machine, or remove that worker."
     return Diagnosis(
         "waiting",
         f"waiting for worker {who}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
@@ -152,11 +152,11 @@ def _slow_loader(split: Sequence[_Worker], who: int, setting: Setting) -> Diagno
     return Diagnosis(
         "loading",
         f"loading: worker {who} takes {_ms(split[who].loading)} per step to load its examples, and the others take "
-        f"{_ms(usual)}. Check the storage that it reads from.{_smaller_share(setting, who)}",
+        f"{_ms(usual)}. Check the storage that it reads from.{_balance_remedy(setting, who)}",
     )
 
 
-def _loading(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _loading(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     who = max(range(len(split)), key=lambda r: split[r].loading)
     others = [w.loading for r, w in enumerate(split) if r != who]
     if others and split[who].loading >= 2 * statistics.median(others):
@@ -169,7 +169,7 @@ def _loading(split: Sequence[_Worker], workers: Sequence[Spent], setting: Settin
     )
 
 
-def _latency(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _latency(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     if setting.transport == "shm":
         if setting.servers and not setting.is_crowded(len(workers)):  # the wait is the servers' processing time
             return _exchanges(workers, setting, share)
@@ -201,7 +201,7 @@ def _cores(num_workers: int, setting: Setting, share: float) -> Diagnosis:
     )
 
 
-def _bandwidth(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _bandwidth(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     if setting.transport == "shm":
         if setting.is_crowded(len(workers)):
             return _cores(len(workers), setting, share)
@@ -217,7 +217,7 @@ def _bandwidth(split: Sequence[_Worker], workers: Sequence[Spent], setting: Sett
     )
 
 
-def _exchanges(workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _exchanges(workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     """Diagnose exchanges over shared memory, where no faster transport is available."""
     each = statistics.mean(w.bytes_sent / w.steps for w in workers)
     whom = "the servers" if setting.servers else "each other"
@@ -229,7 +229,7 @@ def _exchanges(workers: Sequence[Spent], setting: Setting, share: float) -> Diag
     )
 
 
-def _saving(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting, share: float) -> Diagnosis:
+def _saving(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
     return Diagnosis(
         "saving",
         f"saving: workers wait {_percent(share)} of the time while worker 0 writes checkpoints. Use a larger "
@@ -237,7 +237,7 @@ def _saving(split: Sequence[_Worker], workers: Sequence[Spent], setting: Setting
     )
 
 
-_SAY = {"waiting": _waiting, "loading": _loading, "latency": _latency, "bandwidth": _bandwidth, "saving": _saving}
+_DIAGNOSES = {"waiting": _waiting, "loading": _loading, "latency": _latency, "bandwidth": _bandwidth, "saving": _saving}
 
 
 def _threads(shares: dict[str, float]) -> Diagnosis:
@@ -260,7 +260,7 @@ def _compute(num_workers: int, setting: Setting, share: float) -> Diagnosis:
     return Diagnosis("compute", f"compute: the task's own computation takes {_percent(share)} of the time. {cure}")
 
 
-def _smaller_share(setting: Setting, who: int) -> str:
+def _balance_remedy(setting: Setting, who: int) -> str:
     if setting.balance == "auto":
         return f" --balance auto is already on, so worker {who} may be too slow to be useful."
     return " Use --balance auto to give it a smaller local batch." if setting.can_balance else ""

@@ -10,14 +10,14 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from weft.clusters.base import Asked, Session
+from weft.clusters.base import ProcessSnapshot, Session
 from weft.config import HANG, RunFolder
 from weft.driver.supervision.hang_report import Hang
 from weft.driver.supervision.run_log import RunLog
 from weft.driver.temporary_workers import GRACE_S
 from weft.errors import MemberFailed
 from weft.events import Event
-from weft.resilience.failure_policy import Failure, FailureRecord, culprit
+from weft.resilience.failure_policy import Failure, FailureRecord, root_cause
 from weft.utils.shell_commands import weft_command
 from weft.utils.tracebacks import for_user
 
@@ -47,7 +47,7 @@ class Failures:
         self.record = FailureRecord()
         self._first_s = math.inf
         self._heard: dict[int, tuple[float, int]] = {}  # the time and step of each process's last event
-        self._answers: dict[int, Asked] = {}
+        self._answers: dict[int, ProcessSnapshot] = {}
         self._asked = False
 
     def __bool__(self) -> bool:
@@ -56,10 +56,10 @@ class Failures:
 
     def hear(self, event: Event, process: int) -> None:
         if event.kind == "back":
-            self.record.is_back(event.member)
+            self.record.mark_replaced(event.member)
         self._heard[process] = time.monotonic(), event.step
 
-    def hear_answer(self, answer: Asked) -> None:
+    def record_answer(self, answer: ProcessSnapshot) -> None:
         self._answers[answer.member] = answer
 
     def spares(self, failure: Failure, may_go: bool, came_later: bool) -> bool:
@@ -69,9 +69,9 @@ class Failures:
         self._first_s = min(self._first_s, time.monotonic())
         return False
 
-    def ask_if_puzzling(self) -> None:
+    def request_stacks_if_needed(self) -> None:
         """Request the stack traces of all processes once, if no error so far explains the failure."""
-        if self and not self._asked and is_puzzling(self._culprit(self.record.failures)):
+        if self and not self._asked and is_unexplained(self._culprit(self.record.failures)):
             self._asked = True
             self.session.ask()
 
@@ -81,7 +81,7 @@ class Failures:
             self._asked
             and not self._is_late
             and len(self._answers) < len(self.roles)
-            and is_puzzling(self._culprit(self.record.failures))
+            and is_unexplained(self._culprit(self.record.failures))
         )
 
     @property
@@ -89,19 +89,19 @@ class Failures:
         """True once the root cause is known or the grace period has passed, so that the rest can be killed."""
         if not self:
             return False
-        return self._is_late or not (self.awaits_answers or self._culprit(self.record.failures).is_echo)
+        return self._is_late or not (self.awaits_answers or self._culprit(self.record.failures).is_secondary)
 
     @property
     def _is_late(self) -> bool:
         return time.monotonic() - self._first_s > GRACE_S
 
     def _culprit(self, failures: Sequence[Failure]) -> Failure:
-        return culprit(failures, [m for m, answer in self._answers.items() if answer.is_stopped], self.roles)
+        return root_cause(failures, [m for m, answer in self._answers.items() if answer.is_stopped], self.roles)
 
     def summary(self, failures: Sequence[Failure], checkpoint: str) -> FailedAttempt:
         first = self._culprit(failures)
         hang = None
-        if is_puzzling(first) and self._answers:
+        if is_unexplained(first) and self._answers:
             now = time.monotonic()
             hang = Hang(
                 first,
@@ -115,7 +115,7 @@ class Failures:
         return FailedAttempt(first, failures, hang, checkpoint)
 
 
-def tell_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
+def log_failure(failed: FailedAttempt, folder: RunFolder, log: RunLog) -> None:
     """Log the failure, and write the hang report if there is one."""
     first = failed.culprit
     values = {"cause": first.cause, "traceback": first.traceback}
@@ -148,14 +148,14 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
         member=first.member,
         cause=first.cause,
         # a secondary failure's traceback only shows a waiting process
-        traceback="" if first.is_echo else for_user(first.traceback),
+        traceback="" if first.is_secondary else for_user(first.traceback),
         page="" if hang is None else hang.page(),
     )
 
 
-def is_puzzling(failure: Failure) -> bool:
+def is_unexplained(failure: Failure) -> bool:
     """Return True if ``failure`` reports only a missing rank or mismatched calls, and not the cause."""
-    return failure.is_echo or failure.kind == "Mismatch"
+    return failure.is_secondary or failure.kind == "Mismatch"
 
 
 def fold(failures: Sequence[Failure]) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from weft.clusters.base import Asked
+from weft.clusters.base import ProcessSnapshot
 from weft.comm.flight_recorder import LastCall
 from weft.resilience.failure_policy import Failure
 from weft.utils.tracebacks import PACKAGE
@@ -86,7 +86,7 @@ class Hang:
 
     missing: Failure
     failures: Sequence[Failure]
-    answers: Mapping[int, Asked]
+    answers: Mapping[int, ProcessSnapshot]
     deadline_s: float
     steps: Mapping[int, int]
     heard_s: Mapping[int, float]
@@ -226,18 +226,18 @@ def _users(frames: Sequence[Frame]) -> list[Frame]:
     return [f for f in frames if f.is_users]
 
 
-def _call(answer: Asked | None) -> str:
+def _call(answer: ProcessSnapshot | None) -> str:
     if answer is None or answer.call is None:
         return "none"
     c = answer.call
     return f"call {c.number} of group {c.group!r}, {c.what} (step {c.step})"
 
 
-def _last(answer: Asked) -> str:
+def _last(answer: ProcessSnapshot) -> str:
     return "" if answer.call is None else f"; its last call was {_call(answer)}"
 
 
-def _since(answer: Asked) -> str:
+def _since(answer: ProcessSnapshot) -> str:
     if answer.call is None:
         return ""
     if answer.ended_s is None:

@@ -8,10 +8,10 @@ import msgspec
 
 from weft.config import Config
 from weft.patterns.facts import Facts
-from weft.utils.run_origin import Surroundings
+from weft.utils.run_origin import ProcessEnvironment
 
 
-class Begun(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The step and data position at which the attempt started, for workers that join later."""
 
     step: int = 0
@@ -31,8 +31,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
     resume_from: str = ""
     saved: dict[str, tuple[int, ...]] = {}  # tensor shapes in the checkpoint to resume from, by name
-    joins: Begun | None = None  # set for a worker that joins later
-    surroundings: Surroundings = Surroundings()  # the run's environment, for a worker that joins later
+    joins: AttemptStart | None = None  # set for a worker that joins later
+    surroundings: ProcessEnvironment = ProcessEnvironment()  # the run's environment, for a worker that joins later
 
     def pauses(self, step: int) -> bool:
         return 0 < self.pause_at <= step

@@ -1,6 +1,6 @@
 """The launcher's server for workers that join a run in progress.
 
-``Entrance`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
+``JoinListener`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
 to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as lost when
 the connection closes.
 """
@@ -18,8 +18,8 @@ from weft.clusters.base import Exited, LinkSpec, MemberSpec, Message, Output, Se
 from weft.clusters.message_pipe import Closed, Pipe
 from weft.config import Config, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint
-from weft.driver.supervision.entrance import ANY_HOST, Entrance, Hello, Refusal, send_away
-from weft.driver.supervision.job import Begun, Job
+from weft.driver.supervision.job import AttemptStart, Job
+from weft.driver.supervision.join_listener import ANY_HOST, Hello, JoinListener, Refusal, reply_and_close
 from weft.driver.validation import join_address
 from weft.errors import WeftError
 from weft.events import Event
@@ -27,7 +27,7 @@ from weft.events import Event
 MEMBER_BYTES = 16 << 20  # maximum message size for an admitted worker
 
 
-class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The reply to an admitted client: its number, its role, the job and the link to connect to."""
 
     member: int
@@ -37,7 +37,7 @@ class Place(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str  # the run's name
 
 
-class Over(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class EndNotice(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A notice that the run or its current attempt has ended. If ``again`` is True, the worker may rejoin."""
 
     why: str
@@ -45,7 +45,7 @@ class Over(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failed: bool = False
 
 
-class Told(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class WorkerMessage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A message from a joined worker. One of ``event``, ``output`` and ``exited`` is set."""
 
     event: dict[str, Any] | None = None
@@ -55,7 +55,7 @@ class Told(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @dataclass
-class Joined:
+class JoinedWorker:
     pipe: Pipe
     member: int
     role: str
@@ -85,9 +85,9 @@ class JoinServer:
     """The server that admits joining workers, up to ``most`` workers in total, and relays their events."""
 
     def __init__(self, address: tuple[str, int], insecure: bool, most: int, key: str = "") -> None:
-        self.entrance = Entrance(address, insecure, key)
+        self.entrance = JoinListener(address, insecure, key)
         self.most = most
-        self.joined: dict[int, Joined] = {}
+        self.joined: dict[int, JoinedWorker] = {}
         self.left: set[int] = set()  # workers that left at their user's request
         self.offer: Offer | None = None
         self.next = 0
@@ -100,7 +100,7 @@ class JoinServer:
         """Start admitting workers."""
         self.offer, self.next = offer, max(self.next, offer.first)
 
-    def withdraw(self, over: Over) -> None:
+    def withdraw(self, over: EndNotice) -> None:
         """Stop admitting workers, and tell those that have joined to exit."""
         self.offer = None
         for joined in list(self.joined.values()):
@@ -113,16 +113,16 @@ class JoinServer:
             joined.pipe.close()
         self.entrance.close()
 
-    def poll(self) -> list[tuple[Hello, Joined] | SessionEvent]:
+    def poll(self) -> list[tuple[Hello, JoinedWorker] | SessionEvent]:
         """Return the newly admitted workers and the events of those already admitted, without blocking."""
         asking = self.entrance.poll()  # poll first, so that a worker that left before these requests frees its place
-        events: list[tuple[Hello, Joined] | SessionEvent] = []
+        events: list[tuple[Hello, JoinedWorker] | SessionEvent] = []
         for joined in list(self.joined.values()):
             events += self._hear(joined)
         change = -sum(isinstance(event, Exited) for event in events)
         for pipe, hello in asking:
             if (refusal := self._refusal(hello, change)) is not None:
-                send_away(pipe, refusal)
+                reply_and_close(pipe, refusal)
                 continue
             try:
                 events.append((hello, self._admit(pipe)))
@@ -131,9 +131,9 @@ class JoinServer:
                 pipe.close()
         return events
 
-    def _admit(self, pipe: Pipe) -> Joined:
+    def _admit(self, pipe: Pipe) -> JoinedWorker:
         assert self.offer is not None
-        offer, joined = self.offer, Joined(pipe, self.next, self.offer.role)
+        offer, joined = self.offer, JoinedWorker(pipe, self.next, self.offer.role)
         self.next += 1
         own = pipe.sock.getsockname()[0]  # the local address that the client reached
         spec = LinkSpec(
@@ -147,7 +147,7 @@ class JoinServer:
             open_from=offer.first if offer.meet else None,
             addresses={m: (own if host in ANY_HOST else host, port) for m, (host, port) in offer.addresses.items()},
         )
-        tell(pipe, {"place": Place(joined.member, joined.role, offer.job, spec, offer.name)})
+        tell(pipe, {"place": Admission(joined.member, joined.role, offer.job, spec, offer.name)})
         pipe.limit = MEMBER_BYTES
         self.joined[joined.member] = joined
         return joined
@@ -171,16 +171,16 @@ class JoinServer:
             return Refusal(f"the run trains {config.task.name}, but this client passed {hello.task}.")
         return None
 
-    def _hear(self, joined: Joined) -> list[SessionEvent]:
+    def _hear(self, joined: JoinedWorker) -> list[SessionEvent]:
         events: list[SessionEvent] = []
         try:
             said = joined.pipe.read() if joined.pipe.ready(0) else []
-            events.extend(self._translate(joined, msgspec.convert(each, Told)) for each in said)
+            events.extend(self._translate(joined, msgspec.convert(each, WorkerMessage)) for each in said)
         except (Closed, msgspec.ValidationError):
             events += self._lose(joined)
         return events
 
-    def _translate(self, joined: Joined, told: Told) -> SessionEvent:
+    def _translate(self, joined: JoinedWorker, told: WorkerMessage) -> SessionEvent:
         if told.event is not None:
             event = msgspec.convert(told.event, Event)
             own = msgspec.structs.replace(event, member=joined.member, role=joined.role)
@@ -192,7 +192,7 @@ class JoinServer:
             self.left.add(joined.member)
         return msgspec.convert({**(told.exited or {}), "member": joined.member}, Exited)
 
-    def _lose(self, joined: Joined) -> list[SessionEvent]:
+    def _lose(self, joined: JoinedWorker) -> list[SessionEvent]:
         """Close a worker's connection. Return an exit event unless the worker has already reported one."""
         self.joined.pop(joined.member, None)
         joined.pipe.close()
@@ -221,7 +221,7 @@ def offer_of(
     others = {m.member for m in members if m.role != role}
     meets = others or {m.member for m in members}
     config = msgspec.structs.replace(job.config.without_pickle(), faults=[])
-    begun = Begun(step=found.step, sampler=found.sampler) if found else Begun()
+    begun = AttemptStart(step=found.step, sampler=found.sampler) if found else AttemptStart()
     around = folder.origin().surroundings
     job = msgspec.structs.replace(job, config=config, run_dir="", resume_from="", joins=begun, surroundings=around)
     addresses = {member: address for member, address in listens.items() if member in meets}
@@ -235,12 +235,12 @@ def open_join_server(config: Config) -> Iterator[JoinServer | None]:
         yield None
         return
     server = JoinServer(join_address(config.join_at), config.insecure, config.max_workers, config.key)
-    over = Over("it has ended", failed=True)
+    over = EndNotice("it has ended", failed=True)
     try:
         yield server
-        over = Over("it has finished")
+        over = EndNotice("it has finished")
     except WeftError as error:
-        over = Over(error.message.partition("\n")[0], failed=True)
+        over = EndNotice(error.message.partition("\n")[0], failed=True)
         raise
     finally:
         server.withdraw(over)

@@ -21,13 +21,13 @@ PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cau
 class RestartLimit:
     """The limits on restarts of a run and of its processes.
 
-    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has ``returns`` set
+    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has ``auto_restart`` set
     was killed.
     """
 
     def __init__(self, restarts: int | None, roles: Sequence[Role]) -> None:
         self.restarts = restarts
-        self.roles = {role.name for role in roles if role.returns}
+        self.roles = {role.name for role in roles if role.auto_restart}
         self.budget = RestartBudget()
 
     def may_return(self, failure: Failure) -> bool:
@@ -98,7 +98,7 @@ class ProcessRestarts:
         spec = dataclasses.replace(
             self.members[member], payload=msgspec.to_builtins(job), incarnation=self._before[member]
         )
-        if not self.session.start_again(spec):
+        if not self.session.respawn_process(spec):
             return None
         self.coming, self._late_at = member, now + self.job.config.deadline_s
         return spec

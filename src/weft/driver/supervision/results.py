@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from weft.config import RunFolder, TaskRef
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.prepare import Prepared
-from weft.driver.supervision.bottleneck import Setting, Spent, diagnose
+from weft.driver.supervision.bottleneck import Setting, WorkerTotals, diagnose
 from weft.events import Event, losses_of
 from weft.machine.resource_limits import usable_cores
 from weft.patterns import registry
-from weft.report.summary import RESULT_KEYS, Speed
-from weft.resilience.scoreboard import as_numbers
+from weft.report.summary import RESULT_KEYS, ThroughputMeter
+from weft.resilience.scoreboard import none_to_nan
 from weft.task import Task
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class RunResult:
         """Rebuild a result from the output of ``as_json``. None, which JSON files use for NaN, is read as NaN."""
         values: dict[str, Any] = {k: math.nan if v is None else v for k, v in saved.items()}
         own = {f.name: values.pop(f.name) for f in dataclasses.fields(cls) if f.name != "metrics" and f.name in values}
-        own["best_metrics"] = as_numbers(own.get("best_metrics", {}))
+        own["best_metrics"] = none_to_nan(own.get("best_metrics", {}))
         return cls(metrics=values, **own)
 
 
@@ -131,10 +131,10 @@ class Totals:
         self.best: dict[str, Any] = {}  # the values of the latest "best" event
         self.ended_early = ""
         self.step = 0
-        self.spent: dict[int, Spent] = {}  # by process, excluding the warmup step 1
+        self.spent: dict[int, WorkerTotals] = {}  # by process, excluding the warmup step 1
         self.saving_s = 0.0
         self.earlier_s = 0.0  # time spent before the run was resumed
-        self.speed = Speed()
+        self.speed = ThroughputMeter()
 
     def add(self, event: Event) -> None:
         self.speed.add(event)
@@ -168,12 +168,12 @@ class Totals:
         values = event.values
         if values["last"] == 1:
             return
-        spent = self.spent.setdefault(event.member, Spent())
+        spent = self.spent.setdefault(event.member, WorkerTotals())
         spent.steps += values["last"] - values["first"] + 1
         for name in ("compute_s", "data_s", "exchange_s", "wait_s", "skew_s", "bytes_sent", "messages"):
             setattr(spent, name, getattr(spent, name) + values.get(name, 0))
 
-    def take_up(self, events: Iterable[Event], step: int) -> None:
+    def restore_history(self, events: Iterable[Event], step: int) -> None:
         """Restore the training losses and elapsed time from the events before a resume at ``step``.
 
         Bytes sent and timings per worker start from zero.
@@ -189,14 +189,14 @@ class Totals:
                 self.add(event)
         self.bytes_sent, self.saving_s = 0, 0.0
         self.spent.clear()
-        self.speed = Speed()  # the worker whose examples it counted may no longer exist
-        self.go_back(step)
+        self.speed = ThroughputMeter()  # the worker whose examples it counted may no longer exist
+        self.rewind(step)
 
-    def go_back(self, step: int) -> None:
+    def rewind(self, step: int) -> None:
         kept = [(s, v) for s, v in self.losses if s <= step]
         self.losses.clear()
         self.losses += kept
-        self.speed.begin_anew()
+        self.speed.reset()
         self.step = step
         self.best, self.ended_early = {}, ""  # both are reported again at the end
 
@@ -225,7 +225,7 @@ def result_of(prepared: Prepared, totals: Totals, folder: RunFolder, seconds: fl
         resumed_at=resumed_at,
         whole_seconds=totals.earlier_s + seconds,
         best_step=totals.best.get("step", 0),
-        best_metrics=as_numbers(totals.best.get("metrics", {})),
+        best_metrics=none_to_nan(totals.best.get("metrics", {})),
         ended_early=totals.ended_early,
     )
 

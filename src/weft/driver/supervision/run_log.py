@@ -9,8 +9,8 @@ from typing import Any
 
 from weft.config import RunFolder
 from weft.driver.supervision.results import Totals
-from weft.errors import cure_of
-from weft.events import Event, EventLog, LossJoiner, read_events
+from weft.errors import remedy_for
+from weft.events import Event, EventLog, LossAggregator, read_events
 from weft.plan import Plan
 from weft.report.exporters import Observer
 
@@ -25,7 +25,7 @@ class RunLog:
         self.folder, self.observer, self.totals = folder, observer, totals
         self._events = EventLog(folder.events)
         self._outputs: dict[int, FileIO] = {}
-        self._losses = LossJoiner(0)
+        self._losses = LossAggregator(0)
         self._disk_refused = False
 
     def __enter__(self) -> RunLog:
@@ -38,12 +38,12 @@ class RunLog:
 
     def begin_attempt(self, processes: int, lead: int) -> None:
         """Reset for a new attempt. ``lead`` is the process whose steps count, which may differ between attempts."""
-        self._losses = LossJoiner(processes)
+        self._losses = LossAggregator(processes)
         self.totals.lead = lead
 
-    def take_up(self, step: int) -> None:
+    def restore_history(self, step: int) -> None:
         """Restore the totals from the events logged before the run was resumed at ``step``."""
-        self.totals.take_up(read_events(self.folder.events), step)
+        self.totals.restore_history(read_events(self.folder.events), step)
 
     def tell(self, kind: str, **values: Any) -> None:
         """Log an event from the launcher itself."""
@@ -55,7 +55,7 @@ class RunLog:
         self.totals.add(event)
         self.observer.on_event(event)
         if event.kind == "view" and "members" in event.values:
-            self._losses.go_on_with(len(event.values["members"]))
+            self._losses.resize(len(event.values["members"]))
         if "own_loss" in event.values and (joined := self._losses.add(event)):
             self.on_event(joined)
 
@@ -84,6 +84,6 @@ class RunLog:
                 self.tell(
                     "warning",
                     text=(
-                        f"{what}. Training continues, but parts of the run's history will be missing. {cure_of(error)}"
+                        f"{what}. Training continues, but parts of the run's history will be missing. {remedy_for(error)}"
                     ),
                 )

@@ -8,11 +8,11 @@ import time
 from weft.clusters.base import Session
 from weft.config import RESULT, RunFolder
 from weft.driver.newest_checkpoint import NewestCheckpoint, find_checkpoint
-from weft.driver.planning.plan_builder import how_messages_travel
+from weft.driver.planning.plan_builder import describe_collectives
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.attempt import Attempt, Run
-from weft.driver.supervision.failures import FailedAttempt, error_of, tell_failure
-from weft.driver.supervision.join_server import Over, open_join_server
+from weft.driver.supervision.failures import FailedAttempt, error_of, log_failure
+from weft.driver.supervision.join_server import EndNotice, open_join_server
 from weft.driver.supervision.restarts import RestartLimit
 from weft.driver.supervision.results import RunResult, Totals, result_of
 from weft.driver.supervision.run_log import RunLog
@@ -37,14 +37,14 @@ def supervise(
     config, started = prepared.config, time.monotonic()
     totals = Totals(prepared.total_steps, prepared.pattern.leader(config.workers))
     with RunLog(folder, observer, totals) as log:
-        tell_plan(prepared, log)
+        log_plan(prepared, log)
         interrupts.training = True
         with open_join_server(config) as join_server:
             limit = RestartLimit(config.restarts, prepared.pattern.roles(config.workers))
             pause_at = pause_step(interrupts.pause_at, prepared, found.step if found else 0)
             run = Run(prepared, folder, session, interrupts, log, limit, join_server, pause_at)
             if found:
-                log.take_up(found.step)
+                log.restore_history(found.step)
                 log.tell("resumed", path=found.path, step=found.step, pattern=found.pattern, world=found.world)
             train(run, found)
             check_finished(run)
@@ -54,10 +54,10 @@ def supervise(
             return result
 
 
-def tell_plan(prepared: Prepared, log: RunLog) -> None:
+def log_plan(prepared: Prepared, log: RunLog) -> None:
     """Log the plan, measurements, warnings and equivalence result at the start of a run."""
     log.tell("plan", text=f"{prepared.plan.task} x {prepared.plan.pattern}")
-    if chosen := how_messages_travel(prepared.links):
+    if chosen := describe_collectives(prepared.links):
         log.tell("collective", **chosen)
     if prepared.news:
         log.tell("measured", **prepared.news)
@@ -73,25 +73,25 @@ def train(run: Run, found: NewestCheckpoint | None) -> None:
         failed = Attempt(run, number, found).watch()
         if failed is None:
             return
-        found = begin_again(run, failed, number)
+        found = prepare_restart(run, failed, number)
 
 
-def begin_again(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoint | None:
+def prepare_restart(run: Run, failed: FailedAttempt, number: int) -> NewestCheckpoint | None:
     """Prepare a restart after attempt ``number`` has failed, and return the checkpoint to resume from.
 
     Raises MemberFailed if the run cannot be restarted.
     """
     totals, log = run.log.totals, run.log
     decision = run.limit.decide(failed.culprit, number, failed.checkpoint, stopping=run.interrupts.count > 0)
-    tell_failure(failed, run.folder, log)
+    log_failure(failed, run.folder, log)
     if not decision.restart:
         raise error_of(failed, decision.reason, run.folder, totals.step)
     found = find_checkpoint(run.session, run.folder, log)
     step = found.step if found else 0
     if run.join_server is not None:
-        run.join_server.withdraw(Over(f"the run is restarting from step {step}", again=True))
+        run.join_server.withdraw(EndNotice(f"the run is restarting from step {step}", again=True))
     lost = max(0, totals.step - step)
-    totals.go_back(step)
+    totals.rewind(step)
     log.tell("restarted", attempt=number + 1, from_step=step, lost_steps=lost, reason=decision.reason)
     return found
 

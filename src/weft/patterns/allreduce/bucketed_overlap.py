@@ -15,9 +15,9 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from weft.comm.async_all_reduce import Background, Hidden
+from weft.comm.async_all_reduce import AsyncAllReduce, OverlappedTime
 from weft.comm.link import Link
-from weft.cost import cut_buckets
+from weft.cost import split_buckets
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers
@@ -33,18 +33,18 @@ class BucketBuffers(FlatBuffers):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, bucket_bytes: int) -> None:
         super().__init__(params, link)
-        self.background = Background(link)
-        self.hidden = Hidden(0.0, 0.0)  # time that the latest exchange spent in the background
+        self.background = AsyncAllReduce(link)
+        self.hidden = OverlappedTime(0.0, 0.0)  # time that the latest exchange spent in the background
         self.arrived: set[str] = set()  # gradients already copied during this backward pass
         self.watching = False
         names = list(params)
-        parts = cut_buckets([self.views[name].nbytes for name in names], bucket_bytes)
+        parts = split_buckets([self.views[name].nbytes for name in names], bucket_bytes)
         self.bucket_of = {names[k]: number for number, part in enumerate(parts) for k in part}
         self.sizes = [len(part) for part in parts]
         self.buckets = [self._slices([self.views[names[k]] for k in part]) for part in parts]
-        self.num_left = 0  # number of buckets sent in this step
+        self.num_sent = 0  # number of buckets sent in this step
         for name, p in params.items():
-            p.register_post_accumulate_grad_hook(partial(self._arrive, name))
+            p.register_post_accumulate_grad_hook(partial(self._on_gradient, name))
 
     def _slices(self, views: Sequence[Tensor]) -> list[Tensor]:
         """Return one contiguous slice per dtype that covers the adjacent ``views``."""
@@ -56,16 +56,16 @@ class BucketBuffers(FlatBuffers):
         return slices
 
     def watch(self) -> None:
-        self.watching, self.num_left = True, 0
+        self.watching, self.num_sent = True, 0
         self.arrived.clear()
         self.missing = list(self.sizes)
 
-    def _arrive(self, name: str, p: Tensor) -> None:
+    def _on_gradient(self, name: str, p: Tensor) -> None:
         """Copy a gradient that autograd has finished accumulating, and send any buckets that are now complete."""
         if not self.watching or p.grad is None or p.grad.is_sparse:
             return
         number = self.bucket_of[name]
-        if number < self.num_left:
+        if number < self.num_sent:
             self.watching = False
             raise TaskError(
                 f"The gradient of {name} was accumulated again after it had been sent, which happens with reentrant "
@@ -76,20 +76,20 @@ class BucketBuffers(FlatBuffers):
             return
         self.arrived.add(name)
         self.missing[number] -= 1
-        while self.num_left < len(self.buckets) - 1 and not self.missing[self.num_left]:
-            self._leave()
+        while self.num_sent < len(self.buckets) - 1 and not self.missing[self.num_sent]:
+            self._send_next_bucket()
 
-    def _leave(self) -> None:
-        self.background.all_reduce(self.buckets[self.num_left])
-        self.num_left += 1
+    def _send_next_bucket(self) -> None:
+        self.background.all_reduce(self.buckets[self.num_sent])
+        self.num_sent += 1
 
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
         self.watching = False
-        while self.num_left < len(self.buckets) - 1:
-            self._leave()
+        while self.num_sent < len(self.buckets) - 1:
+            self._send_next_bucket()
         self.hidden = self.background.join()
         link.all_reduce([*self.buckets[-1], *beside])
-        self.num_left = 0
+        self.num_sent = 0
         self.arrived.clear()
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
 from weft.codecs.spec import AUTO, NONE, parse, usages
-from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, cut_buckets
+from weft.cost import GIGABIT, LinkSpeed, all_gather_bytes, bucket_bytes, split_buckets
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.aspects import (
     HELD_BACK,
@@ -25,28 +25,30 @@ from weft.patterns.aspects import (
 )
 from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
-from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm, differs_by
+from weft.patterns.option_checks import check_accumulate, check_autocast, check_clip_norm, why_codec_not_equivalent
 from weft.patterns.training.compression_plan import CompressionPlan
 from weft.plan import LinkPlan
 
-LINE = 64  # bytes per cache line; parameters in shared memory are aligned to it
+CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it
 
 if TYPE_CHECKING:
     from weft.config import Config
 
 
-SHARING = ("shm",)  # transports that provide shared memory
-OVERLAPPING = ("gloo", "tcp")  # transports that a background thread can use during the backward pass
+SHARED_MEMORY_TRANSPORTS = ("shm",)  # transports that provide shared memory
+OVERLAP_TRANSPORTS = ("gloo", "tcp")  # transports that a background thread can use during the backward pass
 #: The flag to suggest, by option and cluster, when the transport does not support the option. No flag helps on GPUs.
-ALLOWING: dict[str, dict[str, str]] = {
+SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
     "shared_step": {"local": "--link shm", "inprocess": "--cluster local"},
     "overlap": {"local": "--link tcp", "inprocess": "--cluster local --link tcp", "torchrun": "--link gloo"},
 }
 
 
-def refusal(option: str, why: str, config: Config, transport: str, transports: Sequence[str]) -> Incompatible:
+def unsupported_option_error(
+    option: str, why: str, config: Config, transport: str, transports: Sequence[str]
+) -> Incompatible:
     """Return the error for an ``option`` that cannot be turned on. ``transports`` lists those that support it."""
-    helps = ALLOWING[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
+    helps = SUGGESTED_FLAGS[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
     return Incompatible(
         f"{option}=on is not supported here: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it at auto."
     )
@@ -176,16 +178,16 @@ class AllReduce(Pattern):
         return (
             f"combine={self.combine.rule} does not compute the mean"
             if self.combine.robust
-            else differs_by(self.compress)
+            else why_codec_not_equivalent(self.compress)
         )
 
-    def unshared(self, facts: Facts, workers: int, transport: str) -> str:
+    def why_not_shared(self, facts: Facts, workers: int, transport: str) -> str:
         """Explain why the workers cannot share the optimizer step, or return "" if they share it."""
         if self.shared_step == "off":
             return "requested"
         if workers == 1:
             return "there is only one worker"
-        if transport not in SHARING:
+        if transport not in SHARED_MEMORY_TRANSPORTS:
             return f"link {transport!r} provides no shared memory"
         if self.compress != NONE:
             return f"compress={self.compress} averages the gradients itself"
@@ -193,7 +195,7 @@ class AllReduce(Pattern):
             return f"combine={self.combine.rule} needs each worker's gradient separately"
         return facts.allreduce.why_not_shared_step
 
-    def unoverlapped(self, facts: Facts, config: Config, transport: str) -> str:
+    def why_not_overlapped(self, facts: Facts, config: Config, transport: str) -> str:
         """Explain why the all-reduce does not overlap with the backward pass, or return "" if it does."""
         if self.overlap == "off":
             return "requested"
@@ -201,7 +203,7 @@ class AllReduce(Pattern):
             return "there is only one worker"
         if transport == "shm":
             return "it gains nothing within a host, where the workers have no spare cores"
-        if transport not in OVERLAPPING:
+        if transport not in OVERLAP_TRANSPORTS:
             return f"link {transport!r} cannot be used during the backward pass"
         if self.compress != NONE:
             return f"compress={self.compress} leaves little communication to hide"
@@ -226,9 +228,9 @@ class AllReduce(Pattern):
     def buckets(self, facts: Facts, config: Config) -> list[int]:
         """Return the size of each bucket in bytes, in sending order."""
         sizes = [p.nbytes for p in facts.params if p.trainable and not p.sparse]
-        return [sum(sizes[k] for k in part) for part in cut_buckets(sizes, self.bucket_bytes(config))]
+        return [sum(sizes[k] for k in part) for part in split_buckets(sizes, self.bucket_bytes(config))]
 
-    def among(
+    def group_traffic(
         self,
         facts: Facts,
         workers: int,
@@ -289,7 +291,9 @@ class AllReduce(Pattern):
         if self.shared_step == "off" or self.compress != NONE or facts.allreduce.why_not_shared_step:
             return [group]
         trained = [p for p in facts.params if p.trainable]
-        return [replace(group, nbytes=group.nbytes + sum(p.nbytes for p in trained) + 2 * LINE * len(trained))]
+        return [
+            replace(group, nbytes=group.nbytes + sum(p.nbytes for p in trained) + 2 * CACHE_LINE_BYTES * len(trained))
+        ]
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
@@ -348,16 +352,16 @@ class AllReduceCosts(CostModel[AllReduce]):
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
     ) -> list[LinkPlan]:
         pattern = self.pattern
-        if not pattern.unshared(facts, config.workers, transport):
+        if not pattern.why_not_shared(facts, config.workers, transport):
             return [pattern.shared_link(facts, config.workers, bytes_for, transport)]
-        buckets = pattern.buckets(facts, config) if not pattern.unoverlapped(facts, config, transport) else []
+        buckets = pattern.buckets(facts, config) if not pattern.why_not_overlapped(facts, config, transport) else []
         steps = config.total_steps(facts.train_examples)
-        plan = pattern.among(facts, config.workers, bytes_for, transport, steps, buckets[:-1])
+        plan = pattern.group_traffic(facts, config.workers, bytes_for, transport, steps, buckets[:-1])
         return [plan] if plan else []
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
-        parts = 1 if pattern.unshared(facts, workers, transport) else workers
+        parts = 1 if pattern.why_not_shared(facts, workers, transport) else workers
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         copies = 1 if workers == 1 else 2  # autograd's gradients and the flat buffers
         compressed = pattern.compress != NONE and workers > 1
@@ -418,13 +422,13 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         if config.workers == 1:
             return {}
         alone, after = (
-            pattern.unshared(facts, config.workers, transport),
-            pattern.unoverlapped(facts, config, transport),
+            pattern.why_not_shared(facts, config.workers, transport),
+            pattern.why_not_overlapped(facts, config, transport),
         )
         if alone and pattern.shared_step == "on":
-            raise refusal("shared_step", alone, config, transport, SHARING)
+            raise unsupported_option_error("shared_step", alone, config, transport, SHARED_MEMORY_TRANSPORTS)
         if after and pattern.overlap == "on":
-            raise refusal("overlap", after, config, transport, OVERLAPPING)
+            raise unsupported_option_error("overlap", after, config, transport, OVERLAP_TRANSPORTS)
         shared = (
             f"on ({'requested; ' * (pattern.shared_step == 'on')}parameters are in shared memory, and each worker "
             "updates one slice)"

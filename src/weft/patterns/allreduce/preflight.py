@@ -5,11 +5,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from weft.patterns.allreduce.pattern import AllReduce
-from weft.patterns.allreduce.shared_optimizer import why_not
+from weft.patterns.allreduce.shared_optimizer import why_not_shared_step
 from weft.patterns.facts import AllReduceFacts, Facts
 from weft.patterns.preflight.tried_task import TriedTask
 
 
 def learn(pattern: AllReduce, tried: TriedTask, facts: Facts) -> Facts:
-    reason = tried.writes or why_not(tried.model, tried.optimizer, tried.schedule, tried.has_sparse_gradients)
+    reason = tried.writes or why_not_shared_step(
+        tried.model, tried.optimizer, tried.schedule, tried.has_sparse_gradients
+    )
     return replace(facts, allreduce=AllReduceFacts(why_not_shared_step=reason))

@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from weft.aggregate.combine import Combine
 from weft.codecs.error_feedback import Momentum, RunningMomentum
 from weft.comm.link import Link
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.errors import TaskError
 from weft.patterns.context import Resume
-from weft.patterns.training.byzantine import ByzantineWorkers, fill, flattened
-from weft.patterns.training.compressed_buffers import STATE, take_momentum, taken_velocity
+from weft.patterns.training.byzantine import ByzantineWorkers, flattened, unflatten_into
+from weft.patterns.training.compressed_buffers import STATE, extract_velocity, take_momentum
 from weft.patterns.training.flat_buffers import FlatBuffers
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
@@ -43,16 +43,16 @@ class RobustMean(GradientAllReduce):
         if momentum is None:
             return FlatBuffers(self.replica.params, self.link)
         self.took_momentum = True
-        return OwnMomentum(self.replica.params, self.link, momentum)
+        return LocalMomentumBuffers(self.replica.params, self.link, momentum)
 
     def _exchange(self, beside: list[Tensor]) -> None:
         assert self.flat is not None
         self.link.all_reduce(beside)
-        weights, joined = self.rows[:, 0].tolist(), self.replica.joined
+        weights, joined = self.rows[:, 0].tolist(), self.replica.total_examples
         if own := weights[self.link.rank]:
             # rescale from a term of the global mean to the local mean
             torch._foreach_mul_(self.flat.buffers, joined / own)
-            if isinstance(self.flat, OwnMomentum):
+            if isinstance(self.flat, LocalMomentumBuffers):
                 self.flat.follow()
         given = self.link.all_gather(flattened(self.flat.buffers))
         sent = {rank: tensor for rank, tensor in enumerate(given) if weights[rank]}
@@ -60,7 +60,7 @@ class RobustMean(GradientAllReduce):
             # At the end of an epoch, too few workers have examples to identify Byzantine ones.
             torch._foreach_zero_(self.flat.buffers)
             return
-        believed = self.liars.believed(sent)
+        believed = self.liars.apply_attack(sent)
         known = len(sent) - len(believed)
         if len(believed) < self.combine.least_without(known):
             raise TaskError(
@@ -70,15 +70,15 @@ class RobustMean(GradientAllReduce):
             )
         combined = self.combine(torch.stack(list(believed.values())), known)
         # cancels the correction that the base class applies
-        fill(self.flat.buffers, combined * (sum(weights) / joined))
+        unflatten_into(self.flat.buffers, combined * (sum(weights) / joined))
 
     def load(self, resume: Resume) -> None:
         super().load(resume)
-        if isinstance(self.flat, OwnMomentum) and STATE not in resume.parts[FIRST_PART]["exchange"]:
-            self.flat.begin_with(*taken_velocity(self.replica, self.flat.momentum))
+        if isinstance(self.flat, LocalMomentumBuffers) and STATE not in resume.parts[COMMON_PART]["exchange"]:
+            self.flat.begin_with(*extract_velocity(self.replica, self.flat.momentum))
 
 
-class OwnMomentum(FlatBuffers):
+class LocalMomentumBuffers(FlatBuffers):
     """Flat buffers in which ``follow`` replaces this worker's gradients with their momentum.
 
     Checkpoints use the same format as the codecs: each rank saves its term of the mean.
@@ -105,7 +105,7 @@ class OwnMomentum(FlatBuffers):
         return {"0": {"velocity": velocity, "steps": self.moments[0].steps}}
 
     def load(self, resume: Resume) -> None:
-        if STATE in resume.parts[FIRST_PART]["exchange"]:
+        if STATE in resume.parts[COMMON_PART]["exchange"]:
             own = resume.parts[part_of(self.rank)][STATE]["0"]
             self.begin_with({name: value * self.world for name, value in own["velocity"].items()}, own["steps"])
 

@@ -23,18 +23,20 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from weft.comm.link import Link, all_gather_object
 from weft.errors import TaskError
-from weft.patterns.allreduce.pattern import LINE
-from weft.patterns.training.flat_buffers import FlatBuffers, fills_its_memory, flat_buffer, movable
+from weft.patterns.allreduce.pattern import CACHE_LINE_BYTES
+from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_large
-from weft.patterns.training.optimizers.optimizer_state import LARGE, described, optimizer_state_by_name, scalar
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
+from weft.patterns.training.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import ClipNorm, Dense, Entry, Update, norm
 
 BLOCK = 64 << 10  # elements summed at a time, small enough to stay in the cache
 
 
-def why_not(model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRScheduler | None, sparse: bool) -> str:
+def why_not_shared_step(
+    model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRScheduler | None, sparse: bool
+) -> str:
     """Explain why the workers of a host cannot share the optimizer step, or return "" if they can."""
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
     if sparse:
@@ -43,7 +45,7 @@ def why_not(model: nn.Module, optimizer: torch.optim.Optimizer, schedule: LRSche
         return "the parameters are not on the CPU"
     if len(dtypes := sorted({str(p.dtype).removeprefix("torch.") for p in params.values()})) > 1:
         return f"the parameters have several dtypes ({', '.join(dtypes)})"
-    if part := next((name for name, p in params.items() if not fills_its_memory(p)), ""):
+    if part := next((name for name, p in params.items() if not owns_storage(p)), ""):
         return f"parameter {part} is a view of a larger tensor, or not contiguous"
     if len(movable(params)) < len(params):
         return "two parameters share storage"
@@ -74,7 +76,7 @@ class SharedBuffers(FlatBuffers):
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         first = next(iter(params.values()))
-        per_line = LINE // first.element_size()
+        per_line = CACHE_LINE_BYTES // first.element_size()
         self.first = frozenset()
         self.starts: dict[str, int] = {}
         numel = 0
@@ -148,7 +150,7 @@ class SharedBuffers(FlatBuffers):
         return whole
 
 
-class SharedMean(GradientAllReduce):
+class SharedStepAllReduce(GradientAllReduce):
     """Gradient exchange that restricts the task's optimizer to this rank's slices.
 
     The optimizer keeps its parameter groups, learning rates and schedule.
@@ -169,7 +171,7 @@ class SharedMean(GradientAllReduce):
             group["params"] = [self.slices[n].param for n in members if n in self.slices]
         for name, state in states.items():
             if name in self.slices:
-                optimizer.state[self.slices[name].param] = cut(state, self.slices[name].part)
+                optimizer.state[self.slices[name].param] = slice_state(state, self.slices[name].part)
         replica.stepped = {n: s.param for n, s in self.slices.items()}
         replica.optimizer_state = self.optimizer_state
         self.entries: dict[str, Entry] = {n: Dense(s.grad) for n, s in self.slices.items()}
@@ -236,14 +238,14 @@ class SharedMean(GradientAllReduce):
         All ranks must call this. Only rank 0 receives the full tensors.
         """
         own = optimizer_state_by_name(self.replica.optimizer, self.replica.stepped)
-        told = all_gather_object(self.link, {name: described(state) for name, state in own["state"].items()})
+        told = all_gather_object(self.link, {name: describe_state(state) for name, state in own["state"].items()})
         known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(told) for n, kinds in each.items()}
         keys = sorted({key for kinds in known.values() for key, kind in kinds.items() if kind == LARGE})
         states: dict[str, dict[str, Any]] = {
             name: {key: scalar(kind) for key, kind in kinds.items()} for name, kinds in sorted(known.items())
         }
         for key in keys:
-            parts = {n: s[key] for n, s in own["state"].items() if described(s).get(key) == LARGE}
+            parts = {n: s[key] for n, s in own["state"].items() if describe_state(s).get(key) == LARGE}
             flat = self.flat.whole(self.link, parts)
             for name, kinds in known.items():
                 if flat is not None and kinds.get(key) == LARGE:
@@ -254,5 +256,7 @@ class SharedMean(GradientAllReduce):
         return {"state": {name: states[name] for name in order}, "param_groups": groups}
 
 
-def cut(state: Mapping[str, Any], part: slice) -> dict[str, Any]:
-    return {key: value.reshape(-1)[part].clone() if is_large(key, value) else value for key, value in state.items()}
+def slice_state(state: Mapping[str, Any], part: slice) -> dict[str, Any]:
+    return {
+        key: value.reshape(-1)[part].clone() if is_per_element(key, value) else value for key, value in state.items()
+    }

@@ -5,9 +5,9 @@ from __future__ import annotations
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
-from weft.patterns.allreduce.shared_optimizer import SharedMean
+from weft.patterns.allreduce.shared_optimizer import SharedStepAllReduce
 from weft.patterns.context import Context
-from weft.patterns.training.equal_copies import EqualCopies
+from weft.patterns.training.divergence_check import DivergenceCheck
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.replica import Replica
@@ -24,11 +24,11 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
     mean: GradientAllReduce
     if link.world > 1 and (pattern.combine.robust or config.attackers):
         mean = RobustMean(replica, link, pattern.combine)
-    elif not pattern.unshared(facts, link.world, link.transport):
-        mean = SharedMean(replica, link)
-    elif not pattern.unoverlapped(facts, config, link.transport):
+    elif not pattern.why_not_shared(facts, link.world, link.transport):
+        mean = SharedStepAllReduce(replica, link)
+    elif not pattern.why_not_overlapped(facts, config, link.transport):
         mean = OverlappedAllReduce(replica, link, pattern.bucket_bytes(config))
     else:
         mean = GradientAllReduce(replica, link, compress=pattern.compress)
-    mean.equal_copies = EqualCopies(replica, has_copy=not isinstance(mean, SharedMean))
+    mean.divergence_check = DivergenceCheck(replica, has_copy=not isinstance(mean, SharedStepAllReduce))
     return mean

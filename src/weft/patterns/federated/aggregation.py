@@ -11,13 +11,13 @@ from torch import Tensor
 
 from weft.aggregate.combine import Combine
 from weft.errors import TaskError
-from weft.patterns.federated.client.control_variates import Corrections
+from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.client_updates import ClientUpdates, rows_of, stacked_zeros
 from weft.patterns.federated.device_simulation import Round
 from weft.patterns.federated.global_model import GlobalModel
-from weft.patterns.federated.pattern import Federated, factors
-from weft.patterns.federated.server_optimizer import lengths
+from weft.patterns.federated.pattern import Federated, update_weights
+from weft.patterns.federated.server_optimizer import effective_steps
 from weft.patterns.training.byzantine import ByzantineWorkers
 from weft.patterns.training.running_buffers import fill_lowest
 
@@ -36,11 +36,11 @@ def client_weights(selection: ClientSelection, selected: Round, optimizer: torch
     """
     pattern, clients = selection.pattern, selected.clients
     examples = [selection.num_examples[client] for client in clients]
-    of_loss = of_update = factors(examples, pattern.counts).tolist()
+    of_loss = of_update = update_weights(examples, pattern.counts).tolist()
     if pattern.normalise:
         steps = list(selection.steps.values())
-        distances = lengths(optimizer, max(steps))
-        of_update = factors(examples, pattern.counts, [distances[number] for number in steps]).tolist()
+        distances = effective_steps(optimizer, max(steps))
+        of_update = update_weights(examples, pattern.counts, [distances[number] for number in steps]).tolist()
     if selected.begins:
         staleness = [selection.number - version for version in selected.begins]
         of_update = [weight / math.sqrt(1 + late) for weight, late in zip(of_update, staleness, strict=True)]
@@ -54,7 +54,7 @@ class UpdateSum:
     """
 
     def __init__(
-        self, pattern: Federated, global_model: GlobalModel, rows: int, corrections: Corrections | None
+        self, pattern: Federated, global_model: GlobalModel, rows: int, corrections: DriftCorrection | None
     ) -> None:
         """Allocate the sums, and space for ``rows`` individual client updates (0 if only the sum is needed)."""
         self.pattern, self.corrections = pattern, corrections
@@ -135,7 +135,7 @@ def combine_robustly(
     ``number`` is the zero-based round number, which is only used in the error message.
     """
     sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
-    updates = liars.believed(sent)
+    updates = liars.apply_attack(sent)
     known = len(sent) - len(updates)
     if len(updates) < rule.least_without(known):
         raise TaskError(

@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from weft.patterns.context import Context
-from weft.patterns.federated.device_simulation import HOUR_S, Round, Tally
+from weft.patterns.federated.device_simulation import HOUR_S, Round, RoundStats
 from weft.patterns.federated.pattern import Federated
-from weft.patterns.federated.rounds import calendar, moved
+from weft.patterns.federated.rounds import client_traffic, iter_rounds
 
 
 class ClientSelection:
@@ -26,11 +26,11 @@ class ClientSelection:
     def __init__(self, ctx: Context, pattern: Federated, num_examples: Sequence[int], first_round: int) -> None:
         self.ctx, self.pattern, self.num_examples = ctx, pattern, num_examples
         self.simulated_here = range(ctx.rank, len(num_examples), ctx.world)  # this worker's clients in every round
-        self.tally = Tally(len(num_examples))
+        self.tally = RoundStats(len(num_examples))
         self.number = first_round
         self.steps: dict[int, int] = {}  # by client, for the current round
         self._full_steps = [pattern.steps_of(number, ctx.config.batch) for number in num_examples]
-        self._rounds = itertools.islice(calendar(pattern, ctx.facts, ctx.config), first_round, None)
+        self._rounds = itertools.islice(iter_rounds(pattern, ctx.facts, ctx.config), first_round, None)
         self._looked_ahead = deque[Round]()
 
     def start_round(self, number: int) -> Round:
@@ -55,7 +55,7 @@ class ClientSelection:
 
     def summary(self) -> dict[str, Any]:
         """Return the statistics of all rounds so far, for the run's report."""
-        tally, (received, sent) = self.tally, moved(self.pattern, self.ctx.facts)
+        tally, (received, sent) = self.tally, client_traffic(self.pattern, self.ctx.facts)
         asked, sizes = tally.reported + tally.dropped.total(), np.asarray(self.num_examples)
         times, examples = (np.quantile(x / x.mean(), np.linspace(0, 1, 101)).tolist() for x in (tally.times, sizes))
         return {

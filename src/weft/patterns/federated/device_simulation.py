@@ -22,7 +22,7 @@ from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 
 DAY_S, HOUR_S = 86400.0, 3600.0
-LOOK_S = 600.0  # the interval at which the server polls for available devices
+POLL_INTERVAL_S = 600.0  # the interval at which the server polls for available devices
 ATTEMPTS = 100  # give up after this many consecutive attempts without a report
 
 
@@ -124,7 +124,7 @@ class Round(NamedTuple):
     needed: Collection[int] = ()  # the model versions of clients that are still training
 
 
-class Tally:
+class RoundStats:
     """Participation statistics over all rounds so far."""
 
     def __init__(self, clients: int) -> None:
@@ -163,7 +163,7 @@ class Tally:
         return self.behind / max(1, self.reported)
 
 
-class Asked(NamedTuple):
+class ActiveClient(NamedTuple):
     """A client that started training from model ``version`` and stops at time ``ends``.
 
     ``why`` is the reason it will not report, or empty if it will.
@@ -189,7 +189,7 @@ class Fleet:
     def __init__(
         self, devices: Devices, examples: Sequence[int], nbytes: int, needed: int, seed: int, under_way: int = 0
     ) -> None:
-        self.devices, self.needed, self.seed, self.under_way = devices, needed, seed, under_way
+        self.devices, self.needed, self.seed, self.concurrency = devices, needed, seed, under_way
         rng, number = keyed(seed, "devices"), len(examples)
         slower, thinner = np.exp(devices.spread * rng.standard_normal((2, number)))
         sending = nbytes * 8e-6 / devices.mbit
@@ -207,8 +207,8 @@ class Fleet:
 
     def rounds(self) -> Iterator[Round]:
         """Yield an infinite, deterministic sequence of rounds."""
-        if self.under_way:
-            yield from self._without_waiting()
+        if self.concurrency:
+            yield from self._async_rounds()
         at, number = 0.0, 0
         while True:
             done = self._round(number, at)
@@ -233,32 +233,32 @@ class Fleet:
             at += last if enough or not devices.deadline_s else limit
             if len(reported):
                 return Round(sorted(asked[reported].tolist()), begun, at - begun, dict(dropped))
-            at += LOOK_S * (not devices.deadline_s)
+            at += POLL_INTERVAL_S * (not devices.deadline_s)
         raise ConfigError(
             f"No device reported in round {number + 1} after {ATTEMPTS} attempts. The fastest device takes "
             f"{self.takes.min():.3g} s, and devices.deadline_s={devices.deadline_s:g}. Increase devices.deadline_s, "
             "or use fewer local steps."
         )
 
-    def _without_waiting(self) -> Iterator[Round]:
-        at, busy = 0.0, dict[int, Asked]()
+    def _async_rounds(self) -> Iterator[Round]:
+        at, busy = 0.0, dict[int, ActiveClient]()
         for number in itertools.count():
             begun, rng, reported, dropped = at, keyed(self.seed, "asked", number), dict[int, int](), Counter[str]()
             while len(reported) < self.needed:
-                if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.under_way):
+                if at - begun > ATTEMPTS * DAY_S or dropped.total() > ATTEMPTS * max(self.needed, self.concurrency):
                     why = ", ".join(f"{many} were {how}" for how, many in dropped.items())
                     raise ConfigError(
                         f"Only {len(reported)} of the {self.needed} required clients reported within "
-                        f"{lasting(at - begun)} ({why or 'no other client was available'}). Increase "
+                        f"{format_simulated_time(at - begun)} ({why or 'no other client was available'}). Increase "
                         "devices.deadline_s or devices.available, or use a smaller buffer."
                     )
-                if room := self.under_way - len(busy):
+                if room := self.concurrency - len(busy):
                     there = [c for c in self.available(at).tolist() if c not in busy and c not in reported]
                     for client in rng.choice(there, min(room, len(there)), replace=False).tolist():
                         busy[client] = self._ask(client, at, number, rng)
                 ends = min((asked.ends for asked in busy.values()), default=math.inf)
-                if len(busy) < self.under_way and ends > at + LOOK_S:
-                    at += LOOK_S  # another client may be available by then
+                if len(busy) < self.concurrency and ends > at + POLL_INTERVAL_S:
+                    at += POLL_INTERVAL_S  # another client may be available by then
                     continue
                 at = ends
                 for client in [c for c, asked in busy.items() if asked.ends <= at]:
@@ -273,17 +273,17 @@ class Fleet:
             needed = {asked.version for asked in busy.values() if not asked.why}
             yield Round(clients, begun, at - begun, dropped, [reported[c] for c in clients], needed=needed)
 
-    def _ask(self, client: int, at: float, version: int, rng: np.random.Generator) -> Asked:
+    def _ask(self, client: int, at: float, version: int, rng: np.random.Generator) -> ActiveClient:
         takes, limit = float(self.takes[client]), self.devices.deadline_s or math.inf
         if rng.random() < self.devices.leaves:
-            return Asked(at + min(rng.random() * takes, limit), version, "gone")
-        return Asked(at + min(takes, limit), version, "late" if takes > limit else "")
+            return ActiveClient(at + min(rng.random() * takes, limit), version, "gone")
+        return ActiveClient(at + min(takes, limit), version, "late" if takes > limit else "")
 
     def _wait(self, at: float) -> float:
         """Return the first polling time, starting from ``at``, when enough clients are available."""
-        until = at + (DAY_S if self.windows is None else self.lasts) + LOOK_S
+        until = at + (DAY_S if self.windows is None else self.lasts) + POLL_INTERVAL_S
         while len(self.available(at)) < self.needed:
-            at += LOOK_S
+            at += POLL_INTERVAL_S
             if at > until:
                 raise ConfigError(
                     f"A round needs {self.needed} clients, but that many are never available at once. Reduce sample, "
@@ -292,7 +292,7 @@ class Fleet:
         return at
 
 
-def lasting(seconds: float) -> str:
+def format_simulated_time(seconds: float) -> str:
     """Format a duration in days, hours, minutes or seconds."""
     for unit, length in (("days", DAY_S), ("hours", HOUR_S), ("minutes", 60.0)):
         if seconds >= 2 * length:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from weft.comm.link import Link
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.errors import TaskError
 from weft.patterns.aspects import CLIENTS, OWN, PAST, SERVED, UNSENT
 from weft.patterns.federated.aggregation import combine_robustly
@@ -33,7 +33,7 @@ class ClientMean(GradientAllReduce):
     def __init__(self, replica: FederatedReplica, link: Link) -> None:
         self.federated = replica
         super().__init__(replica, link)
-        if replica.pattern.each_keeps:
+        if replica.pattern.has_client_state:
             self.writers = range(link.world)
 
     @torch.no_grad()
@@ -72,7 +72,7 @@ class ClientMean(GradientAllReduce):
     def state(self) -> dict[str, Any]:
         replica = self.federated
         state = super().state() | {"tally": replica.selection.tally.state()}
-        if replica.pattern.server.remembers:
+        if replica.pattern.server.is_stateful:
             state[SERVED] = optimizer_state_by_name(replica.optimizer, replica.params)
         if replica.corrections is not None:
             state[CLIENTS] = replica.corrections.named(replica.corrections.server)
@@ -96,9 +96,9 @@ class ClientMean(GradientAllReduce):
 
     def load(self, resume: Resume) -> None:
         super().load(resume)
-        replica, saved = self.federated, resume.parts[FIRST_PART]["exchange"]
+        replica, saved = self.federated, resume.parts[COMMON_PART]["exchange"]
         replica.selection.tally.load(saved["tally"])
-        if SERVED in saved and replica.pattern.server.remembers:
+        if SERVED in saved and replica.pattern.server.is_stateful:
             options = options_of(replica.optimizer)
             load_optimizer_state_by_name(replica.optimizer, replica.params, saved[SERVED])
             set_options(replica.optimizer, options)  # this run's hyperparameters override the saved ones

@@ -8,25 +8,25 @@ from typing import TYPE_CHECKING
 
 from weft.errors import ConfigError
 from weft.patterns.facts import Facts
-from weft.patterns.federated.device_simulation import Round, Tally, lasting
-from weft.patterns.federated.rounds import calendar, moved
+from weft.patterns.federated.device_simulation import Round, RoundStats, format_simulated_time
+from weft.patterns.federated.rounds import client_traffic, iter_rounds
 from weft.patterns.federated.settings import FederatedOptions
 
 if TYPE_CHECKING:
     from weft.config import Config
 
-FORECAST = 1000  # the maximum number of rounds simulated for the estimate
+MAX_FORECAST_ROUNDS = 1000  # the maximum number of rounds simulated for the estimate
 
 
 def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     """Describe the expected duration, dropouts and upload volume, for the plan."""
     number = options.workload.total_updates(facts, config)
-    tally, seconds = foretold(options, facts, config)
+    tally, seconds = simulate_rounds(options, facts, config)
     part, dropped = number / tally.rounds, tally.dropped
-    asked, most = tally.reported + dropped.total(), tally.times.max() * part * moved(options, facts)[1] / 1e6
+    asked, most = tally.reported + dropped.total(), tally.times.max() * part * client_traffic(options, facts)[1] / 1e6
     text = (
-        f"{options.devices.kind}: {number:,} rounds take {lasting(tally.seconds * part)}, with a median round of "
-        f"{lasting(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
+        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(tally.seconds * part)}, with a median round of "
+        f"{format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
         f"{dropped['late'] / asked:.0%} are too late; {(tally.times > 0).sum()} of "
         f"{len(facts.federated.client_examples)} clients participate, and each uploads at most {most:.3g} MB in total"
     )
@@ -34,24 +34,28 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
         return text + f"; the mean staleness is {tally.staleness:.2g} server steps"
     drawn = options.drawn(len(facts.federated.client_examples))
     try:
-        other, _ = foretold(replace(options, buffer=drawn), facts, config)
+        other, _ = simulate_rounds(replace(options, buffer=drawn), facts, config)
     except ConfigError:  # the asynchronous alternative is infeasible, but the user did not request it
         return text
     whole = other.seconds * number / other.rounds
     return (
-        f"{text}; asynchronous rounds (buffer={drawn}) would take {lasting(whole)}, with a mean staleness of "
+        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(whole)}, with a mean staleness of "
         f"{other.staleness:.2g} server steps"
     )
 
 
 def first_rounds(options: FederatedOptions, facts: Facts, config: Config) -> list[Round]:
-    return list(islice(calendar(options, facts, config), min(options.workload.total_updates(facts, config), FORECAST)))
+    return list(
+        islice(
+            iter_rounds(options, facts, config), min(options.workload.total_updates(facts, config), MAX_FORECAST_ROUNDS)
+        )
+    )
 
 
-def foretold(options: FederatedOptions, facts: Facts, config: Config) -> tuple[Tally, float]:
+def simulate_rounds(options: FederatedOptions, facts: Facts, config: Config) -> tuple[RoundStats, float]:
     """Simulate the first rounds, and return their statistics and the median round duration in seconds."""
     rounds = first_rounds(options, facts, config)
-    tally = Tally(len(facts.federated.client_examples))
+    tally = RoundStats(len(facts.federated.client_examples))
     for each in rounds:
         tally.add(each)
     return tally, sorted(each.seconds for each in rounds)[len(rounds) // 2]

@@ -68,7 +68,7 @@ class GlobalModel:
         for buffer, start in zip(self.buffers, self.start_buffers, strict=True):
             buffer.copy_(start)
 
-    def go_to(self, version: int) -> None:
+    def load_version(self, version: int) -> None:
         """Make ``version`` the starting point, and reset the model to it."""
         torch._foreach_copy_([*self.start, *self.start_buffers], self.versions[version])
         self.restore()

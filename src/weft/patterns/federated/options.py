@@ -57,7 +57,7 @@ class Server:
                 )
 
     @property
-    def remembers(self) -> bool:
+    def is_stateful(self) -> bool:
         """Whether the optimizer keeps state between rounds."""
         return self.rule != "sgd" or self.momentum > 0
 
@@ -131,7 +131,7 @@ class Personal:
         return self.rule in ("norms", "head")
 
     @property
-    def stays(self) -> bool:
+    def has_personal_params(self) -> bool:
         """Whether clients keep personal parameters between rounds."""
         return self.parts or self.rule == "ditto"
 

@@ -50,9 +50,9 @@ from weft.patterns.base import Group, Role
 from weft.patterns.facts import Facts
 from weft.patterns.federated.forecast import first_rounds, forecast
 from weft.patterns.federated.report import sections
-from weft.patterns.federated.rounds import mean_stragglers, moved
-from weft.patterns.federated.settings import DEALT, ROUNDS, FederatedOptions
-from weft.patterns.option_checks import SET_BY_STEPS
+from weft.patterns.federated.rounds import client_traffic, mean_stragglers
+from weft.patterns.federated.settings import DEFAULT_CLIENTS, ROUNDS, FederatedOptions
+from weft.patterns.option_checks import USE_SCHEDULE
 from weft.patterns.report_sections import Section
 from weft.patterns.training.compression_plan import TOO_SMALL, CompressionPlan
 from weft.plan import LinkPlan
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from weft.events import Event
     from weft.task import Task
 
-FEW = 2000  # tracing the loss takes about as long as training this many clients sequentially
+MIN_VECTORIZED_CLIENTS = 2000  # tracing the loss takes about as long as training this many clients sequentially
 STACK_BYTES = 256 << 20  # the memory budget for the parameters and activations of vectorized clients
 IN_MEMORY_BYTES = 1 << 30  # client state beyond this size per worker is stored in a file
 
@@ -133,7 +133,7 @@ class Federated(FederatedOptions):
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
                 f"{facts.side_effects.sets_optimizer_option}, but each client starts its round with a fresh "
-                f"optimizer: {SET_BY_STEPS}"
+                f"optimizer: {USE_SCHEDULE}"
             )
         if self.sample > num:
             raise ConfigError(f"sample={self.sample} exceeds the task's {num} clients. Use at most {num}.")
@@ -190,10 +190,10 @@ class Federated(FederatedOptions):
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         (group,) = super().groups(facts, workers)
-        nbytes = group.nbytes * (1 + self.corrects)
+        nbytes = group.nbytes * (1 + self.corrects_drift)
         return [Group(group.name, group.members, nbytes)]
 
-    def unstacked(self, facts: Facts, rounds: int) -> str:
+    def why_sequential(self, facts: Facts, rounds: int) -> str:
         """Return the reason why a run of ``rounds`` rounds trains clients sequentially, or "" if it vectorizes them."""
         if self.stack == "off":
             return "as requested"
@@ -205,7 +205,7 @@ class Federated(FederatedOptions):
             return "the training set is not a TensorDataset, so its examples may change between reads"
         if facts.federated.why_not_vectorized:
             return facts.federated.why_not_vectorized
-        few = rounds * self.drawn(len(facts.federated.client_examples)) < FEW
+        few = rounds * self.drawn(len(facts.federated.client_examples)) < MIN_VECTORIZED_CLIENTS
         return "too few clients to benefit" if self.stack == "auto" and few else ""
 
     def rows(self, facts: Facts) -> int:
@@ -214,7 +214,7 @@ class Federated(FederatedOptions):
         return max(1, min(self.drawn(len(facts.federated.client_examples)), STACK_BYTES // max(1, each)))
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        received, sent = moved(self, facts)
+        received, sent = client_traffic(self, facts)
         result = [f"In a deployment, each client would receive {received:,} bytes and send {sent:,} bytes per round."]
         for name, by in (("compress", self.compress), ("compress_values", self.compress_values)):
             if by != NONE and not CompressionPlan(by, facts).large:
@@ -260,15 +260,19 @@ class FederatedCosts(CostModel[Federated]):
         trained = sum(facts.gradient_bytes.values())
         tail = 8 * tail_numel(config.workers, sum(p.trainable for p in facts.params))
         each = trained * pattern.drawn(len(facts.federated.client_examples)) * pattern.combine.robust
-        nbytes = bytes_for(trained * (1 + pattern.corrects) + facts.running_bytes + tail + each, config.workers)
-        what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects
+        nbytes = bytes_for(trained * (1 + pattern.corrects_drift) + facts.running_bytes + tail + each, config.workers)
+        what = "the sum of each worker's client updates" + " and corrections" * pattern.corrects_drift
         return [LinkPlan(members=f"{config.workers} workers", transport=transport, bytes_per_step=nbytes, what=what)]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern
         trained = sum(p.nbytes for p in facts.params if p.trainable)
         kept = 2 if pattern.server.rule != "sgd" else int(pattern.server.momentum > 0)
-        rows = 1 if pattern.unstacked(facts, pattern.rounds or FEW) else -(-pattern.rows(facts) // workers)
+        rows = (
+            1
+            if pattern.why_sequential(facts, pattern.rounds or MIN_VECTORIZED_CLIENTS)
+            else -(-pattern.rows(facts) // workers)
+        )
         result = {
             "parameters": sum(p.nbytes for p in facts.params) + trained,  # the model and the starting point
             "gradients": trained + trained * (workers > 1),  # this worker's sum and the all-reduced sum
@@ -280,14 +284,14 @@ class FederatedCosts(CostModel[Federated]):
             result["client updates"] = 3 * trained * pattern.drawn(len(facts.federated.client_examples))
         played = -(-len(facts.federated.client_examples) // workers)
         if pattern.buffer:  # model versions that stale clients still need
-            under_way = pattern.under_way(len(facts.federated.client_examples))
+            under_way = pattern.concurrency(len(facts.federated.client_examples))
             result["versions"] = trained * min(under_way, 3 * -(-under_way // pattern.buffer))
-        if pattern.corrects:
+        if pattern.corrects_drift:
             result["corrections"] = trained * (3 + 2 * rows) + min(trained * played, IN_MEMORY_BYTES)
-        if pattern.leaves_unsent:
+        if pattern.uses_error_feedback:
             large = sum(p.nbytes for p in facts.params if p.trainable and is_compressed(p.shape))
             result["unsent"] = min(large * played, IN_MEMORY_BYTES)
-        if pattern.personal.stays:
+        if pattern.personal.has_personal_params:
             own = (
                 sum(p.nbytes for p in facts.params if p.name in facts.federated.personal_params)
                 if pattern.personal.parts
@@ -333,23 +337,23 @@ class FederatedRecovery(Recovery[Federated]):
         return ""
 
     def writer_for(self, rank: int) -> int:
-        return rank if self.pattern.each_keeps else 0
+        return rank if self.pattern.has_client_state else 0
 
     def extra_state(self, workers: int) -> list[ExtraState]:
         pattern = self.pattern
         result = []
-        if pattern.server.remembers:
+        if pattern.server.is_stateful:
             result.append(ExtraState(SERVED, pattern.server.rule, "the server optimizer's state is dropped"))
         if pattern.buffer:
             what = f"{pattern.buffer} of {pattern.sample} of {pattern.clients}, {pattern.devices!r}"
             result.append(ExtraState(PAST, what, "earlier model versions are dropped, so clients in progress restart"))
-        if pattern.corrects:
+        if pattern.corrects_drift:
             what = f"{'SCAFFOLD' if pattern.control else 'FedDyn'} of {pattern.clients}"
-            result.append(ExtraState(CLIENTS, what, f"the per-client state of {pattern.corrected} is dropped"))
-        if pattern.personal.stays:
+            result.append(ExtraState(CLIENTS, what, f"the per-client state of {pattern.correction_name} is dropped"))
+        if pattern.personal.has_personal_params:
             what = f"{pattern.personal.rule} of {pattern.clients}"
             result.append(ExtraState(OWN, what, f"the personalized parameters of {pattern.personal} are dropped"))
-        if pattern.leaves_unsent:
+        if pattern.uses_error_feedback:
             what = f"{pattern.compress} of {pattern.clients}"
             result.append(ExtraState(UNSENT, what, parse(pattern.compress).dropped("client updates")))
         return result
@@ -362,7 +366,7 @@ class FederatedResolver(OptionResolver[Federated]):
         dealt = parse_partitioner(partition).fixed
         if pattern.clients or (getattr(task, "client_of", None) is not None and not dealt):
             return {}, ""
-        clients = max(DEALT, pattern.sample, pattern.buffer)
+        clients = max(DEFAULT_CLIENTS, pattern.sample, pattern.buffer)
         how = f"by --partition {partition}" if dealt else "at random"
         return {"clients": clients}, (
             f"clients: no client assignment was given, so the examples are split among {clients} clients {how}. Use "
@@ -373,7 +377,7 @@ class FederatedResolver(OptionResolver[Federated]):
         pattern = self.pattern
         sizes = sorted(facts.federated.client_examples)
         of = f"examples: {sizes[0]} to {sizes[-1]}, median {sizes[len(sizes) // 2]}"
-        alone = pattern.unstacked(facts, pattern.workload.total_updates(facts, config))
+        alone = pattern.why_sequential(facts, pattern.workload.total_updates(facts, config))
         if alone and pattern.stack == "on":
             raise Incompatible(
                 f"stack=on is not supported because {alone}. Remove it to train the clients sequentially."
@@ -388,7 +392,7 @@ class FederatedResolver(OptionResolver[Federated]):
         name = (
             "round"
             if not pattern.buffer
-            else f"server step, with {pattern.under_way(len(sizes))} training concurrently"
+            else f"server step, with {pattern.concurrency(len(sizes))} training concurrently"
         )
         return own | {
             "algorithm": pattern.algorithm,
@@ -411,7 +415,7 @@ class FederatedResolver(OptionResolver[Federated]):
         return drawn | {"local_steps": max(1, batches // (ROUNDS * sample))}
 
 
-def factors(
+def update_weights(
     sizes: Sequence[int], weights: str, lengths: Sequence[float] | None = None
 ) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
     """Return the weight of each client update, with shape (clients,).

@@ -6,16 +6,16 @@ from msgspec.structs import replace
 
 from weft.errors import Incompatible
 from weft.patterns.facts import Facts
-from weft.patterns.federated.client.personalization import own_parts
-from weft.patterns.federated.pattern import FEW, Federated
+from weft.patterns.federated.client.personalization import personal_parameter_names
+from weft.patterns.federated.pattern import MIN_VECTORIZED_CLIENTS, Federated
 from weft.patterns.preflight.tried_task import TriedTask
-from weft.patterns.training.exchanged_parameters import trained
+from weft.patterns.training.parameter_replacement import optimizer_parameters
 
 
 def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
     task, model = tried.task, tried.model
     if pattern.normalise:
-        groups = task.optimizer(trained(model)).param_groups
+        groups = task.optimizer(optimizer_parameters(model)).param_groups
         if any(
             group.get(name) != groups[0].get(name) for group in groups for name in ("momentum", "dampening", "nesterov")
         ):
@@ -25,10 +25,12 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
             )
     found = facts.federated
     if pattern.personal.parts:
-        found = replace(found, personal_params=own_parts(model, pattern.personal.rule))
+        found = replace(found, personal_params=personal_parameter_names(model, pattern.personal.rule))
     played = pattern.rounds * pattern.drawn(pattern.clients)
-    if pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < FEW):
-        from weft.patterns.federated.client.vectorized import why_not  # imported lazily because it takes a second
+    if pattern.stack == "on" or (pattern.stack == "auto" and not 0 < played < MIN_VECTORIZED_CLIENTS):
+        from weft.patterns.federated.client.vectorized import (
+            why_not_vectorizable,  # imported lazily because it takes a second
+        )
 
-        found = replace(found, why_not_vectorized=why_not(task, model, tried.batch))
+        found = replace(found, why_not_vectorized=why_not_vectorizable(task, model, tried.batch))
     return replace(facts, federated=found)

@@ -36,8 +36,8 @@ from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.server_optimizer import make_server
 from weft.patterns.training.byzantine import LABEL_FLIP, ByzantineWorkers
-from weft.patterns.training.client_data import clients_of, held_out_of
-from weft.patterns.training.optimizers.elementwise_optimizers import plain_step
+from weft.patterns.training.client_data import clients_of, validation_indices
+from weft.patterns.training.optimizers.elementwise_optimizers import unwrapped_step
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Dense, Update
 
@@ -52,12 +52,16 @@ class FederatedReplica(Replica):
         super().__init__(ctx)
         self.share, self.shares = ctx.rank, ctx.world  # for splitting the validation set
         examples = clients_of(self.train, self.task, ctx.config, pattern.clients, ctx.facts.least_examples)
-        held_out = held_out_of(self.train, self.test_batches.dataset, self.task, ctx.config, pattern.clients, examples)
+        held_out = validation_indices(
+            self.train, self.test_batches.dataset, self.task, ctx.config, pattern.clients, examples
+        )
         self.selection = ClientSelection(ctx, pattern, [len(own) for own in examples], self.step)
         self.global_model = GlobalModel(self, pattern)
         self.local_training = LocalTraining(self, self.global_model, self.selection, examples)
         self.corrections = make_corrections(pattern, self.params, ctx.link)
-        self.personal = PersonalModels(self, pattern, self.local_training) if pattern.personal.stays else None
+        self.personal = (
+            PersonalModels(self, pattern, self.local_training) if pattern.personal.has_personal_params else None
+        )
         personal_parts = self.personal if pattern.personal.parts else None
         self.upload = Upload(self, pattern, personal_parts)
         self.liars = ByzantineWorkers(ctx.config.attack, ctx.config.attackers, len(examples))
@@ -66,9 +70,9 @@ class FederatedReplica(Replica):
         self.evaluation = ClientEvaluation(self, pattern, held_out, self.local_training, self.personal)
         # local_training holds the clients' optimizer
         self.optimizer = make_server(pattern.server, self.params.values())
-        self.step_server = plain_step(self.optimizer)
+        self.step_server = unwrapped_step(self.optimizer)
         self.train_clients: Callable[[Sequence[int]], Iterator[ClientUpdates]]
-        if pattern.unstacked(ctx.facts, ctx.total_steps):
+        if pattern.why_sequential(ctx.facts, ctx.total_steps):
             one_by_one = SequentialClients(pattern, self.local_training, personal_parts, self.corrections)
             self.train_clients = one_by_one.train
         else:
@@ -79,12 +83,12 @@ class FederatedReplica(Replica):
             side_by_side = VectorizedClients(pattern, self.local_training, personal_parts, self.corrections)
             self.train_clients = side_by_side.train
 
-    def _taught(self, train: Any) -> Any:
+    def _training_set(self, train: Any) -> Any:
         config = self.ctx.config
         if config.attack != LABEL_FLIP:
             return train
         examples = clients_of(train, self.task, config, self.pattern.clients, self.ctx.facts.least_examples)
-        return ByzantineWorkers(config.attack, config.attackers, len(examples)).taught_clients(train, examples)
+        return ByzantineWorkers(config.attack, config.attackers, len(examples)).clients_training_set(train, examples)
 
     @torch.no_grad()
     def gradients(self) -> Update:
@@ -103,19 +107,19 @@ class FederatedReplica(Replica):
             not_finite |= {*trained.clients} - {*sent.clients}
         if self.personal is not None and self.pattern.personal.rule == "ditto":
             for client in clients:
-                self.personal.train_whole(client)
+                self.personal.train_personal_model(client)
         self.global_model.end_round(selected)
         self.update_sum.buffers.load_into_model(self.update_sum.weight)
 
         if not_finite:
             who = ", ".join(map(str, sorted(not_finite)))
-            self.ctx.tell("warning", text=f"Round {self.step + 1}: dropped the non-finite update of client {who}.")
+            self.ctx.emit("warning", text=f"Round {self.step + 1}: dropped the non-finite update of client {who}.")
         return self._reported(begun)
 
     def _reported(self, begun: float) -> Update:
         """Record the round's statistics, and return the sum of updates as a gradient."""
         total, report = self.update_sum, self.report
-        self.joined, self.drawn = 1.0, total.weight
+        self.total_examples, self.drawn = 1.0, total.weight
         report.losses, report.weights = [total.loss], [total.weight]
         report.examples = self.selection.examples_drawn()
         report.compute_s = time.perf_counter() - begun - report.data_s
@@ -134,5 +138,5 @@ class FederatedReplica(Replica):
         if self.pattern.devices:
             metrics["hours"] = tally.seconds / HOUR_S
         if self.ctx.rank == 0 and tally.rounds:
-            self.ctx.tell("rounds", **self.selection.summary())
+            self.ctx.emit("rounds", **self.selection.summary())
         return metrics

@@ -20,17 +20,17 @@ from weft.patterns.training.compression_plan import CompressionPlan
 if TYPE_CHECKING:
     from weft.config import Config
 
-TOGETHER = 64  # rounds per random generator, because creating one takes as long as sampling a round
+ROUNDS_PER_RNG = 64  # rounds per random generator, because creating one takes as long as sampling a round
 
 
 def draw_clients(options: FederatedOptions, seed: int, number: int, clients: int) -> list[int]:
     """Return the sorted clients of the zero-based round ``number``."""
     if options.drawn(clients) == clients:
         return list(range(clients))
-    return _cohorts(seed, number // TOGETHER, clients, options.sample)[number % TOGETHER]
+    return _cohorts(seed, number // ROUNDS_PER_RNG, clients, options.sample)[number % ROUNDS_PER_RNG]
 
 
-def calendar(options: FederatedOptions, facts: Facts, config: Config) -> Iterator[Round]:
+def iter_rounds(options: FederatedOptions, facts: Facts, config: Config) -> Iterator[Round]:
     """Return an infinite iterator over the rounds, from the device simulation or from uniform sampling."""
     if options.devices:
         return fleet(options, facts, config).rounds()
@@ -58,11 +58,11 @@ def mean_stragglers(options: FederatedOptions, clients: int) -> float:
 
 def fleet(options: FederatedOptions, facts: Facts, config: Config) -> Fleet:
     examples = [options.examples_of(n, config.batch) for n in facts.federated.client_examples]
-    needed, under_way = options.drawn(len(examples)), options.under_way(len(examples)) * (options.buffer > 0)
-    return Fleet(options.devices, examples, sum(moved(options, facts)), needed, config.seed, under_way)
+    needed, under_way = options.drawn(len(examples)), options.concurrency(len(examples)) * (options.buffer > 0)
+    return Fleet(options.devices, examples, sum(client_traffic(options, facts)), needed, config.seed, under_way)
 
 
-def moved(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
+def client_traffic(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
     """Return the bytes that a client receives and the bytes that it sends in one round."""
     running = 0 if options.personal.rule == "norms" else facts.running_bytes
     shared = msgspec.structs.replace(
@@ -80,4 +80,4 @@ def moved(options: FederatedOptions, facts: Facts) -> tuple[int, int]:
 @functools.lru_cache(maxsize=4)
 def _cohorts(seed: int, block: int, clients: int, sample: int) -> list[list[int]]:
     rng = keyed(seed, "cohorts", block)
-    return [sorted(rng.choice(clients, sample, replace=False).tolist()) for _ in range(TOGETHER)]
+    return [sorted(rng.choice(clients, sample, replace=False).tolist()) for _ in range(ROUNDS_PER_RNG)]

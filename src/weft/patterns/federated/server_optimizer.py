@@ -11,7 +11,7 @@ from torch import nn
 from weft.patterns.federated.options import Server
 
 
-class Adaptive(torch.optim.Optimizer):
+class AdaptiveServerOptimizer(torch.optim.Optimizer):
     """FedAdagrad, FedYogi and FedAdam (Reddi et al. 2021, Algorithm 2), without Adam's bias correction."""
 
     def __init__(
@@ -50,10 +50,10 @@ def set_options(optimizer: torch.optim.Optimizer, options: Sequence[Mapping[str,
 def make_server(server: Server, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
     if server.rule == "sgd":
         return torch.optim.SGD(params, lr=server.lr, momentum=server.momentum)
-    return Adaptive(params, server.rule, server.lr, server.momentum, server.beta2, server.tau)
+    return AdaptiveServerOptimizer(params, server.rule, server.lr, server.momentum, server.beta2, server.tau)
 
 
-def lengths(optimizer: torch.optim.Optimizer, most: int) -> list[float]:
+def effective_steps(optimizer: torch.optim.Optimizer, most: int) -> list[float]:
     """Return the distances that SGD covers in 0, 1, ..., ``most`` steps if the gradient and the learning rate are 1.
 
     The momentum settings are taken from ``optimizer``.

@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from weft.aggregate.combine import Combine
-from weft.codecs.spec import ALONE, AUTO, NONE, parse
+from weft.codecs.spec import AUTO, NONE, STANDALONE_CODECS, parse
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.base import Pattern
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 
-DEALT = 10  # the default number of clients
+DEFAULT_CLIENTS = 10  # the default number of clients
 ROUNDS = 10  # the minimum number of rounds that the suggested options aim for
 
 
@@ -24,7 +24,7 @@ class FederatedOptions(Pattern):
         metadata={
             "doc": (
                 "Number of clients. Examples are split among them by --partition (random by default). 0 uses the "
-                f"task's client_of, or {DEALT} clients."
+                f"task's client_of, or {DEFAULT_CLIENTS} clients."
             )
         },
     )
@@ -79,7 +79,7 @@ class FederatedOptions(Pattern):
     )
     compress: str = field(
         default=NONE,
-        metadata={"doc": f"Codec for client updates, as NAME[:ARGUMENTS]: {NONE}, {', '.join(ALONE)}."},
+        metadata={"doc": f"Codec for client updates, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."},
     )
     compress_values: Literal["none", "bf16", "int8"] = field(
         default="none",
@@ -146,7 +146,7 @@ class FederatedOptions(Pattern):
                 f"buffer={self.buffer} needs simulated devices to determine when each client reports. Set "
                 "devices=phones or devices=silos."
             )
-        if self.buffer and (self.corrects or self.combine.robust):
+        if self.buffer and (self.corrects_drift or self.combine.robust):
             other = f"combine={self.combine.rule}" if self.combine.robust else "control" if self.control else "dynamic"
             raise Incompatible(
                 f"buffer={self.buffer} allows stale updates, but {other} assumes that all updates come from the same "
@@ -165,19 +165,19 @@ class FederatedOptions(Pattern):
                 )
         if self.dynamic and (other := next((n for n in ("prox", "control", "normalise") if getattr(self, n)), "")):
             raise Incompatible(f"dynamic={self.dynamic} already corrects client drift. Remove the {other} option.")
-        if self.corrects and self.personal.parts:
+        if self.corrects_drift and self.personal.parts:
             raise Incompatible(
                 f"{'control' if self.control else 'dynamic'} requires all parameters to be shared, but "
                 f"personal={self.personal.rule} keeps some on each client. Use only one of them, or use "
                 "personal=ditto."
             )
         if self.compress != NONE:
-            if self.compress == AUTO or parse(self.compress).name not in ALONE:
+            if self.compress == AUTO or parse(self.compress).name not in STANDALONE_CODECS:
                 raise Incompatible(
                     f"compress={self.compress} is not supported, because it needs measured links or all clients at "
-                    f"once. Use one of {', '.join(ALONE)}."
+                    f"once. Use one of {', '.join(STANDALONE_CODECS)}."
                 )
-            if self.corrects:
+            if self.corrects_drift:
                 raise Incompatible(
                     f"{'control' if self.control else 'dynamic'} needs the exact client updates, but "
                     f"compress={self.compress} alters them. Use only one of them, or use compress_values."
@@ -189,7 +189,7 @@ class FederatedOptions(Pattern):
                 )
 
     @property
-    def corrects(self) -> bool:
+    def corrects_drift(self) -> bool:
         """Whether clients keep a drift correction between rounds (SCAFFOLD or FedDyn)."""
         return self.control or self.dynamic > 0
 
@@ -201,9 +201,9 @@ class FederatedOptions(Pattern):
 
     def drawn(self, clients: int) -> int:
         """Return the number of client updates per round, given the total number of ``clients``."""
-        return self.buffer or self.under_way(clients)
+        return self.buffer or self.concurrency(clients)
 
-    def under_way(self, clients: int) -> int:
+    def concurrency(self, clients: int) -> int:
         """Return the number of clients that train concurrently, given the total number of ``clients``."""
         return self.sample or clients
 
@@ -217,14 +217,14 @@ class FederatedOptions(Pattern):
         return passes * examples + more * batch
 
     @property
-    def corrected(self) -> str:
+    def correction_name(self) -> str:
         return "SCAFFOLD" if self.control else f"FedDyn ({self.dynamic:g})"
 
     @property
     def algorithm(self) -> str:
         """A description of the configured algorithm, using the names from the papers."""
         prox = [f"FedProx ({self.prox:g})"] * bool(self.prox)
-        parts = prox + [self.corrected] * self.corrects + ["FedNova"] * self.normalise
+        parts = prox + [self.correction_name] * self.corrects_drift + ["FedNova"] * self.normalise
         server = [f"server {self.server}"] * (self.server != Server())
         server += [f"combined by {self.combine}"] * self.combine.robust
         personal = [str(self.personal)] * (self.personal.rule != "none")
@@ -232,11 +232,11 @@ class FederatedOptions(Pattern):
         return ", ".join([*(parts or ["FedAvg"]), *server, *personal])
 
     @property
-    def leaves_unsent(self) -> bool:
+    def uses_error_feedback(self) -> bool:
         """Whether clients keep error-feedback residuals between rounds."""
         return self.compress != NONE and parse(self.compress).choice.biased
 
     @property
-    def each_keeps(self) -> bool:
+    def has_client_state(self) -> bool:
         """Whether clients keep any state between rounds, which each worker must then save."""
-        return self.corrects or self.personal.stays or self.leaves_unsent
+        return self.corrects_drift or self.personal.has_personal_params or self.uses_error_feedback

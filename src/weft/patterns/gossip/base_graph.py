@@ -44,8 +44,8 @@ def base_rounds(n: int, most: int) -> list[Partners]:
     if smooth in (1, n):
         return whole
     parts = [peers[k::smooth] for k in range(smooth)]
-    first = _side_by_side([_by_digits(part, most) for part in parts])
-    across = _side_by_side([_by_factors(list(column), most) for column in zip(*parts, strict=True)])
+    first = _merge_rounds([_by_digits(part, most) for part in parts])
+    across = _merge_rounds([_by_factors(list(column), most) for column in zip(*parts, strict=True)])
     return min(whole, first + across, key=len)
 
 
@@ -101,7 +101,7 @@ def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
             parts.append([peers[start + k * size : start + (k + 1) * size] for k in range(count)])
             start += count * size
     within = [_by_factors([peer for block in part for peer in block], most) for part in parts]
-    first = _side_by_side(within)
+    first = _merge_rounds(within)
     last: list[list[Partners]] = []  # the rounds of each part after step 1
     meetings: list[Partners] = []
     for k, part in enumerate(parts[:-1]):
@@ -112,11 +112,11 @@ def _by_digits(peers: Sequence[int], most: int) -> list[Partners]:
         meetings.append(Partners(weights))
     for k, part in enumerate(parts):
         met = meetings[: k + 1]
-        last.append([*[Partners({})] * len(met), *_side_by_side([_by_factors(block, most) for block in part])])
-    return first + _side_by_side([meetings, *last])
+        last.append([*[Partners({})] * len(met), *_merge_rounds([_by_factors(block, most) for block in part])])
+    return first + _merge_rounds([meetings, *last])
 
 
-def _side_by_side(each: Sequence[Sequence[Partners]]) -> list[Partners]:
+def _merge_rounds(each: Sequence[Sequence[Partners]]) -> list[Partners]:
     """Merge the round sequences of disjoint groups of peers so that they run concurrently."""
     return [
         Partners({edge: weight for partners in together for edge, weight in partners.weights.items()})

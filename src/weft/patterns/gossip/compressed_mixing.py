@@ -20,7 +20,7 @@ from weft.comm.link import Link
 from weft.patterns.training.flat_buffers import FlatBuffers
 
 
-def large_ones(tensors: Mapping[str, Tensor]) -> list[str]:
+def compressible_names(tensors: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the tensors that are worth compressing."""
     return [name for name, tensor in tensors.items() if is_compressed(tensor.shape) and tensor.is_floating_point()]
 

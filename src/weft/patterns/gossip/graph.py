@@ -120,7 +120,7 @@ class Graph:
         return [int(i) for i in np.flatnonzero(column) if i != peer]
 
     @cached_property
-    def keeps_mean(self) -> bool:
+    def is_doubly_stochastic(self) -> bool:
         """Whether all matrices are doubly stochastic."""
         return all(np.allclose(w.sum(axis=1), 1.0, atol=ROUNDING) for w in self.rounds)
 
@@ -138,7 +138,7 @@ class Graph:
         return bool(links.all())
 
     @cached_property
-    def rounds_to_hear(self) -> int:
+    def rounds_to_spread(self) -> int:
         """The number of rounds in which information spreads between all peers, from any starting round."""
         sends = [(w != 0).astype(np.float32) for w in self.rounds]
         most = 0
@@ -151,7 +151,7 @@ class Graph:
         return most
 
     @cached_property
-    def rounds_to_equal(self) -> int:
+    def rounds_to_exact_consensus(self) -> int:
         """The number of rounds from the start until exact consensus, or 0 if consensus is only asymptotic."""
         product, before = np.eye(self.peers), 1.0
         for count, matrix in enumerate(self.rounds, 1):
@@ -165,8 +165,8 @@ class Graph:
     @cached_property
     def rounds_to_agree(self) -> int:
         """The number of rounds until the distance between peers has shrunk to the fraction ``AGREED``."""
-        if self.rounds_to_equal or self.peers == 1:
-            return self.rounds_to_equal
+        if self.rounds_to_exact_consensus or self.peers == 1:
+            return self.rounds_to_exact_consensus
         product = np.eye(self.peers)
         for matrix in self.rounds:
             product = matrix @ product
@@ -196,7 +196,7 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
         return Graph((np.ones((1, 1)),))
     graph = Graph(tuple(_rounds(spec, peers, seed)))
     if not graph.is_connected:
-        alone = ", ".join(map(str, _apart(graph)))
+        alone = ", ".join(map(str, _disconnected_peers(graph)))
         raise ConfigError(
             f"graph={text!r} is not connected. These peers cannot exchange models with the rest: {alone}. Add edges "
             "for them, or use a denser graph."
@@ -219,7 +219,7 @@ def _height(n: int) -> int:
     return max(d for d in range(1, math.isqrt(n) + 1) if n % d == 0)
 
 
-def _apart(graph: Graph) -> list[int]:
+def _disconnected_peers(graph: Graph) -> list[int]:
     """Return the peers outside the largest strongly connected component."""
     import networkx
 
@@ -243,7 +243,7 @@ def _rounds(spec: Spec, n: int, seed: int) -> Iterable[Matrix]:
         case "regular":
             return [_regular(n, whole[0], seed)]
         case "file":
-            return [_listed(edges, n) for edges in read_edges(Path(spec.path), n)]
+            return [_matrix_from_edges(edges, n) for edges in read_edges(Path(spec.path), n)]
         case _:
             return [_undirected(spec, n, seed)]
 
@@ -317,7 +317,7 @@ def _forward(n: int, distances: Sequence[int]) -> Matrix:
     return result
 
 
-def _listed(edges: Sequence[Edge], n: int) -> Matrix:
+def _matrix_from_edges(edges: Sequence[Edge], n: int) -> Matrix:
     import networkx
 
     if all(edge.both_ways for edge in edges):

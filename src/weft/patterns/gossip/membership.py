@@ -17,7 +17,7 @@ import msgspec
 
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.comm.regroup import PeerGroup, regroup
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.errors import CommError, Incompatible, Mismatch, PeerFailed
 from weft.patterns.context import Context, Resume, SafePoint
 from weft.patterns.gossip.mixing import Mixing, Peer
@@ -25,12 +25,12 @@ from weft.patterns.gossip.pattern import Gossip
 from weft.patterns.gossip.worker import make_replica
 from weft.patterns.training.loop import run, set_up
 from weft.patterns.training.optimizers.metric_schedule import MetricSchedule
-from weft.patterns.training.replica import own_state
+from weft.patterns.training.replica import replica_state
 from weft.resilience.scoreboard import Scoreboard, Scores
 from weft.resilience.state_broadcast import broadcast_state
 
 WAIT_S = 0.2
-FRUITLESS = 10  # give up after this many consecutive regroupings without progress
+MAX_FAILED_REGROUPS = 10  # give up after this many consecutive regroupings without progress
 
 
 def take_part(ctx: Context) -> Iterator[SafePoint]:
@@ -48,7 +48,7 @@ class Membership:
         self.untrained: Peer | None = None  # a joining peer's replica, until it is part of a group
         self.begun = 0  # the step at which the current group formed
         #: Whether this peer's group evaluates and saves. During a network partition, only the larger side does.
-        self.speaks = True
+        self.is_primary = True
         self.silent: set[int] = set()  # members of earlier groups that may be on the other side of a partition
         #: A peer that joined can leave on its own. A stop request to any other peer stops the whole run.
         self.asked_to_leave = ctx.stop_requested if ctx.elastic.is_joiner else lambda: False
@@ -57,7 +57,7 @@ class Membership:
 
     def train(self) -> Iterator[SafePoint]:
         if self.ctx.elastic.is_joiner:  # load the data first, so that delays and errors do not affect the others
-            self.untrained = make_alone(dataclasses.replace(self.ctx, rank=0, resume=None))
+            self.untrained = make_solo_replica(dataclasses.replace(self.ctx, rank=0, resume=None))
         if self.ctx.elastic.is_late:
             self.endpoint.reach(self.group.members, wait_s=self.endpoint.deadline_s)
             self._regroup(None)
@@ -83,7 +83,7 @@ class Membership:
                 last = self.group
                 self._regroup(last)
                 fruitless = fruitless + 1 if self.group.members == last.members else 0
-                if fruitless == FRUITLESS:
+                if fruitless == MAX_FAILED_REGROUPS:
                     raise
 
     def _regroup(self, last: PeerGroup | None) -> None:
@@ -94,9 +94,9 @@ class Membership:
         self.link = self.form(self.group)
         self.silent.update(last.members if last is not None else ())
         self.silent &= {*self.endpoint.peers} - {*self.group.members}
-        is_larger = size_and_first(members) >= size_and_first(self.silent)
-        self.speaks = self._can_save(members) and (is_larger or not self._can_save(self.silent))
-        self.ctx.scoreboard.is_cut_off = not self.speaks
+        is_larger = partition_priority(members) >= partition_priority(self.silent)
+        self.is_primary = self._can_save(members) and (is_larger or not self._can_save(self.silent))
+        self.ctx.scoreboard.is_cut_off = not self.is_primary
 
     def _has_joined(self, member: int) -> bool:
         return member >= self.ctx.world
@@ -107,7 +107,7 @@ class Membership:
     def _await_quorum(self) -> bool:
         """Wait for ``min_workers`` peers, one of which can save, or for a stop. Return False if this peer leaves."""
         ctx, link = self.ctx, self.link
-        if link.rank == 0 and self.speaks:
+        if link.rank == 0 and self.is_primary:
             ctx.report_quorum(link.world)
         is_orphaned = not self._can_save({*self.group.members, *self.silent})
         until = time.monotonic() + self.endpoint.deadline_s
@@ -131,42 +131,42 @@ class Membership:
         config = msgspec.structs.replace(self.ctx.config, workers=link.world)
         pattern = cast(Gossip, self.ctx.pattern).among(link.world)
         ctx = dataclasses.replace(self.ctx, pattern=pattern, link=link, rank=link.rank, world=link.world, config=config)
-        peer, exchange = self._begin_together(ctx) if self.group.number else set_up(ctx)
+        peer, exchange = self._sync_with_group(ctx) if self.group.number else set_up(ctx)
         self.peer, self.begun, self.untrained = cast(Peer, peer), peer.step, None
         self.peer.members = self.group.members
         for point in run(ctx, peer, exchange):
-            yield dataclasses.replace(point, leads=link.rank == 0 and self.speaks, link=link)
+            yield dataclasses.replace(point, leads=link.rank == 0 and self.is_primary, link=link)
             if link.error is not None and ctx.scoreboard.counts(point.version):
                 raise link.error  # before any update, so that the next group evaluates this step
 
-    def _begin_together(self, ctx: Context) -> tuple[Peer, Mixing]:
+    def _sync_with_group(self, ctx: Context) -> tuple[Peer, Mixing]:
         """Set up training from the weighted mean of the group's models, at the step of the most advanced peer."""
         link, before = ctx.link, self.peer
         if before is not None:
             before.restore_local_model()
         elif not ctx.elastic.is_late:  # the membership changed before training began
-            before = make_alone(ctx)
-        own = Standing(joined=ctx.elastic.is_joiner)
+            before = make_solo_replica(ctx)
+        own = PeerStatus(joined=ctx.elastic.is_joiner)
         if before is not None:
             made = 0 if self.peer is None else 1 + before.step - self.begun
-            own = Standing(before.step, made, before.meta(), ctx.elastic.is_joiner, layout_of(before))
-        all_told = [msgspec.convert(told, Standing) for told in all_gather_object(link, msgspec.to_builtins(own))]
-        first = max(range(link.world), key=lambda rank: all_told[rank].step)
-        step = all_told[first].step
+            own = PeerStatus(before.step, made, before.meta(), ctx.elastic.is_joiner, layout_of(before))
+        statuses = [msgspec.convert(told, PeerStatus) for told in all_gather_object(link, msgspec.to_builtins(own))]
+        first = max(range(link.world), key=lambda rank: statuses[rank].step)
+        step = statuses[first].step
         if step < 0:
             if ctx.config.max_workers:  # a peer that joined may still have the model, and dial this one
                 self.endpoint.serve(WAIT_S)
             raise CommError("No peer in the group has a trained model. The run must be restarted.", ())
-        state = own_state(before) if before is not None else None
-        if any(told.step < 0 for told in all_told):
+        state = replica_state(before) if before is not None else None
+        if any(told.step < 0 for told in statuses):
             state = broadcast_state(link, first, state)
         assert state is not None
         if self.untrained is not None:
-            check_layout(layout_of(self.untrained), all_told[first].layout)
+            check_layout(layout_of(self.untrained), statuses[first].layout)
         known = before or self.untrained
         data = (known.train, known.test_batches.dataset) if known is not None else None
         resume = Resume(
-            step, link.world, {FIRST_PART: {**state, "exchange": {}}}, all_told[first].meta | {"step": step}
+            step, link.world, {COMMON_PART: {**state, "exchange": {}}}, statuses[first].meta | {"step": step}
         )
         cast(Gossip, ctx.pattern).check_group(ctx.config)
         replica, exchange = set_up(dataclasses.replace(ctx, resume=resume, data=data))
@@ -175,19 +175,19 @@ class Membership:
                 replica.schedule.step()
         agree_on_scores(link, ctx.scoreboard, replica.schedule)
         peer, mixing = cast(Peer, replica), cast(Mixing, exchange)
-        if not self.speaks or any(told.joined for told in all_told):
+        if not self.is_primary or any(told.joined for told in statuses):
             mixing.writers = ()  # joined peers may lack access to the run folder, so rank 0 saves for all
-        made = sum(told.made for told in all_told)
+        made = sum(told.made for told in statuses)
         mixing.take_mean(own.made / made if made else float(link.rank == first))
-        self._tell(ctx, new=[rank for rank, told in enumerate(all_told) if told.step < 0])
+        self._tell(ctx, new=[rank for rank, told in enumerate(statuses) if told.step < 0])
         return peer, mixing
 
     def _tell(self, ctx: Context, new: list[int]) -> None:
         members = self.group.members
-        if ctx.rank == 0 and self.speaks:
-            ctx.tell("view", lead=members[0], members=sorted(members), new=sorted(members[rank] for rank in new))
+        if ctx.rank == 0 and self.is_primary:
+            ctx.emit("view", lead=members[0], members=sorted(members), new=sorted(members[rank] for rank in new))
         if ctx.rank in new and not ctx.elastic.is_joiner:
-            ctx.tell("back")
+            ctx.emit("back")
 
 
 def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
@@ -203,12 +203,12 @@ def agree_on_scores(link: Link, board: Scoreboard, schedule: Any) -> None:
         schedule.load_state_dict(broadcast_state(link, newest, schedule.state_dict() if link.rank == newest else None))
 
 
-def size_and_first(members: Collection[int]) -> tuple[int, int]:
+def partition_priority(members: Collection[int]) -> tuple[int, int]:
     """Return a sort key that prefers the larger side of a partition, and then the side with the lowest rank."""
     return len(members), -min(members, default=0)
 
 
-class Standing(msgspec.Struct, frozen=True):
+class PeerStatus(msgspec.Struct, frozen=True):
     """A peer's status, which it shares with a new group.
 
     ``made`` is the weight of its model, in steps. ``step`` is -1 if it has no model.
@@ -221,7 +221,7 @@ class Standing(msgspec.Struct, frozen=True):
     layout: dict[str, str] = {}
 
 
-def make_alone(ctx: Context) -> Peer:
+def make_solo_replica(ctx: Context) -> Peer:
     """Create a replica without communicating with other peers."""
     return cast(Peer, make_replica(dataclasses.replace(ctx, link=SoloLink()), cast(Gossip, ctx.pattern)))
 

@@ -18,7 +18,7 @@ from weft.config import part_of
 from weft.data.sampler import Draw
 from weft.errors import CommError, TaskError
 from weft.patterns.aspects import OWN
-from weft.patterns.gossip.compressed_mixing import CompressedMixing, large_ones
+from weft.patterns.gossip.compressed_mixing import CompressedMixing, compressible_names
 from weft.patterns.gossip.gradient_tracking import TrackedGradient
 from weft.patterns.gossip.outer_step import OuterStep
 from weft.patterns.gossip.robust_mixing import RobustMixing
@@ -30,7 +30,7 @@ from weft.patterns.training.flat_buffers import FlatBuffers, all_finite
 from weft.patterns.training.gradient_all_reduce import GradientAllReduce
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name
 from weft.patterns.training.optimizers.outer_optimizer import Outer
-from weft.patterns.training.pictures import has_picture, show
+from weft.patterns.training.pictures import emit_picture, has_picture
 from weft.patterns.training.replica import Replica
 from weft.patterns.update import Update, multiply
 
@@ -121,7 +121,7 @@ class Peer(PeerModel, Replica):
         mean = [tensor.clone() for tensor in tensors]
         if self.own is not None:
             torch._foreach_copy_(tensors, [self.own[name] for name in self.mixed()])
-        show(self.ctx, self.task, self.model)
+        emit_picture(self.ctx, self.task, self.model)
         torch._foreach_copy_(tensors, mean)
 
     def evaluate(self) -> dict[str, float]:
@@ -159,7 +159,7 @@ class Mixing(PeriodicExchange):
         #: By rank, the number of exchanges and the total weight that it has contributed since the last global average.
         self.contributed: dict[int, tuple[int, float]] = {}
         compress = pattern.compress != NONE
-        first = large_ones(replica.mixed()) if compress else ()
+        first = compressible_names(replica.mixed()) if compress else ()
         self.flat = FlatBuffers(replica.mixed(), SoloLink(), first)  # the communication buffers
         if self.rule == "tracking":
             self.tracked = TrackedGradient(replica.params)
@@ -182,9 +182,11 @@ class Mixing(PeriodicExchange):
         if compress:
             self._fill()
             spec = parse(pattern.compress)
-            self.compressed = CompressedMixing(self.link, self.flat, spec, pattern.pull_of(spec), replica.seed)
+            self.compressed = CompressedMixing(
+                self.link, self.flat, spec, pattern.consensus_step_size(spec), replica.seed
+            )
         #: A ring buffer that flags the rounds after which a peer has requested a stop.
-        self.stops = torch.zeros(self.graph.rounds_to_hear, dtype=torch.float64, device=ctx.device)
+        self.stops = torch.zeros(self.graph.rounds_to_spread, dtype=torch.float64, device=ctx.device)
         self.rebase()
 
     def gradients(self, update: Update) -> Update:
@@ -193,7 +195,7 @@ class Mixing(PeriodicExchange):
         if self.link.world == 1:
             return update
         # Scale so that the mean over peers equals the mean over all examples, even if local batch sizes differ.
-        multiply(update.tensors(), replica.joined * self.link.world / replica.report.examples)
+        multiply(update.tensors(), replica.total_examples * self.link.world / replica.report.examples)
         if self.tracked is not None:
             update = self.tracked.follow(update)
         if self.rule == "dpsgd" and (replica.step + 1) % self.every == 0:
@@ -211,7 +213,7 @@ class Mixing(PeriodicExchange):
         self._fill()
         if self.replica.ctx.stop_requested():
             self.stops[(number - 1) % len(self.stops)] = 1.0  # all peers have the flag when this slot is next due
-        takes, gives = self.network.neighbours(self.graph, rank, number)
+        takes, gives = self.network.neighbors(self.graph, rank, number)
         if self.network.drop or self.network.delay_s:
             self._simulate(number)
         if self.robust is not None:
@@ -258,7 +260,7 @@ class Mixing(PeriodicExchange):
         if self.link.world == 1 or replica.own is not None:
             return
         own = {name: tensor.clone() for name, tensor in (replica.mixed() | replica.integers()).items()}
-        self._take_mean_of_all()
+        self._global_average()
         replica.own = own
         if integers := list(replica.integers().values()):
             self.link.all_reduce(integers, op="max")
@@ -269,9 +271,9 @@ class Mixing(PeriodicExchange):
         members = replica.members or range(self.link.world)
         taken = [[members[rank], *counted] for rank, counted in sorted(self.contributed.items())]
         self.contributed.clear()
-        replica.ctx.tell("mixed", at=replica.step, taken=taken, digest=f"{digest:08x}")
+        replica.ctx.emit("mixed", at=replica.step, taken=taken, digest=f"{digest:08x}")
         if self.link.rank == 0:
-            replica.ctx.tell(
+            replica.ctx.emit(
                 "agreed", at=replica.step, peers=len(members), distance=replica.of_all[DISTANCE], digest=f"{digest:08x}"
             )
 
@@ -280,7 +282,7 @@ class Mixing(PeriodicExchange):
         """Permanently replace every peer's model with a weighted mean, in which this peer has the weight ``share``."""
         if self.link.world == 1:
             return
-        self._take_mean_of_all(share * self.link.world)
+        self._global_average(share * self.link.world)
         self.rebase()
         if self.compressed is not None:
             self.compressed.begin()
@@ -296,7 +298,7 @@ class Mixing(PeriodicExchange):
         if self.compressed is not None:
             self.take_mean(float(self.link.rank == 0))
 
-    def _take_mean_of_all(self, weight: float = 1.0) -> None:
+    def _global_average(self, weight: float = 1.0) -> None:
         """Average the models of all peers. ``weight`` is this peer's relative weight, whose mean over peers is 1."""
         self._fill()
         if self.robust is not None:
@@ -316,21 +318,23 @@ class Mixing(PeriodicExchange):
         for flat in self.flat.buffers:
             digest = zlib.crc32(as_bytes(flat.cpu()), digest)
         mine = Confirmation(away, digest, replica.skipped_steps, replica.clock_s if self.network.delay_s else 0.0)
-        told = [Confirmation(*each) for each in all_gather_object(self.link, mine)]
-        if len(digests := {each.digest for each in told}) > 1:
-            raise CommError(f"Peers hold {len(digests)} different models after the global average: {told}.", ())
+        confirmations = [Confirmation(*each) for each in all_gather_object(self.link, mine)]
+        if len(digests := {each.digest for each in confirmations}) > 1:
+            raise CommError(
+                f"Peers hold {len(digests)} different models after the global average: {confirmations}.", ()
+            )
         norm = math.fsum(map(_square, self.flat.buffers))
         honest = [
             math.nan if each.away is None else each.away
-            for rank, each in enumerate(told)
+            for rank, each in enumerate(confirmations)
             if rank not in self.liars.members
         ]
         replica.of_all = found = {DISTANCE: math.sqrt(statistics.fmean(honest) / norm) if norm else 0.0}
-        replica.skipped_steps = statistics.fmean(each.skipped_steps for each in told)
+        replica.skipped_steps = statistics.fmean(each.skipped_steps for each in confirmations)
         if self.rule == "adpsgd":
             found[SKIPPED] = replica.skipped_steps / max(1, replica.step)
         if self.network.delay_s:
-            found[SIMULATED] = replica.clock_s = max(each.clock_s for each in told)
+            found[SIMULATED] = replica.clock_s = max(each.clock_s for each in confirmations)
         return digest
 
     def _fill(self) -> None:
@@ -339,7 +343,11 @@ class Mixing(PeriodicExchange):
         With push-sum, the buffers get the previous model times the push-sum weight, plus the local update since then.
         """
         torch._foreach_copy_(list(self.flat.views.values()), list(self.replica.mixed().values()))
-        if self.robust is None and not all_finite(self.flat.buffers) and (broken := self.replica.broken()):
+        if (
+            self.robust is None
+            and not all_finite(self.flat.buffers)
+            and (broken := self.replica.non_finite_parameters())
+        ):
             raise TaskError(
                 f"Parameter {broken[0]!r} is not finite after step {self.replica.step}, so this peer did not send it. "
                 "Check the loss for sqrt, log, norm or division at 0, or lower the learning rate."

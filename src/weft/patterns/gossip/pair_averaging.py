@@ -18,7 +18,7 @@ import msgspec
 import torch
 from torch import Tensor
 
-from weft.comm.link import late_error
+from weft.comm.link import timeout_error
 from weft.patterns.gossip.mixing import Mixing, Peer
 from weft.patterns.update import Update
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from weft.patterns.gossip.pattern import Gossip
 
-MOST_BEHIND = 32  # a peer that lags by more rounds than this skips batches, which keeps the learning rates similar
+MAX_LAG_ROUNDS = 32  # a peer that lags by more rounds than this skips batches, which keeps the learning rates similar
 WAIT_S = 0.2
 
 Kind = Literal["offer", "answer", "barrier", "stop"]
@@ -142,7 +142,7 @@ class PairAveraging(Mixing):
                 self.at_barrier[sender] = header
                 replica.skips_to = max(replica.skips_to, header.step)
                 continue
-            replica.skips_to = max(replica.skips_to, header.step - MOST_BEHIND * self.every)
+            replica.skips_to = max(replica.skips_to, header.step - MAX_LAG_ROUNDS * self.every)
             due_s = replica.clock_s + self.network.seconds(sender, self.link.rank, header.step)
             if header.kind == "offer":
                 self.offers.append(Received(sender, tensors, due_s))
@@ -151,6 +151,6 @@ class PairAveraging(Mixing):
 
     def _check_deadline(self, ranks: Collection[int], since: float, doing: str) -> None:
         if time.monotonic() - since > self.link.deadline_s and self.answer is None:
-            error = late_error(sorted(ranks), self.link.deadline_s, doing)
+            error = timeout_error(sorted(ranks), self.link.deadline_s, doing)
             self.link.fail(error)
             raise error

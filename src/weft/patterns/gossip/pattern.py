@@ -25,8 +25,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from weft.aggregate.combine import Combine
-from weft.codecs.spec import ALONE, NONE
 from weft.codecs.spec import AUTO as CODEC_AUTO
+from weft.codecs.spec import NONE, STANDALONE_CODECS
 from weft.codecs.spec import Spec as CodecSpec
 from weft.codecs.spec import parse as parse_codec
 from weft.codecs.spec import usages as usages_of_codecs
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from weft.patterns.report_sections import Section
     from weft.task import Task
 
-FINE = 64  # the fewest qsgd levels for which the error in a block of 1024 is smaller than the input
+MIN_QSGD_LEVELS = 64  # the fewest qsgd levels for which the error in a block of 1024 is smaller than the input
 
 Rule = Literal["atc", "dpsgd", "tracking", "push-sum", "adpsgd"]
 
@@ -194,15 +194,15 @@ class Gossip(Pattern):
             )
         if self.compress == NONE:
             return
-        if self.compress == CODEC_AUTO or parse_codec(self.compress).name not in ALONE:
+        if self.compress == CODEC_AUTO or parse_codec(self.compress).name not in STANDALONE_CODECS:
             raise Incompatible(
                 f"compress={self.compress} is not supported, because it needs measured links or all workers at once. "
-                f"Use one of {', '.join(ALONE)}."
+                f"Use one of {', '.join(STANDALONE_CODECS)}."
             )
-        if parse_codec(self.compress).arguments.get("levels", FINE) < FINE:
+        if parse_codec(self.compress).arguments.get("levels", MIN_QSGD_LEVELS) < MIN_QSGD_LEVELS:
             raise Incompatible(
                 f"compress={self.compress} is too coarse, because its error can exceed the difference that it "
-                f"encodes. Use qsgd:{FINE} or more, int8, or sign."
+                f"encodes. Use qsgd:{MIN_QSGD_LEVELS} or more, int8, or sign."
             )
         if self.drop:
             raise Incompatible(
@@ -215,7 +215,7 @@ class Gossip(Pattern):
                 f"compress={self.compress} only works with plain rule=atc, not with {other}. Remove one of them."
             )
 
-    def pull_of(self, spec: CodecSpec) -> float:
+    def consensus_step_size(self, spec: CodecSpec) -> float:
         """Return the consensus step size. By default it is smaller for sparser codecs."""
         return self.pull or min(1.0, math.sqrt(spec.arguments.get("ratio", 1.0)))
 
@@ -224,7 +224,7 @@ class Gossip(Pattern):
         if workers == 1 or self.graph.startswith("file:"):  # a graph from a file cannot adapt to membership changes
             return (self.worker_role(workers, does),)
         entry = "weft.patterns.gossip.membership:take_part"
-        return (Role("worker", workers, entry, does, spared=True, returns=True, imports=(self.worker,)),)
+        return (Role("worker", workers, entry, does, tolerated=True, auto_restart=True, imports=(self.worker,)),)
 
     def graph_of(self, workers: int, config: Config) -> Graph:
         return make_graph(self.chosen_graph, workers, config.seed)
@@ -243,7 +243,7 @@ class Gossip(Pattern):
         check_autocast(self.autocast, config.dtype)
         check_accumulate(self.accumulate, config.batch, config.workers)
         self.check_group(config)
-        if config.max_workers and self.roles(config.workers)[0].spared is False:
+        if config.max_workers and self.roles(config.workers)[0].tolerated is False:
             why = "a single peer has no graph" if config.workers == 1 else f"graph={self.graph!r} fixes the peers"
             raise ConfigError(
                 f"max-workers={config.max_workers} is not supported, because {why}. Start with 2 or more --workers "
@@ -252,7 +252,7 @@ class Gossip(Pattern):
 
     def check_group(self, config: Config) -> None:
         """Check that ``config.workers`` peers can mix by this rule. Runs again whenever the membership changes."""
-        if not self.graph_of(config.workers, config).keeps_mean and self.rule != "push-sum":
+        if not self.graph_of(config.workers, config).is_doubly_stochastic and self.rule != "push-sum":
             raise Incompatible(
                 f"graph={self.graph!r} has directed edges and unequal degrees, so rule={self.rule} would weight some "
                 "peers more than others. Use -o rule=push-sum, or undirected edges."
@@ -269,9 +269,9 @@ class Gossip(Pattern):
                 f"compress={self.compress} needs fixed neighbors, but graph={self.graph!r} changes them in each "
                 f"round. Use -o graph={FIXED}, ring, torus, regular:K or complete."
             )
-        self._check_liars(config)
+        self._check_byzantine(config)
 
-    def _check_liars(self, config: Config) -> None:
+    def _check_byzantine(self, config: Config) -> None:
         """Check the attack options, and that every peer has enough neighbors for the robust rule."""
         if config.attackers >= config.workers:
             raise ConfigError(
@@ -317,7 +317,7 @@ class Gossip(Pattern):
             return ["A single peer has no neighbors to mix with."]
         graph = self.graph_of(config.workers, config)
         sent = graph.sent[0] * self.mixed_bytes(facts)
-        if rounds := graph.rounds_to_equal:
+        if rounds := graph.rounds_to_exact_consensus:
             agree = (
                 f"Without training, the peers would reach exact consensus after {rounds} mixing "
                 f"round{'s' if rounds > 1 else ''}"
@@ -351,7 +351,7 @@ class Gossip(Pattern):
             "Evaluation, checkpoints and the final model use the mean of all peers. During training, each peer "
             "continues from its own model."
         )
-        hear = 1 if self.rule == "adpsgd" else graph.rounds_to_hear
+        hear = 1 if self.rule == "adpsgd" else graph.rounds_to_spread
         when = "in the next mixing round" if hear == 1 else f"after {hear} mixing rounds, once it has reached all peers"
         result.append(f"Ctrl-C takes effect {when}. Press it twice to stop immediately.")
         return result
@@ -381,7 +381,7 @@ class GossipCosts(CostModel[Gossip]):
         if workers == 1:
             return []
         graph, once = pattern.graph_of(workers, config), pattern.mixed_bytes(facts)
-        tail = 8 * (1 + graph.rounds_to_hear)
+        tail = 8 * (1 + graph.rounds_to_spread)
         mean, most = graph.sent
         partners = f"{most} neighbor{'s' if most > 1 else ''}" if mean == most else f"{mean:.2g} neighbors on average"
         often = "each step" if pattern.every == 1 else f"every {pattern.every} steps"

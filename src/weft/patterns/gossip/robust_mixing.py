@@ -9,7 +9,7 @@ from torch import Tensor
 
 from weft.aggregate.combine import Combine
 from weft.comm.link import Link
-from weft.patterns.training.byzantine import ByzantineWorkers, fill, flattened
+from weft.patterns.training.byzantine import ByzantineWorkers, flattened, unflatten_into
 
 
 class RobustMixing:
@@ -26,15 +26,15 @@ class RobustMixing:
         """
         own = flattened(buffers)
         given = self.link.collect(own, takes, gives)
-        believed = self.liars.believed(given, flattened(begun), self.link.rank)
-        fill(buffers, self._combined(own, believed, takes))
+        believed = self.liars.apply_attack(given, flattened(begun), self.link.rank)
+        unflatten_into(buffers, self._combined(own, believed, takes))
         return {rank: takes[rank] for rank in believed}
 
     def mean_of_all(self, buffers: Sequence[Tensor]) -> None:
         """Replace ``buffers`` with the robust aggregate of all peers' models, which is identical on every peer."""
         given = dict(enumerate(self.link.all_gather(flattened(buffers))))
-        believed = self.liars.believed(given)
-        fill(buffers, self.combine(torch.stack(list(believed.values())), len(given) - len(believed)))
+        believed = self.liars.apply_attack(given)
+        unflatten_into(buffers, self.combine(torch.stack(list(believed.values())), len(given) - len(believed)))
 
     def _combined(self, own: Tensor, models: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
         if self.combine.rule == "clip":

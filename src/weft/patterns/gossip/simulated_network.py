@@ -37,7 +37,7 @@ class SimulatedNetwork:
             return 0.0
         return -self.delay_s * math.log1p(-self._uniform("delay", number, sender, receiver))
 
-    def neighbours(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
+    def neighbors(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
         """Return ``graph.takes`` and ``graph.gives`` without the failed edges.
 
         The sender keeps the weight of a lost message, which preserves the sum over all peers.

@@ -32,7 +32,7 @@ from weft.patterns.aspects import (
     ExtraState,
     OptionResolver,
     Recovery,
-    own_rows_numel,
+    round_header_numel,
 )
 from weft.patterns.base import Group, Pattern, Role
 from weft.patterns.facts import Facts
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from weft.config import Config
 
 ISLAND = "island"
-LEAST_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
+MIN_ROUNDS = 10  # minimum number of averaging rounds per run, unless the user sets `every`
 
 
 @dataclass(frozen=True)
@@ -160,15 +160,15 @@ class LocalSGD(Pattern):
         does = "holds the full model, trains on its local batch, averages periodically"
         return (self.worker_role(workers, does),)
 
-    def begins(self, facts: Facts) -> int:
+    def local_start_step(self, facts: Facts) -> int:
         """Return the number of synchronous steps before local training starts."""
         return self.start if self.start != "lr_drop" else facts.optimizer.lr_drop_step or 0
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        if self.begins(facts) >= steps:
+        if self.local_start_step(facts) >= steps:
             return ""
         return (
-            f"from step {self.begins(facts) + 1} on, localsgd workers step with their own gradients "
+            f"from step {self.local_start_step(facts) + 1} on, localsgd workers step with their own gradients "
             f"(every={self.every}), unlike a single process. Check --pattern allreduce instead"
         )
 
@@ -215,7 +215,7 @@ class LocalSGD(Pattern):
         """
         total, period = config.total_steps(facts.train_examples), self.recovery.sync_period(facts, config)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
-        count, step = 0, self.begins(facts)
+        count, step = 0, self.local_start_step(facts)
         while step < total:
             due = step + period if self.every != "epoch" else (step // period + 1) * period
             step = min(due, total, *((step // every + 1) * every for every in asked))
@@ -224,7 +224,7 @@ class LocalSGD(Pattern):
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
-        if begins := self.begins(facts):
+        if begins := self.local_start_step(facts):
             why = " (when the learning rate has fallen to half of its peak)" if self.resolver.needs_lr_drop else ""
             result.append(f"Workers all-reduce gradients until step {begins}{why}, and then train independently.")
         if facts.running:
@@ -241,7 +241,7 @@ class LocalSGD(Pattern):
                 "result with less traffic."
             )
         period = self.recovery.sync_period(facts, config)
-        if self.begins(facts) + period > (total := config.total_steps(facts.train_examples)):
+        if self.local_start_step(facts) + period > (total := config.total_steps(facts.train_examples)):
             long = f" ({period} steps)" if self.every == "epoch" else ""
             result.append(
                 f"every={self.every}{long} ends after the last of the {total} steps of this run, so workers average "
@@ -286,18 +286,18 @@ class LocalSGDCosts(CostModel[LocalSGD]):
         pattern = self.pattern
         result: list[LinkPlan] = []
         workers, total = config.workers, config.total_steps(facts.train_examples)
-        if pattern.island > 1 and (inside := pattern.inner.among(facts, pattern.island, bytes_for, transport)):
+        if pattern.island > 1 and (inside := pattern.inner.group_traffic(facts, pattern.island, bytes_for, transport)):
             islands = [f"{first}-{first + pattern.island - 1}" for first in range(0, workers, pattern.island)]
             who = f"within each of {len(islands)} islands (workers {', '.join(islands)})"
-            apart = round(inside.bytes_per_step * (total - pattern.begins(facts)) / total)
+            apart = round(inside.bytes_per_step * (total - pattern.local_start_step(facts)) / total)
             result.append(msgspec.structs.replace(inside, members=who, group=ISLAND, bytes_per_step=apart))
         if workers == 1:
             return result
         running = facts.running_bytes
-        nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * own_rows_numel(workers)
+        nbytes = sum(p.nbytes for p in facts.params if p.trainable) + running + 8 * round_header_numel(workers)
         once, rounds = bytes_for(nbytes, workers), pattern.rounds(facts, config)
         if pattern.compress != NONE:
-            beside = running + 8 * own_rows_numel(workers)
+            beside = running + 8 * round_header_numel(workers)
             once = CompressionPlan(pattern.compress, facts, of_gradients=False).bytes_sent(
                 beside, workers, bytes_for, transport
             )
@@ -305,8 +305,8 @@ class LocalSGDCosts(CostModel[LocalSGD]):
         how = f", compressed by {pattern.compress} except for small tensors" if pattern.compress != NONE else ""
         what = f"parameter deltas ({dtypes}){how}, {once:,} bytes in each of {rounds} averaging rounds"
         sent = once * rounds
-        if (begins := pattern.begins(facts)) and (
-            together := pattern.inner.among(facts, workers, bytes_for, transport)
+        if (begins := pattern.local_start_step(facts)) and (
+            together := pattern.inner.group_traffic(facts, workers, bytes_for, transport)
         ):
             what += f"; in the first {begins} steps {together.what} instead, {together.bytes_per_step:,} bytes per step"
             sent += together.bytes_per_step * begins
@@ -375,7 +375,7 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         total = config.total_steps(facts.train_examples)
         return (
-            {"every": max(1, total // LEAST_ROUNDS)}
-            if total < LEAST_ROUNDS * self.pattern.recovery.sync_period(facts, config)
+            {"every": max(1, total // MIN_ROUNDS)}
+            if total < MIN_ROUNDS * self.pattern.recovery.sync_period(facts, config)
             else {}
         )

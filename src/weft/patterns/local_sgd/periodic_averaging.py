@@ -9,13 +9,18 @@ from torch import nn
 
 from weft.codecs.spec import NONE
 from weft.comm.link import Link, SoloLink
-from weft.config import FIRST_PART, part_of
-from weft.patterns.aspects import OUTER_MOMENTUM, own_rows_numel
+from weft.config import COMMON_PART, part_of
+from weft.patterns.aspects import OUTER_MOMENTUM, round_header_numel
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES
 from weft.patterns.training.compressed_buffers import STATE, make_buffers
 from weft.patterns.training.exchange import PeriodicExchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
-from weft.patterns.training.gradient_all_reduce import GradientAllReduce, RunningBuffers, learn_late, zero_weight_error
+from weft.patterns.training.gradient_all_reduce import (
+    GradientAllReduce,
+    RunningBuffers,
+    sync_late_buffers,
+    zero_weight_error,
+)
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.patterns.update import Update
 
@@ -66,10 +71,10 @@ class PeriodicAveraging(PeriodicExchange):
             momentum=outer.momentum,
             nesterov=outer.nesterov,
         )
-        self.tail = flat_buffer(self.link, own_rows_numel(ctx.world), torch.float64, ctx.device)
+        self.tail = flat_buffer(self.link, round_header_numel(ctx.world), torch.float64, ctx.device)
         self.rows = self.tail.view(ctx.world, 3)
         self.running = RunningBuffers(replica, self.link)
-        self._set_out()
+        self._start_period()
 
     def gradients(self, update: Update) -> Update:
         if self.together is not None and not self.apart:
@@ -84,7 +89,7 @@ class PeriodicAveraging(PeriodicExchange):
         if not self.apart:
             if step >= self.start:
                 self.apart = True
-                self._set_out()
+                self._start_period()
             return
         self.since += 1
         if self.replica.epoch_ended if self.every == "epoch" else self.since >= self.every:
@@ -131,10 +136,10 @@ class PeriodicAveraging(PeriodicExchange):
             flat.grad = delta
         self.optimizer.step()
         torch._foreach_copy_(params, anchors)
-        self._count_anew()
+        self._reset_counters()
 
     def _join_late_buffers(self, scale: float, correction: float) -> None:
-        late = RunningBuffers(self.replica, self.link, only=learn_late(self.replica, self.link))
+        late = RunningBuffers(self.replica, self.link, only=sync_late_buffers(self.replica, self.link))
         if staged := late.stage(scale):
             self.link.all_reduce(staged)
         late.take(correction)
@@ -148,13 +153,13 @@ class PeriodicAveraging(PeriodicExchange):
         self.link.all_reduce(self.anchor.buffers)
         torch._foreach_div_(self.anchor.buffers, self.link.world)
 
-    def _set_out(self) -> None:
+    def _start_period(self) -> None:
         """Start a new period from the current parameters, which are the same on all ranks."""
         self.rebase()
         self.replica.averaged_over = self.size if self.apart else self.link.world
-        self._count_anew()
+        self._reset_counters()
 
-    def _count_anew(self) -> None:
+    def _reset_counters(self) -> None:
         self.since, self.weight, self.expected = 0, 0.0, 0
 
     # Checkpoint state
@@ -178,7 +183,7 @@ class PeriodicAveraging(PeriodicExchange):
         If the checkpoint has no state for this island, the inner optimizer keeps the common state that the replica
         loaded.
         """
-        if (momentum := resume.parts[FIRST_PART]["exchange"].get(OUTER_MOMENTUM)) and self.outer.momentum:
+        if (momentum := resume.parts[COMMON_PART]["exchange"].get(OUTER_MOMENTUM)) and self.outer.momentum:
             flats = [torch.zeros_like(flat) for flat in self.anchor.buffers]
             for name, view in self.anchor.by_name(flats).items():
                 view.copy_(momentum[name])
@@ -191,4 +196,4 @@ class PeriodicAveraging(PeriodicExchange):
         if (own := next(states, None)) is not None:
             load_optimizer_state_by_name(self.replica.optimizer, self.replica.params, own)
         self.delta.load(resume)
-        self._set_out()
+        self._start_period()

@@ -22,7 +22,7 @@ def make_exchange(replica: Replica, pattern: LocalSGD) -> Exchange:
         replica,
         pattern.every,
         pattern.outer,
-        pattern.begins(ctx.facts),
+        pattern.local_start_step(ctx.facts),
         ctx.groups.get(ISLAND),
         pattern.island,
         pattern.compress,

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import msgspec
 
 from weft.codecs.spec import NONE, parse
-from weft.config import Settled
+from weft.config import PipelineChoice
 from weft.errors import ConfigError
 from weft.patterns.aspects import (
     HELD_BACK,
@@ -37,19 +37,19 @@ from weft.patterns.model_parallel.forecast.model_split import ModelSplit
 from weft.patterns.model_parallel.forecast.step_time_model import step_plan
 from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, link_plans
 from weft.patterns.model_parallel.forecast.worker_groups import groups
-from weft.patterns.model_parallel.pipeline.schedule.choose import in_words
+from weft.patterns.model_parallel.pipeline.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.pipeline.schedule.schedules import find
 from weft.patterns.model_parallel.pipeline.schedule_choice import (
     AUTO,
-    Chosen,
-    Pipelined,
+    ChosenPipeline,
+    PipelineOptions,
     choose,
     contenders,
     goes_by_link,
     pair_name,
     pairs_of,
 )
-from weft.patterns.option_checks import check_clip_norm, differs_by
+from weft.patterns.option_checks import check_clip_norm, why_codec_not_equivalent
 from weft.plan import LinkPlan, StepPlan
 
 if TYPE_CHECKING:
@@ -91,19 +91,19 @@ class SplitPattern(Pattern):
         """Return the mesh layout for ``workers``, or raise ConfigError if the options do not fit that many."""
 
     @property
-    def gathers_twice(self) -> bool:
+    def reshard_after_forward(self) -> bool:
         """Whether a block's parameters are freed after its forward pass and gathered again for backward."""
         return True
 
     @property
-    def spreads(self) -> bool:
+    def sequence_parallel(self) -> bool:
         """Whether sequence parallelism is enabled."""
         return False
 
     @property
-    def pipelined(self) -> Pipelined:
+    def pipelined(self) -> PipelineOptions:
         """The pipeline options."""
-        return Pipelined()
+        return PipelineOptions()
 
     @property
     def codec(self) -> str:
@@ -116,7 +116,7 @@ class SplitPattern(Pattern):
 
     def split(self, facts: Facts, workers: int) -> ModelSplit:
         layout = self.layout(workers)
-        return ModelSplit(facts, layout, self.pipelined, self.codec, self.gathers_twice, self.accumulate)
+        return ModelSplit(facts, layout, self.pipelined, self.codec, self.reshard_after_forward, self.accumulate)
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)
@@ -126,12 +126,12 @@ class SplitPattern(Pattern):
     def groups(self, facts: Facts, workers: int) -> list[Group]:
         return groups(self.split(facts, workers))
 
-    def chosen(self, facts: Facts, workers: int) -> Chosen | None:
+    def chosen(self, facts: Facts, workers: int) -> ChosenPipeline | None:
         """Return the chosen pipeline schedule and stages, or None if there is no pipeline."""
         return self.split(facts, workers).chosen
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        return differs_by(self.codec)
+        return why_codec_not_equivalent(self.codec)
 
     def check(self, facts: Facts, config: Config) -> None:
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
@@ -145,7 +145,7 @@ class SplitPattern(Pattern):
             return
         changes = [{}, *({name: n // 2} for name, n in vars(self).items() if name in DEGREES and n and n % 2 == 0)]
         for change in changes:
-            if change.get(TENSOR) == 1 and self.spreads:
+            if change.get(TENSOR) == 1 and self.sequence_parallel:
                 change = {**change, "sequence": False}
             if change.get(PIPELINE) == 1:
                 change = {**change, "trial": "auto"}
@@ -208,7 +208,7 @@ class SplitWorkload(Workload[SplitPattern]):
         return super().has_microbatches(facts) or (facts.pipeline is not None and facts.pipeline.microbatches > 1)
 
     def local_batch_of(self, rank: int, workers: int) -> int:
-        return self.pattern.layout(workers).share_of(rank)
+        return self.pattern.layout(workers).local_batch_of(rank)
 
 
 class SplitRecovery(Recovery[SplitPattern]):
@@ -257,12 +257,12 @@ class SplitPlacement(Placement[SplitPattern]):
             f"schedule={asked.schedule}, stages_per_worker={asked.per_worker}, chunks={asked.chunks}"
         )
 
-    def choose(self, facts: Facts, workers: int, kept: Settled | None) -> Facts:
+    def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
         if facts.pipeline is None:
             return facts
         if kept is None:
             chosen = choose(facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline)
-            kept = Settled(
+            kept = PipelineChoice(
                 of=self.key(facts, workers),
                 schedule=chosen.program.schedule,
                 stages_per_worker=chosen.program.stages_per_rank,
@@ -271,12 +271,12 @@ class SplitPlacement(Placement[SplitPattern]):
             )
         return msgspec.structs.replace(facts, pipeline=msgspec.structs.replace(facts.pipeline, settled=kept))
 
-    def candidates(self, facts: Facts, workers: int) -> list[Settled]:
+    def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:
         if facts.pipeline is None or self.trial_mode == "never":
             return []
         return contenders(
             facts, self.pattern.pipelined, self.pattern.layout(workers).pipeline, self.key(facts, workers)
         )
 
-    def describe(self, contender: Settled) -> str:
-        return in_words(find(contender.schedule), contender.stages_per_worker)
+    def describe(self, contender: PipelineChoice) -> str:
+        return describe_schedule(find(contender.schedule), contender.stages_per_worker)

@@ -63,7 +63,7 @@ class Layout:
             result = result * n + places.get(axis, 0)
         return result
 
-    def share_of(self, rank: int) -> int:
+    def local_batch_of(self, rank: int) -> int:
         place = self.place(rank)
         return place[DATA] * self.sharded + place[SHARDED]
 

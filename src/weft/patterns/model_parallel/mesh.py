@@ -22,8 +22,8 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     PER_WORKER,
     SCHEDULE,
     TRIAL,
-    Pipelined,
-    check_pipelined,
+    PipelineOptions,
+    check_pipeline_options,
 )
 
 
@@ -104,8 +104,8 @@ class Mesh(SplitPattern):
                 "sequence=true requires tensor parallelism, but tensor=1. Add -o tensor=2, or remove the option."
             )
         if self.pipeline > 1:
-            check_pipelined(self.pipelined, self.accumulate)
-        elif self.pipelined._replace(tensor=1) != Pipelined() or self.trial != "auto":
+            check_pipeline_options(self.pipelined, self.accumulate)
+        elif self.pipelined._replace(tensor=1) != PipelineOptions() or self.trial != "auto":
             raise Incompatible(
                 "schedule, microbatches, stages_per_worker, chunks and trial require a pipeline. Add -o pipeline=2, "
                 "or remove these options."
@@ -125,8 +125,8 @@ class Mesh(SplitPattern):
         return self.trial
 
     @property
-    def pipelined(self) -> Pipelined:
-        return Pipelined(self.schedule, self.microbatches, self.stages_per_worker, self.chunks, self.tensor)
+    def pipelined(self) -> PipelineOptions:
+        return PipelineOptions(self.schedule, self.microbatches, self.stages_per_worker, self.chunks, self.tensor)
 
     def layout(self, workers: int) -> Layout:
         layout = Layout(self.data, self.pipeline, self.sharded, self.tensor)
@@ -134,9 +134,9 @@ class Mesh(SplitPattern):
         return layout
 
     @property
-    def gathers_twice(self) -> bool:
+    def reshard_after_forward(self) -> bool:
         return self.reshard
 
     @property
-    def spreads(self) -> bool:
+    def sequence_parallel(self) -> bool:
         return self.sequence

@@ -8,27 +8,27 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
-from weft.patterns.training.equal_copies import numbers_in
-from weft.patterns.training.exchanged_parameters import exchanged, trained
+from weft.patterns.training.divergence_check import numeric_options
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.rng_state import host_state_kept, random_state, seed_everything
+from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
+from weft.patterns.training.rng_state import preserve_host_rng, random_state, seed_everything
 from weft.task import Task
 
 #: The gradient scale in each test step. The large one exceeds any clipping threshold. The gradients keep their
 #: direction, so learning rates that adapt to them grow.
-SIZES = (1.0, 1000.0, 1.0)
+GRADIENT_SCALES = (1.0, 1000.0, 1.0)
 SECOND_HALF = 10.0  # gradient scale of the second half of the parameters, so that the halves differ
-FAR = 0.01  # tolerance, relative to how far a parameter moves
+TOLERANCE = 0.01  # tolerance, relative to how far a parameter moves
 
 
-def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
+def check_independent_updates(task: Task, model: nn.Module) -> None:
     """Raise Incompatible if the optimizer's update of one parameter depends on the gradients of others.
 
     Examples are clipping by the global norm and deriving the learning rate from it. A pipeline stage has only the
     gradients of its own parameters.
     """
-    optimizer = task.optimizer(trained(model))
+    optimizer = task.optimizer(optimizer_parameters(model))
     if type(optimizer) in ELEMENTWISE and "step" not in vars(optimizer):
         return
     names = [name for name, p in model.named_parameters() if p.requires_grad]
@@ -36,14 +36,14 @@ def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
     if not halves[0]:
         return
     try:
-        with host_state_kept(), torch.random.fork_rng(devices=[]):
-            whole = stepped_alone(task, model, names)
+        with preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            whole = step_subset(task, model, names)
             if whole is None:
                 return
-            parts = [stepped_alone(task, model, half) for half in halves]
+            parts = [step_subset(task, model, half) for half in halves]
     except Exception:  # the optimizer is not required to support this test
         return
-    if any(is_far(part[key], whole[key]) for part in parts if part is not None for key in part):
+    if any(differs(part[key], whole[key]) for part in parts if part is not None for key in part):
         raise Incompatible(
             f"{type(optimizer).__name__} uses the gradients of all parameters together (their norm, or a learning "
             "rate derived from them), but a pipeline worker has only those of its own stages. Clip with -o "
@@ -51,11 +51,11 @@ def check_steps_by_parameter(task: Task, model: nn.Module) -> None:
         )
 
 
-def is_far(alone: Tensor, whole: Tensor) -> bool:
-    return float((alone - whole).norm()) > FAR * float(whole.norm())
+def differs(alone: Tensor, whole: Tensor) -> bool:
+    return float((alone - whole).norm()) > TOLERANCE * float(whole.norm())
 
 
-def stepped_alone(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[str | int, Tensor] | None:
+def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[str | int, Tensor] | None:
     """Run a few optimizer steps on copies of the parameters in ``names`` only.
 
     Return each parameter's change by name and each group's numeric options by index. Return None if the optimizer
@@ -63,12 +63,12 @@ def stepped_alone(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping
     """
     own = dict(model.named_parameters())
     copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}
-    with exchanged(model, {id(p): copies[name] for name, p in own.items()}):
-        optimizer = task.optimizer(trained(model))
+    with replaced_parameters(model, {id(p): copies[name] for name, p in own.items()}):
+        optimizer = task.optimizer(optimizer_parameters(model))
     own_ids = {id(copies[name]) for name in names}
     for group in optimizer.param_groups:
         group["params"] = [p for p in group["params"] if id(p) in own_ids]
-    for size in SIZES:
+    for size in GRADIENT_SCALES:
         for place, (name, p) in enumerate(copies.items()):
             seed_everything(place)
             unlike = SECOND_HALF if place >= len(copies) // 2 else 1.0
@@ -80,5 +80,5 @@ def stepped_alone(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping
     found: dict[str | int, Tensor] = {name: (copies[name].detach() - own[name].detach()).double() for name in names}
     for number, (group, options) in enumerate(zip(optimizer.param_groups, options_of(optimizer), strict=True)):
         if group["params"]:
-            found[number] = torch.tensor([float(value) for value in numbers_in(options)], dtype=torch.float64)
+            found[number] = torch.tensor([float(value) for value in numeric_options(options)], dtype=torch.float64)
     return found

@@ -20,30 +20,30 @@ from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.pipeline.stage_runner import READS_METADATA
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers, one_line
 from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.exchanged_parameters import exchanged, trained
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
+from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.training.parameters import hooked_parameter
 from weft.task import Task
 
 STEPS = 2  # some optimizers create their state in the first step and use it in the second
 
 
-def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
+def check_sharded_optimizer(task: Task, model: nn.Module, degree: int) -> None:
     """Raise Incompatible if the optimizer fails on parameters that are DTensors with ``degree`` shards."""
-    if type(task.optimizer(trained(model))) in ELEMENTWISE:
+    if type(task.optimizer(optimizer_parameters(model))) in ELEMENTWISE:
         return
     name = ""
     with process_groups(SimulatedPeers(degree)):
         mesh = init_device_mesh("cpu", (degree,))
-        cut = {id(p): part_of_many(p.detach(), mesh, degree) for p in trained(model)}
+        cut = {id(p): first_shard(p.detach(), mesh, degree) for p in optimizer_parameters(model)}
         try:
-            with exchanged(model, cut):
-                parts = trained(model)
+            with replaced_parameters(model, cut):
+                parts = optimizer_parameters(model)
                 optimizer = task.optimizer(parts)
             name = type(optimizer).__name__
             for _ in range(STEPS):
                 for part in parts:
-                    part.grad = drawn_like(part)
+                    part.grad = random_like(part)
                 optimizer.step()
         except WeftError:
             raise
@@ -55,7 +55,7 @@ def check_optimizer_of_parts(task: Task, model: nn.Module, degree: int) -> None:
             ) from error
 
 
-def part_of_many(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:
+def first_shard(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:
     """Return the first of ``degree`` shards of ``tensor`` as a DTensor parameter. A scalar is not sharded."""
     if tensor.dim() == 0:
         return nn.Parameter(tensor.clone())
@@ -65,7 +65,7 @@ def part_of_many(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:
     )
 
 
-def drawn_like(part: Tensor) -> Tensor:
+def random_like(part: Tensor) -> Tensor:
     if not isinstance(part, DTensor):
         return torch.randn(part.shape, dtype=part.dtype)
     numbers = torch.randn(part.to_local().shape, dtype=part.dtype)
@@ -77,7 +77,7 @@ def drawn_like(part: Tensor) -> Tensor:
 def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
     """Raise Incompatible if a gradient hook or optimizer hook would see only partial data.
 
-    ``in_parts`` is true if individual parameters are sharded, and false if the model is only split into stages.
+    ``is_sharded`` is true if individual parameters are sharded, and false if the model is only split into stages.
     """
     who = type(task).__name__
     if name := hooked_parameter(model):
@@ -86,7 +86,7 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
             f"Parameter {name!r} of {who}'s model has a gradient hook, but {seen}. Clip with -o clip_norm=, scale "
             "with a separate learning rate (a parameter group), or use --pattern allreduce."
         )
-    optimizer = task.optimizer(trained(model))
+    optimizer = task.optimizer(optimizer_parameters(model))
     if has_hooks(optimizer):
         raise Incompatible(
             f"{who}'s {type(optimizer).__name__} has step hooks, which would see only one worker's part of the "
@@ -95,15 +95,15 @@ def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
 
 
 #: Operations that are safe on a parameter while it is sharded.
-ABOUT = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
+SAFE_WHEN_SHARDED = READS_METADATA | {getattr(Tensor, name).__get__ for name in ("grad",)}
 
 
 def check_frozen(task: Task, model: nn.Module) -> None:
     """Raise Incompatible if ``task.optimizer`` freezes parameters, because stages are planned before it runs."""
     others = {id(p): nn.Parameter(p.detach()) for p in model.parameters() if p.is_floating_point()}
-    with exchanged(model, others):
+    with replaced_parameters(model, others):
         try:
-            task.optimizer(trained(model))
+            task.optimizer(optimizer_parameters(model))
         except Exception:  # the task may accept only the parameters that model() left trainable
             return
         name = next((n for n, p in model.named_parameters() if not p.requires_grad and p.is_floating_point()), "")
@@ -175,10 +175,10 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
     class Uses(TorchFunctionMode):
         def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            if func not in ABOUT:
+            if func not in SAFE_WHEN_SHARDED:
                 for t in tree_flatten((args, kwargs))[0]:
                     if (at := found.get(id(t))) is not None and at[1] not in inside:
-                        raise TaskError(outside(who, *at, func))
+                        raise TaskError(used_outside_message(who, *at, func))
             return func(*args, **(kwargs or {}))
 
     try:
@@ -242,7 +242,7 @@ def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> N
         )
 
 
-def outside(who: str, name: str, unit: str, func: Any) -> str:
+def used_outside_message(who: str, name: str, unit: str, func: Any) -> str:
     if func is Tensor.requires_grad_:
         return (
             f"{who}.loss freezes parameter {name!r} during training, when each worker holds only a shard of it. "

@@ -15,26 +15,26 @@ from weft.errors import Incompatible
 from weft.patterns.facts import Casting, Facts, ShardingFacts
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.optimizer_scope import check_steps_by_parameter
+from weft.patterns.model_parallel.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.parameter_checks import (
     check_frozen,
     check_hooks,
     check_modes,
-    check_optimizer_of_parts,
     check_results,
+    check_sharded_optimizer,
     check_uses,
 )
 from weft.patterns.model_parallel.pipeline.schedule_choice import num_microbatches
 from weft.patterns.model_parallel.pipeline.stage_profiler import learn as learn_stages
-from weft.patterns.model_parallel.pipeline.stage_runner import least_examples
+from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
 from weft.patterns.model_parallel.pipeline.time_chunks import learn as learn_chunks
 from weft.patterns.model_parallel.replica import deferred_init
-from weft.patterns.model_parallel.tensor.partition_plan import BySequence
+from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
 from weft.patterns.model_parallel.tensor.partition_plan import learn as learn_tensor
 from weft.patterns.preflight.tried_task import TriedTask
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.exchanged_parameters import check_follows
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.patterns.training.parameter_replacement import check_optimizer_uses_params
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
 
@@ -43,7 +43,7 @@ def learn_before_step(
 ) -> dict[str, Any]:
     """Check whether the model supports deferred initialization, leaving the random generators unchanged."""
     torch_state = torch.get_rng_state()
-    with host_state_kept():
+    with preserve_host_rng():
         seed_everything(key_int(config.seed, "init"))
         # Use a copy of the task, because a task may keep a reference to the last model it created.
         reason = deferred_init.why_not(lambda: place_model(copy.copy(task).model(), None, casting), model)
@@ -59,30 +59,30 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     block_bytes = {name: sum(p.nbytes for p in block.parameters()) for name, block in blocks.items()}
     learned: dict[str, Any] = {"sharding": replace(facts.sharding, block_bytes=block_bytes)}
     if layout.world > layout.data:
-        check_follows(task, model)
+        check_optimizer_uses_params(task, model)
         check_hooks(task, model, in_parts=layout.tensor * layout.sharded > 1)
     if (degree := max(layout.tensor, layout.sharded)) > 1:
-        check_optimizer_of_parts(task, model, degree)
+        check_sharded_optimizer(task, model, degree)
     if layout.pipeline > 1:
         check_frozen(task, model)
-        check_steps_by_parameter(task, model)
+        check_independent_updates(task, model)
     if layout.sharded > 1:
         check_modes(task, model)
-        check_uses(task, model, lambda: task.loss(model, batch(share)), stays=not pattern.gathers_twice)
-        if pattern.gathers_twice:
+        check_uses(task, model, lambda: task.loss(model, batch(share)), stays=not pattern.reshard_after_forward)
+        if pattern.reshard_after_forward:
             check_results(task, model, lambda: task.loss(model, batch(share)))
     if layout.tensor > 1:
-        if pattern.spreads and not blocks:
+        if pattern.sequence_parallel and not blocks:
             raise Incompatible(
                 f"sequence=true needs blocks after which activations are gathered, but {type(task).__name__}'s model "
                 "has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = list(blocks) if layout.pipeline > 1 else list(blocks)[-1:]  # a stage sends unsharded activations
-        by_sequence = BySequence(list(blocks), ends, held_out) if pattern.spreads else None
+        by_sequence = SequenceParallelRequest(list(blocks), ends, held_out) if pattern.sequence_parallel else None
         learned["tensor"] = learn_tensor(task, model, batch(share), layout.tensor, by_sequence)
     if layout.pipeline > 1:
         parted = learned["tensor"].parted if layout.tensor > 1 else ()
-        microbatches = num_microbatches(pattern.pipelined, layout.pipeline, share, least_examples(model))
+        microbatches = num_microbatches(pattern.pipelined, layout.pipeline, share, min_microbatch_size(model))
         examples, chunks = -(-share // microbatches), pattern.pipelined.chunks
         # Schedules with time chunks never split the backward pass, and splitting is slow for recurrent blocks.
         known = learn_stages(

@@ -53,7 +53,7 @@ def scaled(facts: Facts, examples: float) -> Facts:
     )
 
 
-def of_one(whole: float, measured: float, degree: int, tensor: int) -> float:
+def extrapolate(whole: float, measured: float, degree: int, tensor: int) -> float:
     """Extrapolate a per-worker cost to ``tensor`` workers.
 
     The cost is ``whole`` on a single worker and ``measured`` on each of ``degree`` workers. One part of it is assumed
@@ -66,13 +66,13 @@ def of_one(whole: float, measured: float, degree: int, tensor: int) -> float:
 def compute_s(facts: Facts, tensor: int) -> float:
     """Return the forward and backward time per worker at tensor-parallel degree ``tensor``, on an idle machine."""
     whole, cut = facts.step_s - facts.optimizer_s, facts.tensor
-    return of_one(whole, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else whole
+    return extrapolate(whole, cut.compute_s, cut.degree, tensor) if cut is not None and cut.compute_s else whole
 
 
 def activation_bytes(facts: Facts, tensor: int) -> float:
     """Return the bytes of activations per worker at tensor-parallel degree ``tensor``."""
     whole, cut = facts.activation_bytes, facts.tensor
-    return of_one(whole, cut.activation_bytes, cut.degree, tensor) if cut is not None else whole
+    return extrapolate(whole, cut.activation_bytes, cut.degree, tensor) if cut is not None else whole
 
 
 def assumed_speed(facts: Facts) -> LinkSpeed:
@@ -80,6 +80,6 @@ def assumed_speed(facts: Facts) -> LinkSpeed:
     return GIGABIT if facts.between_hosts else UNMEASURED
 
 
-def slowest_in_words(measured: Collection[LinkSpeed], otherwise: LinkSpeed) -> str:
+def describe_slowest_link(measured: Collection[LinkSpeed], otherwise: LinkSpeed) -> str:
     rate = min((speed.bytes_per_s for speed in measured), default=otherwise.bytes_per_s)
     return f"link {format_rate(rate)} {'measured' if measured else 'assumed'}"

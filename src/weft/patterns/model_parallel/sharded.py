@@ -86,5 +86,5 @@ class Sharded(SplitPattern):
         return self.compress
 
     @property
-    def gathers_twice(self) -> bool:
+    def reshard_after_forward(self) -> bool:
         return self.reshard

@@ -15,9 +15,9 @@ class SimulatedPeers(SoloLink):
     def __init__(self, world: int, rank: int = 0) -> None:
         super().__init__()
         self.rank, self.world = rank, world
-        self.forget()
+        self.reset_counters()
 
-    def forget(self) -> None:
+    def reset_counters(self) -> None:
         self.calls = 0
         self.reduced = 0  # bytes all-reduced
         self.gathered = 0  # bytes that this worker contributed to all-gathers

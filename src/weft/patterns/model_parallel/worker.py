@@ -6,7 +6,7 @@ from weft.patterns.context import Context
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.replica.gradient_exchange import SplitMean
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.training.equal_copies import EqualCopies
+from weft.patterns.training.divergence_check import DivergenceCheck
 from weft.patterns.training.exchange import Exchange
 from weft.patterns.update import ClipNorm
 
@@ -18,5 +18,5 @@ def make_replica(ctx: Context, pattern: SplitPattern) -> SplitReplica:
 
 def make_exchange(replica: SplitReplica, pattern: SplitPattern) -> Exchange:
     mean = SplitMean(replica)
-    mean.equal_copies = EqualCopies(replica, has_copy=False)
+    mean.divergence_check = DivergenceCheck(replica, has_copy=False)
     return mean

@@ -19,7 +19,7 @@ from weft.codecs.base import Codec, Keys
 from weft.codecs.factory import build_codec
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.send_buffers import Bytes
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 
 ALIGNED = 8  # the byte alignment of each span
 
@@ -39,7 +39,7 @@ class CodecSpan(NamedTuple):
 
 class ShardCompressor:
     def __init__(
-        self, flat: Flat, shapes: Mapping[str, Sequence[int]], spec: Spec, total_steps: int, seed: int
+        self, flat: ShardLayout, shapes: Mapping[str, Sequence[int]], spec: Spec, total_steps: int, seed: int
     ) -> None:
         self.flat, self.spec, self.seed = flat, spec, seed
         self.warmup = spec.warmup(total_steps)
@@ -116,7 +116,7 @@ class ShardCompressor:
 
 
 def shard_compressors(
-    compress: str, all_flats: Sequence[Flat], shapes: Mapping[str, Sequence[int]], total_steps: int, seed: int
+    compress: str, all_flats: Sequence[ShardLayout], shapes: Mapping[str, Sequence[int]], total_steps: int, seed: int
 ) -> list[ShardCompressor]:
     """Return one compressor per shard, or an empty list if compression is disabled."""
     if compress == NONE:

@@ -10,7 +10,7 @@ from torch import nn
 
 from weft.errors import TaskError
 from weft.patterns.parameter_server.server_connection import ServerConnection
-from weft.patterns.parameter_server.tensor_layout import SomeRows
+from weft.patterns.parameter_server.tensor_layout import SparseRows
 from weft.patterns.parameter_server.worker_model import WorkerModel
 from weft.patterns.update import Rows, Update
 
@@ -59,9 +59,9 @@ class EmbeddingLookup:
                 values = self.connection.look(server, k, own - start, self.version)
                 table[own] = values.view(-1, *table.shape[1:])
 
-    def rows(self, update: Update) -> list[list[SomeRows]]:
+    def rows(self, update: Update) -> list[list[SparseRows]]:
         """Split the sparse gradients by server and table."""
-        result: list[list[SomeRows]] = [[] for _ in self.connection.flats]
+        result: list[list[SparseRows]] = [[] for _ in self.connection.flats]
         for server, flat in enumerate(self.connection.flats):
             for table in flat.tables:
                 name, start, stop = table.piece
@@ -73,5 +73,7 @@ class EmbeddingLookup:
                         "it dense (sparse=False)."
                     )
                 own = (entry.indices >= start) & (entry.indices < stop)
-                result[server].append(SomeRows(entry.indices[own] - start, entry.values[own].reshape(-1, table.width)))
+                result[server].append(
+                    SparseRows(entry.indices[own] - start, entry.values[own].reshape(-1, table.width))
+                )
         return result

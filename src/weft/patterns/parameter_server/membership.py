@@ -38,7 +38,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     chains: list[list[int]]
     since: list[list[int]]
 
-    def is_of(self, servers: Collection[int], shards: int) -> bool:
+    def is_valid_for(self, servers: Collection[int], shards: int) -> bool:
         """Return True if the view is well formed, has ``shards`` shards and names only the given ``servers``."""
         members = {self.lead, *(member for chain in self.chains for member in chain)}
         alike = len(self.chains) == len(self.since) == shards
@@ -90,7 +90,7 @@ class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
     batch: int = -1
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The status that a server sends with its vote.
 
     The server's view has the epoch ``of``. It has applied ``version`` updates, and the last one had the norm ``norm``.
@@ -126,7 +126,7 @@ def majority(members: int) -> int:
     return members // 2 + 1
 
 
-def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas: int) -> Decision:
+def decide(epoch: int, lead: int, base: View, told: Mapping[int, ServerStatus], replicas: int) -> Decision:
     """Compute the view for ``epoch``. Raise PeerLost if a shard has no replica left.
 
     ``told`` holds the status of each server that granted the epoch, and ``base`` is the newest view among them.
@@ -148,7 +148,7 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
     if any(top not in (c.version, c.joined) for c in copies):
         top -= 1  # some replica lacks this update, so no server has applied it
     norm = norm_of(top, chains, valid, told)
-    fresh = fill(chains, sorted(told), replicas)
+    fresh = rebalance_replicas(chains, sorted(told), replicas)
     order_by_load(chains, fresh)
     for shard, member in fresh:
         since[shard][member] = epoch
@@ -161,7 +161,10 @@ def decide(epoch: int, lead: int, base: View, told: Mapping[int, Told], replicas
 
 
 def norm_of(
-    version: int, chains: Sequence[Sequence[int]], valid: Mapping[tuple[int, int], CopyState], told: Mapping[int, Told]
+    version: int,
+    chains: Sequence[Sequence[int]],
+    valid: Mapping[tuple[int, int], CopyState],
+    told: Mapping[int, ServerStatus],
 ) -> float:
     """Return the norm of the update that produces ``version``.
 
@@ -177,7 +180,7 @@ def norm_of(
     return math.sqrt(math.fsum(max(squares, default=0.0) for squares in joined))
 
 
-def fill(chains: list[list[int]], servers: Sequence[int], replicas: int) -> list[tuple[int, int]]:
+def rebalance_replicas(chains: list[list[int]], servers: Sequence[int], replicas: int) -> list[tuple[int, int]]:
     """Add missing replicas to ``chains`` and balance them across the servers. Return the new (shard, server) pairs.
 
     New replicas go to the least loaded servers. Replicas are then moved until the loads differ by at most one, if
@@ -239,7 +242,7 @@ class Voter:
     def __bytes__(self) -> bytes:
         return msgspec.msgpack.encode((self.promised, self.view))
 
-    def be(self, data: bytes) -> None:
+    def restore_from(self, data: bytes) -> None:
         """Restore the state from the output of ``bytes(voter)``. Empty ``data`` leaves it unchanged."""
         if data:
             self.promised, self.view = msgspec.msgpack.decode(data, type=tuple[int, View])

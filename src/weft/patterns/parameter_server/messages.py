@@ -26,7 +26,7 @@ from functools import lru_cache
 import msgspec
 
 from weft.errors import CommError
-from weft.patterns.parameter_server.membership import Told, View
+from weft.patterns.parameter_server.membership import ServerStatus, View
 from weft.resilience.scoreboard import Scores
 
 
@@ -271,7 +271,7 @@ class Grant(Message, frozen=True):
 
     epoch: int
     view: View
-    told: Told | None = None
+    told: ServerStatus | None = None
 
 
 class Deny(Message, frozen=True):

@@ -26,14 +26,14 @@ from weft.patterns.base import Group, Role
 from weft.patterns.facts import Facts
 from weft.patterns.option_checks import (
     OTHER_WRITES,
-    SET_BY_STEPS,
+    USE_SCHEDULE,
     WRITE_IN_PLACE,
     check_accumulate,
     check_autocast,
-    differs_by,
+    why_codec_not_equivalent,
 )
 from weft.patterns.parameter_server import sharding
-from weft.patterns.parameter_server.report import about_lateness
+from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
 from weft.patterns.report_sections import Section
@@ -46,10 +46,10 @@ if TYPE_CHECKING:
 SERVER = "server"
 TRANSPORTS = ("shm", "tcp", "inproc")
 #: Settings of `correction=auto`. See docs/parameter_server.md for the effect of each.
-TOGETHER = 1 / 3  # the initial fraction of the run that is synchronous, while the learning rate is high
+SYNC_FRACTION = 1 / 3  # the initial fraction of the run that is synchronous, while the learning rate is high
 PATIENCE = 1.0
 AHEAD = 0.75
-MOST_AHEAD = 8  # the most pending pushes per worker in shared memory; further ones use sockets
+MAX_SHM_PUSHES = 8  # the most pending pushes per worker in shared memory; further ones use sockets
 ROWWISE = ("SparseAdam",)  # optimizers that are elementwise on sparse gradients, in addition to ELEMENTWISE
 
 #: The end of the error message for a task that modifies parameters (see ``changed_parameters``).
@@ -111,15 +111,15 @@ class ParameterServer(ParameterServerOptions):
                 workers,
                 "weft.patterns.parameter_server.worker:work",
                 "pulls the parameters and computes gradients on local batches",
-                spared=True,
+                tolerated=True,
             ),
             Role(
                 SERVER,
                 self.servers,
                 "weft.patterns.parameter_server.server_role:serve",
                 "holds and updates a shard of the parameters; one server also coordinates the workers",
-                spared=self.replicas > 1,
-                returns=True,
+                tolerated=self.replicas > 1,
+                auto_restart=True,
             ),
         )
 
@@ -158,7 +158,7 @@ class ParameterServer(ParameterServerOptions):
             )
         if facts.side_effects.sets_optimizer_option:
             raise Incompatible(
-                f"{facts.side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {SET_BY_STEPS}"
+                f"{facts.side_effects.sets_optimizer_option}, but the optimizer runs on the servers: {USE_SCHEDULE}"
             )
         if facts.side_effects.changes_parameter:
             raise Incompatible(f"{facts.side_effects.changes_parameter}, {LOST_CHANGE}")
@@ -213,19 +213,19 @@ class ParameterServer(ParameterServerOptions):
         """Return the send buffer size per process: enough for a worker's pending pushes or a server's read versions."""
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
-        return max(self.under_way * dense, versions * -(-dense // self.servers))
+        return max(self.push_slots * dense, versions * -(-dense // self.servers))
 
     @property
-    def under_way(self) -> int:
+    def push_slots(self) -> int:
         """The number of push buffers per worker: the one being written and those that servers still read."""
-        return 2 + (MOST_AHEAD if self.bound is None else min(self.bound, MOST_AHEAD))
+        return 2 + (MAX_SHM_PUSHES if self.bound is None else min(self.bound, MAX_SHM_PUSHES))
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         if self.runs_ahead:
             return f"staleness={self.staleness} applies stale gradients"
         if self.compress_values != NONE:
             return f"compress_values={self.compress_values} computes gradients with rounded parameters"
-        return differs_by(self.compress)
+        return why_codec_not_equivalent(self.compress)
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
         result = []
@@ -244,7 +244,7 @@ class ParameterServer(ParameterServerOptions):
         return result
 
     def report_sections(self, events: Iterable[Event]) -> Sequence[Section]:
-        return about_lateness(self.staleness, events)
+        return staleness_sections(self.staleness, events)
 
     @property
     def costs(self) -> ParameterServerCosts:
@@ -294,7 +294,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
         dense, lent = dense_bytes(facts), transport == "shm"
         is_read_in_place = lent and pattern.compress_values == NONE
         comes_apart = pattern.servers > 1 and not is_read_in_place  # shards are then assembled in the model's memory
-        slots = pattern.under_way if lent and pattern.compress == NONE else 1
+        slots = pattern.push_slots if lent and pattern.compress == NONE else 1
         with_server = pattern.borrowed_bytes(facts) if is_read_in_place else 0
         return {
             "parameters": sum(p.nbytes for p in facts.params) + dense * comes_apart - with_server,
@@ -348,7 +348,7 @@ class ParameterServerResolver(OptionResolver[ParameterServer]):
         keeps_earlier_values = not any(p.sparse for p in facts.params)  # `dc` and `ahead` need them
         if keeps_earlier_values and not facts.optimizer.has_momentum:
             return replace(pattern, correction="dc", patience=PATIENCE)
-        start = int(TOGETHER * pattern.workload.total_updates(facts, config))
+        start = int(SYNC_FRACTION * pattern.workload.total_updates(facts, config))
         ahead = AHEAD if keeps_earlier_values else 0.0
         return replace(pattern, correction="rate", start=start, patience=PATIENCE, ahead=ahead)
 

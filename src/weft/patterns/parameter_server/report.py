@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from weft.events import Event
 
 
-def about_lateness(staleness: int | str, events: Iterable[Event]) -> Sequence[Section]:
+def staleness_sections(staleness: int | str, events: Iterable[Event]) -> Sequence[Section]:
     late = Counter[int]()
     for event in events:
         for tau, count in event.values.get("staleness", {}).items() if event.kind == "ticks" else ():

@@ -12,7 +12,7 @@ import torch
 from weft.comm.collectives import byte_view
 from weft.comm.endpoint import Arrival, Joined, Lost, Sending, Silent
 from weft.comm.framing import Head
-from weft.comm.send_buffers import Buffers, Bytes
+from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.errors import CommError, DeadlineExceeded, PeerLost
 from weft.patterns.context import Context
 from weft.patterns.parameter_server import messages as m
@@ -20,16 +20,16 @@ from weft.patterns.parameter_server.compression import shard_compressors
 from weft.patterns.parameter_server.membership import View, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.shard import Pushed, check_finite
-from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows
 
 BETWEEN_EPOCHS = (m.Propose, m.Moved, m.Busy)
-LOOK_S = 0.25  # the interval at which a waiting worker checks for lost servers and stop requests
+POLL_INTERVAL_S = 0.25  # the interval at which a waiting worker checks for lost servers and stop requests
 
 
 class ServerConnection:
     """A worker's connection to all servers."""
 
-    def __init__(self, ctx: Context, own: Sequence[Flat]) -> None:
+    def __init__(self, ctx: Context, own: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
         pattern = cast(ParameterServer, ctx.pattern)
         self.endpoint, self.flats = ctx.elastic.endpoint, own
@@ -46,7 +46,7 @@ class ServerConnection:
         self.pushes = shard_compressors(pattern.compress, own, shapes, total, seed)
         self.reads = shard_compressors(pattern.compress_values, own, shapes, total, seed)
         self.rank = ctx.rank
-        self.buffers = [Buffers(self.endpoint, flat.nbytes) for flat in own]
+        self.buffers = [SendBufferPool(self.endpoint, flat.nbytes) for flat in own]
         self.grads: list[Bytes] = []
         self.gone_since: float | None = None
         self.reasons: dict[int, str] = {}
@@ -60,9 +60,9 @@ class ServerConnection:
         self.values: dict[int, Bytes] = {}  # the received values by shard, possibly in the server's shared memory
         self.lent: set[int] = set()  # the shards whose values are in shared memory
         self._taken: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
-        self.has_none()
+        self.invalidate()
 
-    def has_none(self) -> None:
+    def invalidate(self) -> None:
         """Mark the local values of all shards as outdated, so that they are pulled again."""
         self.has = [-1] * len(self.flats)
 
@@ -75,7 +75,7 @@ class ServerConnection:
         return self.voter.view.epoch
 
     def send(self, server: int, message: m.Any, payload: Sequence[Any] = ()) -> Sending | None:
-        """Send a message. With replicas, skip a lost server, because ``hear`` handles the failover."""
+        """Send a message. With replicas, skip a lost server, because ``receive_message`` handles the failover."""
         if self.replicated and server not in self.endpoint.peers:
             return None
         self.seq += 1
@@ -90,18 +90,18 @@ class ServerConnection:
         """Whether the worker must poll while it waits, for lost replicas or for a request to leave."""
         return self.replicated or not self.votes
 
-    def hear(self) -> tuple[int, Any]:
+    def receive_message(self) -> tuple[int, Any]:
         """Wait for the next message of the current epoch, and return ``(sender, message)``.
 
         A lost or silent server raises an error, unless a replica can take over.
         """
         while True:
             try:
-                event = self.endpoint.recv_any(LOOK_S if self.looks else None, self._place)
+                event = self.endpoint.recv_any(POLL_INTERVAL_S if self.looks else None, self._place)
             except DeadlineExceeded:
                 if self.is_leaving():
-                    raise Over from None
-                self.look_for_lead()
+                    raise RunEnded from None
+                self.check_failover()
                 continue  # unresponsive servers are reported separately, by a Silent event
             if event.peer not in self.servers:
                 continue
@@ -133,10 +133,10 @@ class ServerConnection:
             raise PeerLost(f"Server {lost.peer} is gone ({lost.reason}).", (lost.peer,))
         return self.over
 
-    def is_there(self, server: int) -> bool:
+    def is_reachable(self, server: int) -> bool:
         return server in self.endpoint.peers and server not in self.endpoint.silent
 
-    def look_for_lead(self) -> None:
+    def check_failover(self) -> None:
         """Raise PeerLost if a server is unreachable and no replica has taken over within the timeout."""
         there = set(self.endpoint.peers) - self.endpoint.silent
         gone = sorted(self.view.servers - there)
@@ -152,7 +152,7 @@ class ServerConnection:
 
     def vote(self, peer: int, message: m.Propose | m.Moved | m.Busy) -> None:
         if isinstance(message, m.Propose):
-            if self.votes and self.voter.grants(message.epoch, peer, message.view, self.is_there):
+            if self.votes and self.voter.grants(message.epoch, peer, message.view, self.is_reachable):
                 self.send(peer, m.Grant(message.epoch, self.view))
             else:
                 self.send(peer, m.Deny(self.voter.promised, self.epoch))
@@ -164,7 +164,7 @@ class ServerConnection:
                 self.endpoint.patience[server] = self.detect_s
             if not self.votes:
                 self.endpoint.reach(self.view.servers, self.endpoint.deadline_s)
-            raise Redo
+            raise ViewChanged
 
     def _place(self, head: Head) -> Sequence[memoryview]:
         message = m.decode(head.meta)
@@ -228,9 +228,9 @@ class ServerConnection:
         return memory
 
     def expect(self, kinds: type | tuple[type, ...]) -> Any:
-        server, message = self.hear()
+        server, message = self.receive_message()
         if isinstance(message, m.Finish) and not isinstance(message, kinds):
-            raise Over
+            raise RunEnded
         if isinstance(message, m.Refused):
             raise CommError(f"Server {server} rejected the request: {message.why}", (server,))
         if not isinstance(message, kinds):
@@ -243,12 +243,12 @@ class ServerConnection:
         """Join the run, and return the frozen parameters and constant buffers, which take ``nbytes`` bytes."""
         self.welcome, self.welcome_bytes = np.empty(0, np.uint8), nbytes
         if not self.votes and not self.view.servers & set(self.endpoint.peers):
-            raise Over  # the run ended while this worker was starting
+            raise RunEnded  # the run ended while this worker was starting
         while True:
             try:
                 self.send(self.view.lead, m.Join(model))
                 self.expect(m.Welcome)
-            except Redo:
+            except ViewChanged:
                 continue
             self.is_welcome = True
             return self.welcome
@@ -260,7 +260,7 @@ class ServerConnection:
         elif part is not None:
             self.send(self.view.lead, m.Ask(self.epoch, None, part.part, part.number), [part.sums])
         if self.is_leaving():  # the finished work is reported, and other workers take over the rest
-            raise Over
+            raise RunEnded
         return cast(m.Train | m.Evaluate | m.Finish, self.expect((m.Train, m.Evaluate, m.Finish)))
 
     def pull(self, version: int, given: int = -1, exact: bool = False) -> list[int]:
@@ -271,14 +271,14 @@ class ServerConnection:
         """
         asked = range(1 if given >= 0 else 0, len(self.flats))
         if exact:
-            self.has_none()
+            self.invalidate()
         for shard in asked:
             self.send(self.view.chains[shard][0], m.Pull(self.epoch, shard, version, self.has[shard], exact))
         for _ in asked:
             values = self.expect(m.Values)
             self.has[values.shard] = values.version
         if exact:
-            self.has_none()
+            self.invalidate()
         if given >= 0:
             self.has[0] = given
         return sorted(self.values)
@@ -303,7 +303,7 @@ class ServerConnection:
         share: int,
         weight: float,
         absent: Sequence[list[int]],
-        rows: Sequence[Sequence[SomeRows]],
+        rows: Sequence[Sequence[SparseRows]],
         done: m.Done,
     ) -> bool:
         """Push ``grads`` and the sparse ``rows`` to all servers. Return True if the push also asked for more work."""
@@ -339,9 +339,9 @@ class Part(NamedTuple):
     sums: memoryview
 
 
-class Redo(Exception):
+class ViewChanged(Exception):
     """A signal that the view has changed, so the worker must drop its current work and ask again."""
 
 
-class Over(Exception):
+class RunEnded(Exception):
     """A signal that the run has ended or the worker is leaving, so its current work is no longer needed."""

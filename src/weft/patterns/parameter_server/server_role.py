@@ -28,7 +28,7 @@ from weft.patterns.parameter_server.tensor_layout import flats
 
 TICK_S = 0.5  # the interval at which an idle server checks for a stop request
 UNSETTLED_TICK_S = 0.02  # the same interval during a failover
-FOLLOWED = 8  # batches that a restarted server skips at a time, so that it stays responsive while catching up
+CATCH_UP_BATCHES = 8  # batches that a restarted server skips at a time, so that it stays responsive while catching up
 
 
 def serve(ctx: Context) -> Iterator[SafePoint]:
@@ -54,9 +54,9 @@ class ServerProcess:
     def run(self) -> Iterator[SafePoint]:
         server, coordinator = self.server, self.coordinator
         if coordinator is None:
-            server.built.let_go()  # only the coordinator reassembles the full model
+            server.built.release()  # only the coordinator reassembles the full model
         if self.replication is not None and self.replication.is_blank:
-            self.replication.come_back()
+            self.replication.rejoin()
         try:
             while not server.left:
                 if coordinator is None or not coordinator.leads:
@@ -78,7 +78,7 @@ class ServerProcess:
         if self.server.version > version:
             if self.coordinator is not None:
                 checkpoint = self.coordinator.checkpoint
-                checkpoint.follow(min(self.server.version, checkpoint.position + FOLLOWED))
+                checkpoint.follow(min(self.server.version, checkpoint.position + CATCH_UP_BATCHES))
             yield self.server.point()
 
     def may_lead(self) -> bool:
@@ -94,7 +94,7 @@ class ServerProcess:
             waits_s += coordinator.presence.waits(time.monotonic())
         self.receive(min(waits_s))
         if coordinator is not None:
-            coordinator.hand_out()  # a worker may have recovered, or waited long enough
+            coordinator.assign_work()  # a worker may have recovered, or waited long enough
             coordinator.presence.check(self.server.endpoint.silent, time.monotonic())
         if replication is not None:
             replication.succession.tend()
@@ -111,7 +111,7 @@ class ServerProcess:
         elif isinstance(event, Lost):
             self.on_lost(event)
         elif isinstance(event, Joined):
-            self.on_come(event.peer)
+            self.on_connect(event.peer)
         elif isinstance(event, Silent):
             self.on_silent(event)
         self.take_own_messages()
@@ -121,7 +121,7 @@ class ServerProcess:
             self.take(self.server.rank, self.server.outbox.to_self.popleft(), ())
 
     def take(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> None:
-        if self.replication is not None and self.replication.puts_aside(peer, message, payload):
+        if self.replication is not None and self.replication.defer_if_early(peer, message, payload):
             return
         if isinstance(message, GRADIENTS):
             memory, rows = self.server.gradients.arrived(peer)
@@ -177,9 +177,9 @@ class ServerProcess:
         if self.coordinator is not None and self.receives_workers:
             self.coordinator.welcome_worker(peer, join)
 
-    def on_come(self, peer: int) -> None:
+    def on_connect(self, peer: int) -> None:
         if self.replication is not None:
-            self.replication.succession.on_come(peer)
+            self.replication.succession.on_connect(peer)
         if peer not in self.server.servers and self.receives_workers:
             self.server.outbox.send(peer, m.Moved(self.server.voter.view))  # the view may have changed since the start
 
@@ -193,7 +193,7 @@ class ServerProcess:
                 self.coordinator.on_lost_worker(lost)
         elif self.replication is not None:
             self.replication.on_lost_server(lost)
-        elif self.is_ours_to_miss(lost.peer):
+        elif self.must_report_loss(lost.peer):
             raise lost.error or PeerLost(f"Server {lost.peer} is gone ({lost.reason}).", (lost.peer,))
 
     def on_silent(self, silent: Silent) -> None:
@@ -202,11 +202,11 @@ class ServerProcess:
                 self.coordinator.on_silent_worker(silent)
         elif self.replication is not None:
             self.replication.on_silent_server(silent)
-        elif self.is_ours_to_miss(silent.peer):
+        elif self.must_report_loss(silent.peer):
             text = f"Server {silent.peer} sent no heartbeat for {silent.seconds:.0f} s."
             raise DeadlineExceeded(text, (silent.peer,))
 
-    def is_ours_to_miss(self, server: int) -> bool:
+    def must_report_loss(self, server: int) -> bool:
         """Return True if this server must report the loss of ``server``.
 
         The coordinator reports any other server, and the other servers only report the coordinator.

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal
 
-from weft.codecs.spec import ALONE, NONE, Spec, parse
+from weft.codecs.spec import NONE, STANDALONE_CODECS, Spec, parse
 from weft.cost import AUTO
 from weft.errors import ConfigError, Incompatible
 from weft.patterns.base import Pattern
@@ -69,7 +69,7 @@ class ParameterServerOptions(Pattern):
     )
     compress: str = field(
         default=NONE,
-        metadata={"doc": f"Codec for pushed gradients, as NAME[:ARGUMENTS]: {NONE}, {', '.join(ALONE)}."},
+        metadata={"doc": f"Codec for pushed gradients, as NAME[:ARGUMENTS]: {NONE}, {', '.join(STANDALONE_CODECS)}."},
     )
     compress_values: Literal["none", "bf16"] = field(
         default="none",
@@ -143,10 +143,10 @@ class ParameterServerOptions(Pattern):
                 "or increase staleness."
             )
         check_clip_norm(self.clip_norm)
-        if self.compress != NONE and self.pushed.name not in ALONE:
+        if self.compress != NONE and self.pushed.name not in STANDALONE_CODECS:
             raise Incompatible(
                 f"compress={self.compress} is not supported, because it needs all workers at once or momentum on the "
-                f"workers. Use one of {', '.join(ALONE)}."
+                f"workers. Use one of {', '.join(STANDALONE_CODECS)}."
             )
 
     @property

@@ -12,24 +12,24 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from weft.comm.send_buffers import Buffers, Bytes
-from weft.config import FIRST_PART
+from weft.comm.send_buffers import Bytes, SendBufferPool
+from weft.config import COMMON_PART
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError
 from weft.patterns.context import Context
 from weft.patterns.facts import Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.tensor_layout import Flat, SomeRows, held_of
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, SparseRows, pieces_with_widths
 from weft.patterns.training.attributes.extra_state import tensors_of
 from weft.patterns.training.batch_placement import place_model
 from weft.patterns.training.exchange import trainable
-from weft.patterns.training.exchanged_parameters import exchanged
 from weft.patterns.training.flat_buffers import all_finite
-from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_large
+from weft.patterns.training.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.patterns.training.replica import first_names, stored_once
-from weft.patterns.training.rng_state import drawing_for_step, seed_everything
+from weft.patterns.training.parameter_replacement import replaced_parameters
+from weft.patterns.training.replica import first_names, retie_weights
+from weft.patterns.training.rng_state import optimizer_step_rng, seed_everything
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters
 
@@ -61,10 +61,10 @@ class Pushed:
     weight: float
     worker: int
     absent: frozenset[int] = field(default_factory=frozenset)
-    rows: Sequence[SomeRows] = ()  # by table
+    rows: Sequence[SparseRows] = ()  # by table
 
 
-class Built:
+class FullModel:
     """The full model on a server, freshly initialized or loaded from a checkpoint.
 
     Shards are created from it, and the coordinator reassembles them into it for checkpoints.
@@ -85,7 +85,7 @@ class Built:
         for p in self.params.values():
             p.data = p.data.contiguous()  # pieces are ranges of the flattened parameter
         self.version = ctx.resume.step if ctx.resume else 0
-        self.loaded = ctx.resume.parts[FIRST_PART] if ctx.resume else None
+        self.loaded = ctx.resume.parts[COMMON_PART] if ctx.resume else None
         if self.loaded is not None:
             check_same_model(self.loaded["model"], self.model)
             self.model.load_state_dict(self.loaded["model"])
@@ -108,7 +108,7 @@ class Built:
                 schedule.load_state_dict(self.loaded["schedule"])
         return optimizer, schedule
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Free the full model and the training set, which are only needed to create shards and checkpoints."""
         del self.model, self.params, self.train
 
@@ -116,7 +116,7 @@ class Built:
 class ShardCopy:
     """One server's replica of a shard, with the optimizer that updates it."""
 
-    def __init__(self, built: Built, flat: Flat, pattern: ParameterServer) -> None:
+    def __init__(self, built: FullModel, flat: ShardLayout, pattern: ParameterServer) -> None:
         self.flat, self.pattern = flat, pattern
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
@@ -124,7 +124,7 @@ class ShardCopy:
         if pattern.servers > 1:
             self.given = {n: nn.Parameter(p.detach()) for n, p in built.params.items()}
         # The task may have kept a reference to its model, and take the optimizer's parameters from there.
-        with exchanged(built.model, {id(built.params[n]): p for n, p in self.given.items()}):
+        with replaced_parameters(built.model, {id(built.params[n]): p for n, p in self.given.items()}):
             self.optimizer, self.schedule = built.optimizer(self.given)
         if pattern.servers > 1 and has_hooks(self.optimizer):
             raise Incompatible(
@@ -136,7 +136,7 @@ class ShardCopy:
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
         self.version = built.version
         self.square = 0.0  # the squared norm of the pending or last applied gradient
-        self.buffers = Buffers(built.endpoint, flat.nbytes)
+        self.buffers = SendBufferPool(built.endpoint, flat.nbytes)
         self.memory = self.buffers.take()
         self.values, self.running = flat.views(self.memory)
         self._take_pieces(built)
@@ -145,7 +145,7 @@ class ShardCopy:
         self.take(flat.memory(), frozenset(), [])
 
     @torch.no_grad()
-    def _take_pieces(self, built: Built) -> None:
+    def _take_pieces(self, built: FullModel) -> None:
         """Copy this shard's pieces from the full model, and restrict the optimizer and its state to them."""
         shapes = {n: p.shape for n, p in built.params.items()}
         self.stepped: dict[str, nn.Parameter] = {}
@@ -170,11 +170,11 @@ class ShardCopy:
                 self.optimizer.state.pop(p, None)
         for group, members in zip(self.optimizer.param_groups, built.groups, strict=True):
             group["params"] = [self.stepped[n] for n in members if n in self.stepped]
-        for piece, width in held_of(self.flat):
+        for piece, width in pieces_with_widths(self.flat):
             p, numel = self.stepped[piece.name], shapes[piece.name].numel()
             if p.numel() < numel and p in self.optimizer.state:
                 own = cut(self.optimizer.state[p], piece.start * width, piece.stop * width, numel)
-                self.optimizer.state[p] = {k: v.view(p.shape) if is_large(k, v) else v for k, v in own.items()}
+                self.optimizer.state[p] = {k: v.view(p.shape) if is_per_element(k, v) else v for k, v in own.items()}
 
     # -- versions
 
@@ -217,7 +217,7 @@ class ShardCopy:
         for version in [v for v in self.versions if v not in keep]:
             self.buffers.leave(self.versions.pop(version))
 
-    def _make_room(self) -> None:
+    def _copy_on_write(self) -> None:
         """Move the values to a new buffer before a step if the current one is being read or must be preserved."""
         looks_back = self.pattern.predicts or self.pattern.correction == "dc"
         if self.pattern.predicts:
@@ -237,7 +237,7 @@ class ShardCopy:
 
     # -- updates
 
-    def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[SomeRows]) -> None:
+    def take(self, memory: Bytes, absent: frozenset[int], rows: Sequence[SparseRows]) -> None:
         """Set the aggregated gradient for the next step. ``absent`` lists the pieces without a gradient."""
         self.joined, self.absent, self.rows = memory, absent, list(rows)
         self.grads, self.joined_running = self.flat.views(memory)
@@ -270,7 +270,7 @@ class ShardCopy:
                 for k, scale in enumerate(scales):
                     g = given[k][t][part]
                     if late[k]:
-                        g = moved(g, now[t][part] - read[k][t][part], self.pattern.dc_lambda)
+                        g = compensate_delay(g, now[t][part] - read[k][t][part], self.pattern.dc_lambda)
                     if k == 0:
                         torch.mul(g, scale, out=target[part])
                     else:
@@ -279,13 +279,13 @@ class ShardCopy:
                     target[part].mul_(factor)
         return self.grads
 
-    def _joined_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> SomeRows:
+    def _joined_rows(self, k: int, pushed: Sequence[Pushed], factor: float) -> SparseRows:
         """Aggregate the gradients of sparse table ``k``, summing duplicate rows."""
         places = torch.cat([each.rows[k].places for each in pushed])
         values = torch.cat([each.rows[k].values * self._scale(each) for each in pushed])
         shape = (len(self.tables[k]), self.flat.tables[k].width)
         grad = torch.sparse_coo_tensor(places[None], values * factor, shape, check_invariants=False).coalesce()
-        return SomeRows(grad._indices()[0], grad._values())
+        return SparseRows(grad._indices()[0], grad._values())
 
     def _scale(self, pushed: Pushed) -> float:
         return 1.0 / (self.version - pushed.version + 1) if self.pattern.correction == "rate" else 1.0
@@ -315,7 +315,7 @@ class ShardCopy:
         if scale != 1.0:
             for target in self.flat.parameters(self.joined):
                 target.mul_(scale)
-        self._make_room()
+        self._copy_on_write()
         for k, (piece, grad) in enumerate(zip(self.flat.pieces, self.summed, strict=True)):
             p = self.stepped[piece.name]
             p.grad = None if k in self.absent else grad.view(p.shape)
@@ -325,9 +325,9 @@ class ShardCopy:
             p.grad = torch.sparse_coo_tensor(
                 rows.places[None], values, p.shape, is_coalesced=True, check_invariants=False
             )
-        with drawing_for_step(self.seed, self.version, *self.part) if self.step_draws else nullcontext():
+        with optimizer_step_rng(self.seed, self.version, *self.part) if self.step_draws else nullcontext():
             self.optimizer.step()
-        self._take_back()
+        self._restore_storage()
         for p in self.stepped.values():
             p.grad = None  # it may point to a worker's shared memory
         self.summed = self.grads
@@ -337,7 +337,7 @@ class ShardCopy:
             running.copy_(joined)
         self.version += 1
 
-    def _take_back(self) -> None:
+    def _restore_storage(self) -> None:
         """Copy parameters back into the shard's memory if the optimizer or a hook has reassigned ``p.data``."""
         held = [*zip(self.flat.pieces, self.values, strict=True)]
         held += [(table.piece, rows) for table, rows in zip(self.flat.tables, self.tables, strict=True)]
@@ -352,16 +352,18 @@ class ShardCopy:
     def state(self) -> dict[str, Any]:
         """Return the shard's values, running buffers and optimizer state by name, and the scheduler's state."""
         return {
-            "values": {p.name: v for (p, _), v in zip(held_of(self.flat), [*self.values, *self.tables], strict=True)},
+            "values": {
+                p.name: v for (p, _), v in zip(pieces_with_widths(self.flat), [*self.values, *self.tables], strict=True)
+            },
             "running": {fact.name: v for fact, v in zip(self.flat.running, self.running, strict=True)},
             "optimizer": optimizer_state_by_name(self.optimizer, self.stepped),
             "schedule": self.schedule.state_dict() if self.schedule is not None else None,
         }
 
     @torch.no_grad()
-    def become(self, state: Mapping[str, Any], version: int) -> None:
+    def load_state(self, state: Mapping[str, Any], version: int) -> None:
         """Load the ``state`` of another replica of this shard at ``version``."""
-        for (piece, _), values in zip(held_of(self.flat), [*self.values, *self.tables], strict=True):
+        for (piece, _), values in zip(pieces_with_widths(self.flat), [*self.values, *self.tables], strict=True):
             values.copy_(state["values"][piece.name].view(values.shape))
         for fact, running in zip(self.flat.running, self.running, strict=True):
             running.copy_(state["running"][fact.name])
@@ -373,12 +375,14 @@ class ShardCopy:
         self.ahead = None
 
 
-def whole_state(built: Built, parts: Sequence[Mapping[str, Any]], flats: Sequence[Flat]) -> dict[str, Any]:
+def merge_shard_states(
+    built: FullModel, parts: Sequence[Mapping[str, Any]], flats: Sequence[ShardLayout]
+) -> dict[str, Any]:
     """Merge the states of all shards, given in order as ``parts``, into the state of a single process."""
     with torch.no_grad():
         buffers = dict(built.model.named_buffers())
         for part, flat in zip(parts, flats, strict=True):
-            for piece, width in held_of(flat):
+            for piece, width in pieces_with_widths(flat):
                 numbers = built.params[piece.name].view(-1)[piece.start * width : piece.stop * width]
                 numbers.copy_(part["values"][piece.name].reshape(-1))
             for name, running in part["running"].items():
@@ -387,14 +391,14 @@ def whole_state(built: Built, parts: Sequence[Mapping[str, Any]], flats: Sequenc
     for name, p in built.params.items():
         found = [part["optimizer"]["state"][name] for part in parts if name in part["optimizer"]["state"]]
         if found:
-            states[name] = {key: put_together([s[key] for s in found], key, p.shape) for key in found[0]}
+            states[name] = {key: concat_state([s[key] for s in found], key, p.shape) for key in found[0]}
     groups = [
         {k: v for k, v in group.items() if k != "params"} | {"params": own}
         for group, own in zip(parts[0]["optimizer"]["param_groups"], built.groups, strict=True)
     ]
     order = [name for own in built.groups for name in own if name in states]
     return {
-        "model": stored_once(dict(built.model.state_dict()), built.first_names),
+        "model": retie_weights(dict(built.model.state_dict()), built.first_names),
         "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},
         "schedule": parts[0]["schedule"],
     }
@@ -412,7 +416,7 @@ def predicted(now: Tensor, before: Tensor, earlier: Tensor, ahead: float) -> Ten
     return now + ahead * move + ahead * (ahead + 1) / 2 * bend
 
 
-def moved(grad: Tensor, way: Tensor, strength: float) -> Tensor:
+def compensate_delay(grad: Tensor, way: Tensor, strength: float) -> Tensor:
     """Estimate the gradient at a point that is offset by ``way`` from where ``grad`` was computed.
 
     The estimate is ``g + lambda * g * g * way`` with ``lambda = strength / |g|`` (DC-ASGD-a with m = 0, Zheng et al.
@@ -423,12 +427,12 @@ def moved(grad: Tensor, way: Tensor, strength: float) -> Tensor:
     return grad.addcmul(grad.abs(), way.mul(strength).clamp_(-1, 1))
 
 
-def check_finite(flat: Flat, pushed: Pushed, batch: int) -> None:
+def check_finite(flat: ShardLayout, pushed: Pushed, batch: int) -> None:
     given = [*flat.parameters(pushed.memory), *(some.values for some in pushed.rows)]
     if all_finite(given):
         return
     views = [*flat.views(pushed.memory)[0], *(some.values for some in pushed.rows)]
-    names = [piece.name for piece, _ in held_of(flat)]
+    names = [piece.name for piece, _ in pieces_with_widths(flat)]
     name = next(name for name, view in zip(names, views, strict=True) if not view.isfinite().all())
     raise TaskError(
         f"Worker {pushed.worker} pushed a non-finite gradient for parameter {name!r} at step {batch + 1}, although "
@@ -441,11 +445,11 @@ def cut(state: Mapping[str, Any], start: int, stop: int, numel: int) -> dict[str
     """Return the optimizer state for elements ``start`` to ``stop`` of a parameter with ``numel`` elements."""
     if stop - start == numel:
         return dict(state)
-    return {k: v.reshape(-1)[start:stop].clone() if is_large(k, v) else v for k, v in state.items()}
+    return {k: v.reshape(-1)[start:stop].clone() if is_per_element(k, v) else v for k, v in state.items()}
 
 
-def put_together(values: Sequence[Any], key: str, shape: Sequence[int]) -> Any:
+def concat_state(values: Sequence[Any], key: str, shape: Sequence[int]) -> Any:
     """Concatenate the pieces of one optimizer state entry. This is the inverse of ``cut``."""
-    if len(values) == 1 or not is_large(key, values[0]):
+    if len(values) == 1 or not is_per_element(key, values[0]):
         return values[0]
     return torch.cat([v.reshape(-1) for v in values]).view(tuple(shape))

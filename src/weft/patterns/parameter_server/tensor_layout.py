@@ -17,7 +17,7 @@ from weft.patterns.facts import BufferFact, Facts
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.sharding import Piece
 
-PLACE = 8  # bytes per row index
+INDEX_BYTES = 8  # bytes per row index
 NOTHING = torch.empty(0)
 LARGE = 1 << 22  # from this many bytes, memcpy bypasses the cache and PyTorch's copy does not
 
@@ -37,7 +37,7 @@ class Kind(NamedTuple):
     trained: int
 
 
-class Flat:
+class ShardLayout:
     """The layout of a shard's flat buffer of ``nbytes`` bytes, which workers and servers send as one block.
 
     Tensors are grouped by dtype, with the parameter pieces before the running buffers. Sparse ``tables`` are not in the
@@ -69,14 +69,14 @@ class Flat:
         """Return 1-D views into ``memory`` for the parameter pieces and for the running buffers."""
         tensors = [NOTHING] * (len(self.pieces) + len(self.running))
         for kind in self.kinds:
-            whole = numbers_in(memory, kind.begin, kind.numel, kind.dtype)
+            whole = tensor_view(memory, kind.begin, kind.numel, kind.dtype)
             for k, tensor in zip(kind.places, whole.split_with_sizes(kind.sizes), strict=True):
                 tensors[k] = tensor
         return tensors[: len(self.pieces)], tensors[len(self.pieces) :]
 
     def parameters(self, memory: Bytes) -> list[Tensor]:
         """Return one view per dtype that covers all parameter pieces of that dtype."""
-        return [numbers_in(memory, kind.begin, kind.trained, kind.dtype) for kind in self.kinds if kind.trained]
+        return [tensor_view(memory, kind.begin, kind.trained, kind.dtype) for kind in self.kinds if kind.trained]
 
     def memory(self) -> Bytes:
         return np.zeros(self.nbytes, np.uint8)
@@ -98,7 +98,7 @@ class Table(NamedTuple):
         return self.width * self.dtype.itemsize
 
 
-class SomeRows(NamedTuple):
+class SparseRows(NamedTuple):
     """Selected rows of a table: int64 indices ``places`` with shape (K,), and ``values`` with shape (K, width)."""
 
     places: Tensor
@@ -106,23 +106,23 @@ class SomeRows(NamedTuple):
 
 
 def rows_bytes(tables: Sequence[Table], counts: Sequence[int]) -> int:
-    return sum(count * (PLACE + table.row_bytes) for table, count in zip(tables, counts, strict=True))
+    return sum(count * (INDEX_BYTES + table.row_bytes) for table, count in zip(tables, counts, strict=True))
 
 
-def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SomeRows]:
+def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> list[SparseRows]:
     """Return each table's rows from ``memory``, which holds the indices of all tables followed by their values."""
     at, places, result = 0, [], []
     for count in counts:
-        places.append(numbers_in(memory, at, count, torch.int64))
-        at += count * PLACE
+        places.append(tensor_view(memory, at, count, torch.int64))
+        at += count * INDEX_BYTES
     for table, count, own in zip(tables, counts, places, strict=True):
-        values = numbers_in(memory, at, count * table.width, table.dtype).view(count, table.width)
+        values = tensor_view(memory, at, count * table.width, table.dtype).view(count, table.width)
         at += count * table.row_bytes
-        result.append(SomeRows(own, values))
+        result.append(SparseRows(own, values))
     return result
 
 
-def numbers_in(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Tensor:
+def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Tensor:
     """View ``numel`` elements of ``memory`` from byte ``begin`` as a tensor, or copy them if they are misaligned.
 
     This uses a single PyTorch call. A slice and two views take three times as long, which matters for small models.
@@ -134,7 +134,7 @@ def numbers_in(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Ten
     return torch.frombuffer(memory, dtype=dtype, count=numel, offset=begin)
 
 
-def are_places(places: Tensor, rows: int) -> bool:
+def are_valid_indices(places: Tensor, rows: int) -> bool:
     """Return True if all ``places`` are valid indices into a table with ``rows`` rows."""
     return not len(places) or bool((places.min() >= 0) & (places.max() < rows))
 
@@ -148,7 +148,7 @@ def dtype_of(fact: BufferFact) -> torch.dtype:
     return cast(torch.dtype, getattr(torch, fact.dtype))
 
 
-def flats(pattern: ParameterServer, facts: Facts) -> list[Flat]:
+def flats(pattern: ParameterServer, facts: Facts) -> list[ShardLayout]:
     """Return the layout of each shard. The first shard also holds the running buffers."""
     dtypes = {p.name: cast(torch.dtype, getattr(torch, p.dtype)) for p in facts.params}
     widths = {p.name: math.prod(p.shape[1:]) for p in facts.params if p.sparse}
@@ -156,7 +156,7 @@ def flats(pattern: ParameterServer, facts: Facts) -> list[Flat]:
     for k, pieces in enumerate(pattern.pieces(facts)):
         tables = [Table(p, widths[p.name], dtypes[p.name]) for p in pieces if p.name in widths]
         dense = [p for p in pieces if p.name not in widths]
-        result.append(Flat(dense, dtypes, [] if k else facts.running, tables))
+        result.append(ShardLayout(dense, dtypes, [] if k else facts.running, tables))
     return result
 
 
@@ -175,6 +175,6 @@ def numbers_of(flat: Tensor) -> Bytes:
     return cast(Bytes, flat.detach().view(torch.uint8).numpy())
 
 
-def held_of(flat: Flat) -> list[tuple[Piece, int]]:
+def pieces_with_widths(flat: ShardLayout) -> list[tuple[Piece, int]]:
     """Return every piece with its elements per unit: 1 for a dense piece, and the row width for a table."""
     return [*((piece, 1) for piece in flat.pieces), *((table.piece, table.width) for table in flat.tables)]

@@ -19,12 +19,12 @@ from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.changed_parameters import ChangedParameters
 from weft.patterns.parameter_server.embedding_lookup import EmbeddingLookup
 from weft.patterns.parameter_server.pattern import ParameterServer
-from weft.patterns.parameter_server.server_connection import Over, Part, Redo, ServerConnection
+from weft.patterns.parameter_server.server_connection import Part, RunEnded, ServerConnection, ViewChanged
 from weft.patterns.parameter_server.shard import describe, untrained
 from weft.patterns.parameter_server.tensor_layout import copy_all, flats
 from weft.patterns.parameter_server.worker_model import WorkerModel
 from weft.patterns.training.flat_buffers import movable
-from weft.patterns.training.loop import WATCHED_STEPS
+from weft.patterns.training.loop import MEMORY_STEPS
 from weft.patterns.update import Dense, Update
 
 
@@ -69,7 +69,7 @@ class ParameterTransfer:
         for buffer, kept in zip(self.running, self._read, strict=True):  # undo the updates of our last local batch
             buffer.copy_(kept)
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Release the parameters borrowed from a server's memory; raise TaskError if the task wrote to one.
 
         Writes through ``p.data`` go undetected, because they do not advance the version counter.
@@ -124,7 +124,7 @@ def work(ctx: Context) -> Iterator[SafePoint]:
     step = ctx.resume.step if ctx.resume else 0
     try:
         nbytes = sum(t.nbytes for t in untrained(replica.model, ctx.facts))
-        take_over(replica, connection.join(describe(replica.model), nbytes), ctx)
+        load_untrained(replica, connection.join(describe(replica.model), nbytes), ctx)
         transfer, lookup = (
             ParameterTransfer(replica, connection, pattern.borrows(ctx.facts)),
             EmbeddingLookup(replica, connection),
@@ -150,14 +150,14 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 lookup.begin(order.version)
                 if isinstance(order, m.Evaluate):
                     with changed.during("evaluate", step):
-                        sums = replica.evaluated(order.part, order.parts).flat.numpy().view(np.uint8).data
+                        sums = replica.evaluate_part(order.part, order.parts).flat.numpy().view(np.uint8).data
                     part = Part(order.number, order.part, sums)
                     continue
                 replica.report = report = StepReport()
                 if memory is not None:
                     memory.begin()
                 with changed.during("loss", order.batch + 1):
-                    update = replica.of_share(order.batch, order.share)
+                    update = replica.local_gradients(order.batch, order.share)
                 (loss,), weight = report.losses, update.weight
                 if not math.isfinite(loss):
                     raise TaskError(
@@ -167,18 +167,18 @@ def work(ctx: Context) -> Iterator[SafePoint]:
                 computed = time.perf_counter()
                 absent, rows = transfer.give(update), lookup.rows(update)
                 del update  # it is as large as the model, so free it before the next step
-                transfer.let_go()
+                transfer.release()
                 done = m.Done(
                     order.batch,
                     order.share,
                     min(connection.has),
                     loss,
                     weight,
-                    replica.drawn_in_all,
+                    replica.global_batch_size,
                     0 not in connection.lent,
                 )
                 asked_too = connection.push(order.batch, order.share, weight, absent, rows, done)
-            except Redo:
+            except ViewChanged:
                 for compressor in connection.pushes:
                     compressor.take_back()
                 done, part, asked_too = None, None, False
@@ -188,17 +188,17 @@ def work(ctx: Context) -> Iterator[SafePoint]:
             if memory is not None:
                 memory.end()
                 report.memory, watched = (memory.peak_bytes, memory.held_bytes), watched + 1
-                memory = memory if watched < WATCHED_STEPS else None
+                memory = memory if watched < MEMORY_STEPS else None
             step = max(step, order.batch + 1)
             report.losses, report.weights, report.examples = [], [], 0  # the coordinator reports these for all workers
             report.wait_s, report.exchange_s = asked - begun, pulled - asked + time.perf_counter() - computed
             report.bytes_sent, report.messages = connection.bytes_sent - sent, connection.messages - messages
-            yield SafePoint(step, False, False, report, dict, False, dict, dict, follows=True)
-    except Over:
+            yield SafePoint(step, False, False, report, dict, False, dict, dict, is_follower=True)
+    except RunEnded:
         return
 
 
-def take_over(replica: WorkerModel, data: np.ndarray[Any, Any], ctx: Context) -> None:
+def load_untrained(replica: WorkerModel, data: np.ndarray[Any, Any], ctx: Context) -> None:
     """Load the coordinator's frozen parameters and constant buffers from ``data``."""
     at = 0
     with torch.no_grad():

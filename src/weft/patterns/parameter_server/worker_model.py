@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, TaskError
@@ -66,7 +66,7 @@ class ShareFeeds:
 
     def _load_stream(self, feed: Feed) -> None:
         if self.ctx.resume is not None:
-            feed.load_stream_state(self.ctx.resume.parts[FIRST_PART].get("stream"))
+            feed.load_stream_state(self.ctx.resume.parts[COMMON_PART].get("stream"))
 
 
 class WorkerModel(Replica):
@@ -80,9 +80,9 @@ class WorkerModel(Replica):
         own = dataclasses.replace(ctx, resume=None, rank=ctx.rank % pattern.workload.num_local_batches(ctx.world))
         super().__init__(own, accumulate=pattern.accumulate, autocast=pattern.autocast)
         if ctx.resume is not None:  # servers only send tensors
-            load_extra_state(self.model, ctx.resume.parts[FIRST_PART].get("model", {}))
+            load_extra_state(self.model, ctx.resume.parts[COMMON_PART].get("model", {}))
         self.feeds = ShareFeeds(ctx, self.train)
-        self.drawn_in_all = 0
+        self.global_batch_size = 0
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         # This optimizer never steps. The task's own could allocate state as large as an embedding table.
@@ -103,16 +103,16 @@ class WorkerModel(Replica):
                 "optimizer() and schedule(). Set it in __init__() or model(), or use --pattern allreduce."
             ) from error
 
-    def of_share(self, batch: int, share: int) -> Update:
+    def local_gradients(self, batch: int, share: int) -> Update:
         """Compute the gradient contribution of local batch ``share`` of global batch ``batch``."""
         seed_everything(key_int(self.seed, "share", batch, share))
         feed, draw = self.feeds.at(batch, share)
-        self.feed, self.drawn_in_all = cast(Feed, Located(feed, draw)), draw.total
+        self.feed, self.global_batch_size = cast(Feed, FixedDrawFeed(feed, draw)), draw.total
         self.step, self.share, self.step_seed = batch, share, key_int(self.seed, "step", share) >> 1
         return self.gradients()
 
 
-class Located:
+class FixedDrawFeed:
     """A feed that always returns the same draw."""
 
     def __init__(self, feed: Feed, draw: Draw) -> None:

@@ -20,7 +20,7 @@ from weft.patterns.base import Pattern
 from weft.patterns.preflight.optimizer import scheduled
 from weft.task import Parameters, Task
 
-LOOKED_S = 1.0  # the time limit for running a scheduler ahead
+TIME_LIMIT_S = 1.0  # the time limit for running a scheduler ahead
 ADD = "add_param_group"
 
 
@@ -41,7 +41,7 @@ def why_not(
         return ""
     who, names = type(task).__name__, names_in(task, "loss")
     adds = f"{who}.loss adds parameters to the optimizer during training ({ADD})" if ADD in names else ""
-    if is_settled and not adds and (found := step_of_schedule(task, params, total_steps)) is not None:
+    if is_settled and not adds and (found := step_that_adds_parameters(task, params, total_steps)) is not None:
         step, kind = found
         adds = f"{who}'s schedule ({kind}) adds parameters to the optimizer after step {step} ({ADD})"
     if adds:
@@ -53,9 +53,11 @@ def why_not(
     return ""
 
 
-def step_of_schedule(task: Task, params: Mapping[str, nn.Parameter], total_steps: int) -> tuple[int, str] | None:
+def step_that_adds_parameters(
+    task: Task, params: Mapping[str, nn.Parameter], total_steps: int
+) -> tuple[int, str] | None:
     """Return (step, class name) if a custom scheduler adds parameters within the steps that are tried, or None."""
-    until, held, kind = time.perf_counter() + LOOKED_S, 0, ""
+    until, held, kind = time.perf_counter() + TIME_LIMIT_S, 0, ""
     # Use a copy, because a task may store its optimizer.
     for step, optimizer, schedule in scheduled(copy(task), Parameters(params), total_steps + 1):
         now = sum(len(group["params"]) for group in optimizer.param_groups)

@@ -13,7 +13,7 @@ from weft.errors import TaskError
 from weft.task import Task
 from weft.utils.tracebacks import frames_of_task
 
-OF_ANOMALY_MODE = "Traceback of forward call that caused the error:\n"
+ANOMALY_MARKER = "Traceback of forward call that caused the error:\n"
 
 
 def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> None:
@@ -30,9 +30,9 @@ def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> No
 
 def forward_lines(task: Task, model: nn.Module, batch: Any) -> str:
     """Return the task's traceback lines for the operation whose backward fails, or "" if they cannot be found."""
-    with warnings.catch_warnings(record=True) as told, torch.autograd.detect_anomaly(check_nan=False):
+    with warnings.catch_warnings(record=True) as caught, torch.autograd.detect_anomaly(check_nan=False):
         warnings.simplefilter("always")
         with suppress(Exception):
             task.loss(model, batch).backward()
-    texts = (str(each.message).partition(OF_ANOMALY_MODE)[2] for each in told)
+    texts = (str(each.message).partition(ANOMALY_MARKER)[2] for each in caught)
     return next((frames_of_task(text) for text in texts if text), "")

@@ -13,12 +13,12 @@ from weft.data.partition import Indices
 from weft.data.partition import parse as parse_partitioner
 from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import MB, Index, Shards
-from weft.data.train_test_overlap import leaked
+from weft.data.train_test_overlap import count_leaked
 from weft.errors import ConfigError, DataError, Incompatible, TaskError
 from weft.patterns.base import Pattern
-from weft.patterns.training.batches import Batches, check_map_style, groups_of
-from weft.patterns.training.client_data import clients_of, held_out_of, left_out
-from weft.patterns.training.data_feed import is_stateful, length_of, name_of, readable
+from weft.patterns.training.batches import BatchLoader, check_map_style, groups_of
+from weft.patterns.training.client_data import clients_of, small_clients_warning, validation_indices
+from weft.patterns.training.data_feed import as_indexable, is_stateful, length_of, name_of
 from weft.task import Task
 
 
@@ -32,7 +32,7 @@ class Data(NamedTuple):
     notes: list[str]
     owned: list[int]
     clients: list[int]
-    judged: int
+    evaluated_clients: int
     warnings: list[str] = []
 
 
@@ -44,7 +44,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     train, test = pair
     shards = {which: dataset for which, dataset in zip(("training", "held-out"), pair) if isinstance(dataset, Shards)}
     indexes = {which: one.same(known[which]) if which in known else one.scan() for which, one in shards.items()}
-    train, test = readable(train, indexes.get("training")), readable(test, indexes.get("held-out"))
+    train, test = as_indexable(train, indexes.get("training")), as_indexable(test, indexes.get("held-out"))
     first: list[Any] | None = None
     if isinstance(train, IterableDataset):
         num_train, first = check_stream(train, task, config)
@@ -87,10 +87,10 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
         owned = ShardSampler(indexes["training"], config.batch, 0, config.workers, config.seed).owned()
     elif partitioner.fixed:
         partitioner.owners(num_train or 0, config.workers, config.seed, *groups_of(train, task, partitioner))
-    notes = [about_shards(which, shards[which], index) for which, index in indexes.items()]
+    notes = [describe_shards(which, shards[which], index) for which, index in indexes.items()]
     if first is not None:
-        notes.append(about_stream(train))
-    if again := leaked(train, test):
+        notes.append(describe_stream(train))
+    if again := count_leaked(train, test):
         notes.append(
             f"{again} of {num_test} validation examples are also in the training set, so the metrics partly measure "
             f"memorization. Split the data before copying examples, and drop duplicates ({name}.data)."
@@ -103,28 +103,28 @@ def count_clients(
 ) -> tuple[list[int], int]:
     """Return the sizes of the clients with at least ``least`` examples, and how many of them have validation data."""
     dealt = clients_of(train, task, config, number, least)
-    judged = sum(len(own) > 0 for own in held_out_of(train, test, task, config, number, dealt))
+    judged = sum(len(own) > 0 for own in validation_indices(train, test, task, config, number, dealt))
     return [len(own) for own in dealt], judged
 
 
-def some_examples(data: Data, batches: Batches) -> tuple[Callable[[Indices], Any], int]:
+def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
     """Return a function that builds a batch from indices, and the number of examples available to it."""
     if data.first is not None:
         first = data.first
         return lambda indices: batches.of([first[k] for k in indices]), len(first)
-    return batches, min(data.num_train or 0, FIRST_OF_SHARDS) if data.indexes else data.num_train or 0
+    return batches, min(data.num_train or 0, SHARD_PROBE_EXAMPLES) if data.indexes else data.num_train or 0
 
 
-FIRST_OF_SHARDS = 64  # adjacent examples share a block of a file, so only that block has to be read
+SHARD_PROBE_EXAMPLES = 64  # adjacent examples share a block of a file, so only that block has to be read
 
 
-def without_small(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
+def drop_small_clients(data: Data, task: Task, config: Config, pattern: Pattern, least: int) -> Data:
     """Exclude the clients that have fewer than ``least`` examples, and add a warning about them."""
     assert pattern.workload.num_clients is not None
-    if not (told := left_out(data.train, task, config, pattern.workload.num_clients, least)):
+    if not (warning := small_clients_warning(data.train, task, config, pattern.workload.num_clients, least)):
         return data
     clients, judged = count_clients(data.train, data.test, task, config, pattern.workload.num_clients, least)
-    return data._replace(clients=clients, judged=judged, warnings=[told])
+    return data._replace(clients=clients, evaluated_clients=judged, warnings=[warning])
 
 
 def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, list[Any]]:
@@ -148,7 +148,7 @@ def check_stream(dataset: Any, task: Task, config: Config) -> tuple[int | None, 
     return length, first
 
 
-def about_shards(which: str, shards: Shards, index: Index) -> str:
+def describe_shards(which: str, shards: Shards, index: Index) -> str:
     name = "Training" if which == "training" else "Validation"
     return (
         f"{name} set: {len(index.files)} file(s), {len(index.shards())} shard(s). Each worker opens only those it "
@@ -156,6 +156,6 @@ def about_shards(which: str, shards: Shards, index: Index) -> str:
     )
 
 
-def about_stream(dataset: Any) -> str:
+def describe_stream(dataset: Any) -> str:
     how = "Its state_dict is saved" if is_stateful(dataset) else "A resumed run replays it up to the saved position"
     return f"Training set: a stream that every worker reads in full, keeping its part of each batch. {how}."

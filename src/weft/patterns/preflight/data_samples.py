@@ -16,9 +16,9 @@ import numpy as np
 import torch
 
 from weft.errors import DataError
-from weft.patterns.training.rng_state import host_state_kept
+from weft.patterns.training.rng_state import preserve_host_rng
 from weft.task import Task
-from weft.utils.run_origin import HASH_SEED, USUAL_SEED, Sample, differing
+from weft.utils.run_origin import DEFAULT_HASH_SEED, HASH_SEED, Sample, differing
 
 NUM = 16
 LIMIT_S = 0.2  # the time limit for all samples; only those taken in time are compared
@@ -35,18 +35,18 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
     if first is not None:
         return [sample_of(example) for example in first[:NUM]]
     with contextlib.suppress(Exception):
-        return _from_all_over(dataset)
+        return _spread_samples(dataset)
     return []
 
 
-def check_same(task: Task, known: Sequence[Sample], rank: int) -> None:
+def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
     """Wrap ``task.data`` so that it raises DataError if its examples differ from rank 0's fingerprints, ``known``."""
     data_of = task.data
 
     def data() -> Any:
         pair = data_of()
         train = pair[0]
-        with host_state_kept(), torch.random.fork_rng(devices=[]):
+        with preserve_host_rng(), torch.random.fork_rng(devices=[]):
             now = samples_of(train) if hasattr(train, "__getitem__") else []
         others, compared = differing(known, now)
         if others:
@@ -55,14 +55,14 @@ def check_same(task: Task, known: Sequence[Sample], rank: int) -> None:
                 f"{compared} compared), so the workers would not split the same dataset. Each process builds its own "
                 "copy, and something in it depends on the order of a set or a folder, a clock, or an unseeded "
                 "generator (np.random.default_rng() without a seed). Sort it or seed it. To fix the order of sets, "
-                f"put {HASH_SEED}={USUAL_SEED} before the command."
+                f"put {HASH_SEED}={DEFAULT_HASH_SEED} before the command."
             )
         return pair
 
     task.data = data  # type: ignore[method-assign]
 
 
-def _from_all_over(dataset: Any) -> list[Sample]:
+def _spread_samples(dataset: Any) -> list[Sample]:
     until = time.monotonic() + LIMIT_S
     found: list[Sample] = []
     places = dict.fromkeys(int(k * GOLDEN % 1 * len(dataset)) for k in range(NUM))
@@ -75,12 +75,12 @@ def _from_all_over(dataset: Any) -> list[Sample]:
 
 
 def sample_of(example: Any) -> Sample:
-    gathered = _Gathered()
+    gathered = _Fingerprint()
     gathered.add(example, 0)
     return Sample(gathered.exact.hexdigest(), gathered.total, gathered.size)
 
 
-class _Gathered:
+class _Fingerprint:
     def __init__(self) -> None:
         self.exact = hashlib.blake2b(digest_size=8)
         self.total = self.size = 0.0

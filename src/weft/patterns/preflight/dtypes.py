@@ -18,14 +18,21 @@ from torch.func import functional_call
 
 from weft.cost import AUTO
 from weft.patterns.facts import Casting
-from weft.patterns.preflight.loss import leaving_no_trace
-from weft.patterns.training.batch_placement import MOST_PLACES, Placing, dtype_of, held, joined, place_in
-from weft.patterns.training.evaluation import evaluated_first
+from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.training.batch_placement import (
+    MAX_LIST_NAMES,
+    BatchPlacer,
+    dotted_name,
+    dtype_of,
+    item_name,
+    placeable_fields,
+)
+from weft.patterns.training.evaluation import first_evaluation
 from weft.task import Task
 
-TRIED = MOST_PLACES  # examples
-MOST_TRIES = 40  # tensors that are still undecided after this many trials are cast
-COARSE = 1e-3  # warn if the rounding error exceeds this fraction of a tensor's standard deviation
+PROBE_EXAMPLES = MAX_LIST_NAMES  # examples
+MAX_TRIALS = 40  # tensors that are still undecided after this many trials are cast
+MAX_RELATIVE_ROUNDING = 1e-3  # warn if the rounding error exceeds this fraction of a tensor's standard deviation
 
 
 class Loss(nn.Module):
@@ -37,7 +44,7 @@ class Loss(nn.Module):
 
     def forward(self, train: Any, held_out: Any) -> None:
         self.task.loss(self.model, train).backward()
-        evaluated_first(self.task, self.model, held_out)
+        first_evaluation(self.task, self.model, held_out)
 
 
 def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple[Any, Any]]) -> tuple[Casting, str]:
@@ -59,12 +66,12 @@ def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple
     for batch in batches():
         inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != most}
     of_model = [n for n, t in numbers.items() if t.dtype != most]
-    trial, name = Trial(task, model, batches, most), str(most).removeprefix("torch.")
-    kept = trial.most_of([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
+    trial, name = CastingSearch(task, model, batches, most), str(most).removeprefix("torch.")
+    kept = trial.largest_working_subset([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
     cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
     cut |= {f"Buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
-    return casting, told(task, cut, most)
+    return casting, precision_warning(task, cut, most)
 
 
 def casting_of(dtype: str, kept: Collection[tuple[str, str]]) -> Casting:
@@ -76,21 +83,21 @@ def casting_of(dtype: str, kept: Collection[tuple[str, str]]) -> Casting:
 
 
 def floats_of(batch: Any, name: str = "") -> dict[str, Tensor]:
-    """Return the floating-point tensors of ``batch``, under the names that ``Placing`` uses."""
+    """Return the floating-point tensors of ``batch``, under the names that ``BatchPlacer`` uses."""
     if isinstance(batch, Tensor):
         return {name: batch} if batch.is_floating_point() else {}
-    parts: Mapping[Any, Any] = held(batch)
+    parts: Mapping[Any, Any] = placeable_fields(batch)
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
         parts = dict(zip(batch._fields, batch, strict=True))
     elif isinstance(batch, list | tuple):
         found: dict[str, Tensor] = {}
         for k, part in enumerate(batch):
-            found |= floats_of(part, joined(name, place_in(k)))
+            found |= floats_of(part, dotted_name(name, item_name(k)))
         return found
-    return {n: t for key, part in parts.items() for n, t in floats_of(part, joined(name, key)).items()}
+    return {n: t for key, part in parts.items() for n, t in floats_of(part, dotted_name(name, key)).items()}
 
 
-class Trial:
+class CastingSearch:
     """A search for the tensors that can keep their dtype, by running the task with all others cast."""
 
     def __init__(
@@ -98,9 +105,9 @@ class Trial:
     ) -> None:
         self.task, self.model, self.batches, self.dtype = task, model, batches, dtype
         self.device = next(model.parameters()).device
-        self.left, self.error = MOST_TRIES, ""  # the remaining trials, and the latest error
+        self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error
 
-    def most_of(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    def largest_working_subset(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Return as many ``names`` as can keep their dtype. Try all at once, and bisect if that fails."""
         if not names or self.works(names):
             return names
@@ -122,8 +129,8 @@ class Trial:
             return False
         self.left -= 1
         casting = casting_of(str(self.dtype).removeprefix("torch."), kept)
-        place = Placing(self.device, casting)
-        train, held_out = (place(batch, TRIED) for batch in self.batches())
+        place = BatchPlacer(self.device, casting)
+        train, held_out = (place(batch, PROBE_EXAMPLES) for batch in self.batches())
         numbers = (*self.model.named_parameters(), *self.model.named_buffers())
         cut = {
             f"model.{n}": t.detach().to(dtype_of(casting)).requires_grad_(t.requires_grad)
@@ -131,7 +138,7 @@ class Trial:
             if t.is_floating_point() and t.dtype != self.dtype and n not in casting.model
         }
         try:
-            with leaving_no_trace(self.model):
+            with preserve_model_state(self.model):
                 functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
             return True
         except Exception as error:  # a dtype mismatch, or a task error that the trial step will report
@@ -142,7 +149,7 @@ class Trial:
                 p.grad = None
 
 
-def told(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
+def precision_warning(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
     """Return a warning if casting loses most of a tensor's variation. Float32 rounds Unix times to two minutes."""
     for name, tensor in cut.items():
         if tensor.dtype != torch.float64:  # casting to a narrower model dtype is taken to be intentional
@@ -150,7 +157,7 @@ def told(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
         numbers = tensor.detach().double().flatten()
         error = float((numbers - numbers.float().double()).abs().max()) if len(numbers) else 0.0
         spread = float(numbers.std(correction=0)) if len(numbers) else 0.0
-        if error > COARSE * spread > 0:
+        if error > MAX_RELATIVE_ROUNDING * spread > 0:
             kind = str(dtype).removeprefix("torch.")
             return (
                 f"{name} of {type(task).__name__} is float64, but is cast to {kind} to match the model. This rounds "

@@ -21,23 +21,23 @@ from torch.utils.data import Subset, TensorDataset
 from weft.data.partition import Indices
 from weft.patterns.training.batches import targets_of
 from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.rng_state import host_state_kept
-from weft.patterns.training.running_buffers import aside, places
+from weft.patterns.training.rng_state import preserve_host_rng
+from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task, count_examples
 
 PARTS = (3, 5, 8)  # part sizes, which differ so that a wrong weight is detected
 FEW = (1, 2, 3)  # part sizes for a very small dataset
-FAR = 0.01  # the tolerance, relative to the difference between two parts' losses
-BY_CHANCE = 100  # the rounding tolerance, in machine epsilons
-MOST_VALUES = 10_000_000  # the most values scanned to find rare examples
+TOLERANCE = 0.01  # the tolerance, relative to the difference between two parts' losses
+ROUNDING_EPS = 100  # the rounding tolerance, in machine epsilons
+MAX_VALUES = 10_000_000  # the most values scanned to find rare examples
 #: Limits on the search for rare examples in a dataset without targets: batch size, total examples and seconds.
-AT_ONCE, MOST_EXAMPLES, LOOKED_S = 32, 1024, 0.5
+SCAN_BATCH_SIZE, MAX_EXAMPLES, TIME_LIMIT_S = 32, 1024, 0.5
 SUM_OF_MEANS = (
     "If the loss adds several means, divide each by the number of examples (reduction='sum', then / len(targets))"
 )
 
 
-def about_weights(
+def loss_weighting_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, dataset: Any = None
 ) -> str:
     """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
@@ -54,9 +54,11 @@ def about_weights(
     trials = [np.split(each, np.cumsum(sizes)[:-1]) for each in (mixed, chosen)]
     try:
         # Eval mode disables dropout, and makes BatchNorm use its running statistics.
-        with leaving_no_trace(model), evaluating(model, gradients=True):
-            losses = Losses(task, model, batch)
-            shown = [(tensor, np.arange(len(tensor))) for tensor in shown_by(dataset)] or seen_in(batch, examples)
+        with preserve_model_state(model), evaluating(model, gradients=True):
+            losses = LossProbe(task, model, batch)
+            shown = [(tensor, np.arange(len(tensor))) for tensor in weight_hints(dataset)] or scan_weight_hints(
+                batch, examples
+            )
             pairs = chain(losses.uncounted_and_counted(mixed), *map(rare_and_common, shown))
             unlike = ([*parts, mixed[-sizes[-1] :]] for parts in pairs)
             return next(filter(None, (losses.verdict(*each) for each in chain(trials, unlike))), "")
@@ -71,7 +73,7 @@ def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
     minimum, such as -100 for ignored tokens or False in a mask.
     """
     tensor, places = shown
-    apart = max(1, -(-tensor.numel() // MOST_VALUES))
+    apart = max(1, -(-tensor.numel() // MAX_VALUES))
     values = tensor[::apart].flatten(1) if tensor.dim() > 1 else tensor[::apart, None]
     kinds = values[:, 0] if values.shape[1] == 1 else (values == values.min()).sum(1)
     _, first, counts = np.unique(kinds.cpu().numpy(), return_index=True, return_counts=True)
@@ -81,29 +83,29 @@ def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
         yield [np.resize(by_count[:half], PARTS[0]), np.resize(by_count[half:][::-1], PARTS[1])]
 
 
-def seen_in(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
-    """Collect the same values as ``shown_by`` by loading batches for a limited time. Return each with its indices."""
-    until, found = time.perf_counter() + LOOKED_S, list[list[torch.Tensor]]()
-    chosen = np.linspace(0, examples - 1, min(examples, MOST_EXAMPLES)).astype(np.int64)
-    for some in np.array_split(chosen, -(-len(chosen) // AT_ONCE)):
+def scan_weight_hints(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
+    """Collect the same values as ``weight_hints`` by loading batches for a limited time. Return each with its indices."""
+    until, found = time.perf_counter() + TIME_LIMIT_S, list[list[torch.Tensor]]()
+    chosen = np.linspace(0, examples - 1, min(examples, MAX_EXAMPLES)).astype(np.int64)
+    for some in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):
         tensors = [t for t in tree_flatten(batch(some))[0] if isinstance(t, torch.Tensor)]
-        of_each = [t for t in tensors if t.dim() and len(t) == len(some) and t.numel() <= MOST_VALUES // AT_ONCE]
-        found.append([t for t in of_each if tells_weight(t)])
+        of_each = [t for t in tensors if t.dim() and len(t) == len(some) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE]
+        found.append([t for t in of_each if is_weight_hint(t)])
         if time.perf_counter() > until:
             break
     alike = [parts for parts in zip(*found) if len({part.shape[1:] for part in parts}) == 1]
     return [(torch.cat(parts), chosen) for parts in alike]
 
 
-def shown_by(dataset: Any) -> list[torch.Tensor]:
+def weight_hints(dataset: Any) -> list[torch.Tensor]:
     """Return the dataset's tensors that may determine an example's weight, such as targets and masks but not images."""
     if isinstance(dataset, Subset):
-        return [t[torch.as_tensor(dataset.indices)] for t in shown_by(dataset.dataset)]
+        return [t[torch.as_tensor(dataset.indices)] for t in weight_hints(dataset.dataset)]
     shown = dataset.tensors if type(dataset) is TensorDataset else [targets_of(dataset)]
-    return [tensor for each in shown if each is not None and tells_weight(tensor := torch.as_tensor(each))]
+    return [tensor for each in shown if each is not None and is_weight_hint(tensor := torch.as_tensor(each))]
 
 
-def tells_weight(values: torch.Tensor) -> bool:
+def is_weight_hint(values: torch.Tensor) -> bool:
     """Return True if each example's entry is a scalar, or a row of tokens or mask values."""
     return values.dim() == 1 or (values.dim() > 1 and not values.is_floating_point()) or values.shape[1:].numel() == 1
 
@@ -122,7 +124,7 @@ class ClassWeights(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def about_classes(who: str) -> str:
+def class_weight_warning(who: str) -> str:
     return (
         f"{who}.loss is a class-weighted mean, so it divides by the sum of the weights in a batch. But workers and "
         "micro-batches are weighted by their number of examples. Define num_examples(self, batch) to return that sum "
@@ -132,18 +134,18 @@ def about_classes(who: str) -> str:
 
 
 @contextmanager
-def leaving_no_trace(model: nn.Module) -> Iterator[None]:
+def preserve_model_state(model: nn.Module) -> Iterator[None]:
     """Restore the model's buffers and the CPU random generators on exit."""
-    with buffers_aside(model), host_state_kept(), torch.random.fork_rng(devices=[]):
+    with discard_buffer_writes(model), preserve_host_rng(), torch.random.fork_rng(devices=[]):
         yield
 
 
-def buffers_aside(model: nn.Module) -> AbstractContextManager[None]:
-    buffers = places(model, dict(model.named_buffers()))
-    return aside([at for each in buffers.values() for at in each])
+def discard_buffer_writes(model: nn.Module) -> AbstractContextManager[None]:
+    buffers = buffer_slots(model, dict(model.named_buffers()))
+    return discard_writes([at for each in buffers.values() for at in each])
 
 
-class Losses:
+class LossProbe:
     def __init__(self, task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> None:
         self.task, self.model, self.batch = task, model, batch
         self.rounding = 0.0
@@ -157,7 +159,7 @@ class Losses:
         lowest = min(
             (p.dtype for p in self.model.parameters() if p.is_floating_point()), key=lambda t: -torch.finfo(t).eps
         )
-        self.rounding = max(self.rounding, BY_CHANCE * torch.finfo(lowest).eps * abs(loss))
+        self.rounding = max(self.rounding, ROUNDING_EPS * torch.finfo(lowest).eps * abs(loss))
         return loss, count_examples(self.task, batch)
 
     def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
@@ -175,10 +177,12 @@ class Losses:
         who = type(self.task).__name__
         (a, weight_a), (b, weight_b), (both, _) = self.of(first), self.of(second), self.of(first, second)
         if self.classes.used and type(self.task).num_examples is Task.num_examples:
-            return about_classes(who)
+            return class_weight_warning(who)
         if not all(map(math.isfinite, (a, b, both))):  # the mean of an empty selection is NaN
             return ""
-        if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(self.rounding, FAR * abs(a - b)):
+        if abs(both - (weight_a * a + weight_b * b) / (weight_a + weight_b)) <= max(
+            self.rounding, TOLERANCE * abs(a - b)
+        ):
             return ""
         if abs(self.of(first)[0] - a) > self.rounding:  # the loss is random
             return ""
@@ -188,10 +192,10 @@ class Losses:
                 "the gradient is smaller than in a single process by a factor of their number. Return a mean "
                 "(reduction='mean'), and adjust the learning rate."
             )
-        if abs(a - b) <= self.rounding / FAR:
+        if abs(a - b) <= self.rounding / TOLERANCE:
             return ""
         share = (both - b) / (a - b)
-        if abs(share - len(first) / (len(first) + len(second))) <= FAR:
+        if abs(share - len(first) / (len(first) + len(second))) <= TOLERANCE:
             return (
                 f"{who}.loss is the mean over examples, but its num_examples returns {weight_a:g} for {len(first)} "
                 f"examples and {weight_b:g} for {len(second)}. Workers and micro-batches are weighted by this count, "
@@ -219,19 +223,19 @@ class Losses:
         """Return True if three parts imply consistent weights, which means that the loss is a weighted mean."""
         c, _ = self.of(third)
         with_second, with_first = self.of(second, third)[0], self.of(first, third)[0]
-        if min(abs(b - c), abs(a - c)) <= self.rounding / FAR:
+        if min(abs(b - c), abs(a - c)) <= self.rounding / TOLERANCE:
             return False
         of_second, of_first = (with_second - c) / (b - c), (with_first - c) / (a - c)
         if not (0 < of_second < 1 and 0 < of_first < 1):
             return False
         ratio = share / (1 - share) * of_second / (1 - of_second)
-        return abs(ratio / (of_first / (1 - of_first)) - 1) <= 5 * FAR
+        return abs(ratio / (of_first / (1 - of_first)) - 1) <= 5 * TOLERANCE
 
 
-def fewest_examples(task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> int:
+def min_batch_size(task: Task, model: nn.Module, batch: Callable[[Indices], Any]) -> int:
     """Return 2 if the model's batch normalization fails on a single example, and otherwise 1."""
     try:
-        with leaving_no_trace(model), warnings.catch_warnings(action="ignore"):
+        with preserve_model_state(model), warnings.catch_warnings(action="ignore"):
             task.loss(model, batch(np.arange(1)))
     except Exception as error:  # any other error may never occur in the run
         if "more than 1 value per channel" in str(error):

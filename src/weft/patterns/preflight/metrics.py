@@ -15,31 +15,31 @@ from torch import nn
 from weft.errors import Incompatible
 from weft.patterns.base import Pattern
 from weft.patterns.preflight.trial_step import snapshot, written
-from weft.patterns.training.attributes.attribute_state import AttributeState, some_of
-from weft.patterns.training.batches import Batches
-from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluated_first, evaluating
+from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names
+from weft.patterns.training.batches import BatchLoader
+from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating, first_evaluation
 from weft.task import Task, goals_of
 
-FAR = 0.001  # the relative tolerance of a metric
-JUDGED = 64  # validation examples used by these checks
+TOLERANCE = 0.001  # the relative tolerance of a metric
+PROBE_EXAMPLES = 64  # validation examples used by these checks
 
 
-class Evaluated(NamedTuple):
+class EvaluationFindings(NamedTuple):
     """The findings from a task's first evaluation."""
 
     shapes: dict[str, tuple[int, ...]]  # the shape of each sum, by name
     with_gradients: bool  # the task computes gradients during evaluation
     writes: str  # describes a write to a parameter, or is empty
     goals: dict[str, str]  # the direction in which each metric improves (see ``goals_of``)
-    keeps: list[str]  # the task's attributes that the evaluation changes
+    changed_attributes: list[str]  # the task's attributes that the evaluation changes
 
 
 def trial_evaluation(
     task: Task, pattern: Pattern, model: nn.Module, params: dict[str, nn.Parameter], held_out: Any
-) -> Evaluated:
+) -> EvaluationFindings:
     name, before = type(task).__name__, snapshot(params)
     attributes = AttributeState(task, model)
-    sums, with_gradients = evaluated_first(task, model, held_out)
+    sums, with_gradients = first_evaluation(task, model, held_out)
     changed = [path.split(".") for path in attributes.changed()]
     keeps = list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self"))
     if with_gradients and pattern.capabilities.splits_model:
@@ -52,19 +52,23 @@ def trial_evaluation(
     totals = Totals(task, shapes)
     totals.add(sums)
     goals = goals_of(task, totals.summary())
-    return Evaluated(shapes, with_gradients, writes, goals, keeps)
+    return EvaluationFindings(shapes, with_gradients, writes, goals, keeps)
 
 
-def about_metrics(task: Task, model: nn.Module, batches: Batches, examples: int, found: Evaluated) -> str:
+def metrics_warning(
+    task: Task, model: nn.Module, batches: BatchLoader, examples: int, found: EvaluationFindings
+) -> str:
     """Return a warning about a metric that cannot be combined across workers, or ""."""
-    judged = np.arange(min(examples, JUDGED))
+    judged = np.arange(min(examples, PROBE_EXAMPLES))
     first, second, _ = parts = [batches(part) for part in (*np.array_split(judged, 2), judged)]
-    if found.keeps:
-        return about_kept_scores(task, model, first, second, found.shapes, found.with_gradients, found.keeps)
-    return about_cut_scores(task, model, parts, found.shapes, found.with_gradients)
+    if found.changed_attributes:
+        return stateful_metric_warning(
+            task, model, first, second, found.shapes, found.with_gradients, found.changed_attributes
+        )
+    return batch_dependent_metric_warning(task, model, parts, found.shapes, found.with_gradients)
 
 
-def about_kept_scores(
+def stateful_metric_warning(
     task: Task,
     model: nn.Module,
     first: Any,
@@ -92,18 +96,18 @@ def about_kept_scores(
     if not name:
         return ""
     return (
-        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in {some_of(kept)}, so "
+        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in {abbreviate_names(kept)}, so "
         "it reflects only one worker's part of the validation set. Return everything that summarise needs from "
         "evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
     )
 
 
-def about_cut_scores(
+def batch_dependent_metric_warning(
     task: Task, model: nn.Module, parts: Sequence[Any], shapes: Mapping[str, tuple[int, ...]], gradients: bool
 ) -> str:
     """Return a warning about a metric that is not a sum over examples, such as a per-batch F1 score, or "".
 
-    ``parts`` is two validation batches and their union. The loss is checked separately, by ``about_weights``.
+    ``parts`` is two validation batches and their union. The loss is checked separately, by ``loss_weighting_warning``.
     """
 
     def summary(*batches: Any) -> dict[str, float]:
@@ -131,7 +135,7 @@ def about_cut_scores(
 
 
 def is_near(one: float, other: float) -> bool:
-    return is_same(one, other) or abs(one - other) <= FAR * max(abs(one), abs(other))
+    return is_same(one, other) or abs(one - other) <= TOLERANCE * max(abs(one), abs(other))
 
 
 def is_same(one: float, other: float) -> bool:

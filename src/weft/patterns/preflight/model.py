@@ -13,9 +13,9 @@ from torch.nn.parameter import is_lazy
 from weft.errors import TaskError
 from weft.patterns.facts import Casting
 from weft.patterns.preflight.data import Data
-from weft.patterns.preflight.dtypes import TRIED, choose
+from weft.patterns.preflight.dtypes import PROBE_EXAMPLES, choose
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.batches import Collated
+from weft.patterns.training.batches import BatchCollator
 from weft.patterns.training.running_buffers import saved_buffers
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
@@ -47,7 +47,7 @@ def trainable(model: nn.Module, name: str) -> dict[str, nn.Parameter]:
     return found
 
 
-def about_eval_mode(model: nn.Module, name: str) -> str:
+def eval_mode_warning(model: nn.Module, name: str) -> str:
     """Return a warning if a Hugging Face model with dropout would be trained in eval mode, or ""."""
     for module in model.modules():
         if module.training or not hasattr(type(module), "from_pretrained"):
@@ -62,14 +62,14 @@ def about_eval_mode(model: nn.Module, name: str) -> str:
 
 
 def check_complex(model: nn.Module, name: str) -> None:
-    if strange := [n for n, p in model.named_parameters() if p.is_complex()]:
+    if unsupported := [n for n, p in model.named_parameters() if p.is_complex()]:
         raise TaskError(
-            f"{name}.model has a complex parameter ({strange[0]!r}), which is not supported. Store its real and "
+            f"{name}.model has a complex parameter ({unsupported[0]!r}), which is not supported. Store its real and "
             "imaginary parts in a real tensor, and call torch.view_as_complex on it in forward."
         )
-    if strange := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
+    if unsupported := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
         raise TaskError(
-            f"Buffer {strange[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use complex64 "
+            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use complex64 "
             "or, if model() computes it, exclude it from checkpoints (register_buffer(..., persistent=False))."
         )
 
@@ -86,11 +86,11 @@ def check_lazy(model: nn.Module, name: str) -> None:
 
 def choose_casting(task: Task, model: nn.Module, data: Data, asked: str) -> tuple[Casting, str]:
     """Choose the casting from the first examples of the training and validation sets."""
-    train, test = Collated(data.train, task), Collated(data.test, task)
+    train, test = BatchCollator(data.train, task), BatchCollator(data.test, task)
 
     def batches() -> tuple[Any, Any]:
-        some = np.arange(min(data.num_train or TRIED, TRIED))
-        first = train.made(some) if data.first is None else train.collate(data.first[:TRIED])
-        return first, test.made(np.arange(min(data.num_test, TRIED)))
+        some = np.arange(min(data.num_train or PROBE_EXAMPLES, PROBE_EXAMPLES))
+        first = train.load(some) if data.first is None else train.collate(data.first[:PROBE_EXAMPLES])
+        return first, test.load(np.arange(min(data.num_test, PROBE_EXAMPLES)))
 
     return choose(task, model, asked, batches)

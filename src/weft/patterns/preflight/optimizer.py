@@ -11,13 +11,18 @@ from torch import nn
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.base import Pattern
-from weft.patterns.preflight.loss import leaving_no_trace
-from weft.patterns.training.attributes.attribute_state import AttributeState, about_left_out, about_lost, fingerprint
+from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.training.attributes.attribute_state import (
+    AttributeState,
+    fingerprint,
+    omitted_state_warning,
+    unsavable_state_warning,
+)
 from weft.patterns.training.compressed_buffers import momentum_of, set_momentum
 from weft.patterns.training.evaluation import has_modes
-from weft.patterns.training.exchanged_parameters import not_given
-from weft.patterns.training.optimizers.optimizer_state import told_beside
-from weft.patterns.training.parameters import whose
+from weft.patterns.training.optimizers.optimizer_state import custom_entries
+from weft.patterns.training.parameter_replacement import foreign_parameters_message
+from weft.patterns.training.parameters import describe_foreign_parameter
 from weft.task import Parameters, Task
 
 
@@ -34,8 +39,8 @@ def check_optimizer(optimizer: Any, params: dict[str, nn.Parameter], name: str) 
         )
     given = {id(p) for p in params.values()}
     held = [p for g in optimizer.param_groups for p in g["params"]]
-    if strange := [p for p in held if id(p) not in given]:
-        raise TaskError(not_given(name, len(strange)) + whose(strange[0]))
+    if foreign := [p for p in held if id(p) not in given]:
+        raise TaskError(foreign_parameters_message(name, len(foreign)) + describe_foreign_parameter(foreign[0]))
 
 
 def check_schedule(schedule: Any, name: str) -> None:
@@ -43,7 +48,7 @@ def check_schedule(schedule: Any, name: str) -> None:
         raise TaskError(f"{name}.schedule returned {type(schedule).__name__}. Return a torch LRScheduler, or None.")
 
 
-def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
+def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     """Return the metric in ``goals`` that a ReduceLROnPlateau with this ``mode`` monitors, or "" without a mode."""
     if not mode:
         return ""
@@ -66,7 +71,9 @@ def watched_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
     return metric
 
 
-def check_around_steps(optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern) -> None:
+def check_between_steps(
+    optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern
+) -> None:
     """Reject an optimizer that relies on calls between steps that the run does not make. Call this after one step."""
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
@@ -95,7 +102,7 @@ def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Ma
     for name in made:
         del own[name]
     try:
-        with leaving_no_trace(model):
+        with preserve_model_state(model):
             task.loss(model, batch)
     except AttributeError as error:
         if error.name in made:
@@ -131,7 +138,7 @@ def momentum_before(
         return "clip_norm would clip the momentum, which is larger than the gradient"
     found = plain_momentum(optimizer)
     if not isinstance(found, str) and pattern.resolver.needs_momentum:
-        if (schedule := who_sets_momentum(task, params, found[0] / 2, total_steps)) is not None:
+        if (schedule := scheduler_setting_momentum(task, params, found[0] / 2, total_steps)) is not None:
             return f"{schedule} changes the momentum during the run"
     return found
 
@@ -159,7 +166,7 @@ def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str
     return factor, type(optimizer) is not torch.optim.SGD
 
 
-def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
+def scheduler_setting_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
     """Return the scheduler's class name if it overwrites the momentum.
 
     ``other`` is the probe value that is set first.
@@ -172,7 +179,7 @@ def who_sets_momentum(task: Task, params: Parameters, other: float, total_steps:
     return None
 
 
-def rate_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
+def find_lr_drop(task: Task, params: Parameters, total_steps: int) -> int | None:
     """Return the first step whose learning rate is at most half of the peak so far, or None if there is none."""
     highest = 0.0
     for step, optimizer, _ in scheduled(task, params, total_steps):
@@ -201,7 +208,7 @@ def scheduled(
             schedule.step()
 
 
-class BesideStep:
+class StepSideEffects:
     """A check for side effects of an optimizer step, such as a hook that updates a weight average.
 
     Create it before the step, and call ``check`` afterward.
@@ -234,12 +241,12 @@ class BesideStep:
                 yield f"{name!r} of the model"
 
 
-def about_unsaved(attributes: AttributeState, pattern: Pattern) -> str:
+def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
     """Return a warning about changed ``attributes`` that a resumed run would reset, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
     if pattern.capabilities.saves_attributes:
-        lost = [*attributes.state()[1], *told_beside(state)[1]]
-        return about_lost(lost) if lost else ""
-    left_out = dict.fromkeys([*attributes.changed(), *attributes.beside_step()])
-    return about_left_out(list(left_out), pattern.name) if left_out else ""
+        lost = [*attributes.state()[1], *custom_entries(state)[1]]
+        return unsavable_state_warning(lost) if lost else ""
+    left_out = dict.fromkeys([*attributes.changed(), *attributes.optimizer_tensors()])
+    return omitted_state_warning(list(left_out), pattern.name) if left_out else ""

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from weft.errors import Incompatible
 from weft.patterns.base import Pattern
-from weft.patterns.training.attributes.attribute_state import AttributeState, checksum, some_of
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.patterns.training.attributes.attribute_state import AttributeState, abbreviate_names, checksum
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task
 
 CALLS, LOSS = "calls", "loss"  # the step depends on the number of loss calls, or on the batch
@@ -39,7 +39,7 @@ class StepInputs:
         ``other`` is a batch of the same size.
         """
         try:
-            with host_state_kept(), torch.random.fork_rng(devices=[]):
+            with preserve_host_rng(), torch.random.fork_rng(devices=[]):
                 return self._read(batch, other)
         except Exception:  # the optimizer need not support being reset
             return ""
@@ -79,7 +79,7 @@ class StepInputs:
             p.grad = grads[name]
 
 
-def check_read(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
+def check_step_inputs(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
     """Raise Incompatible if the pattern does not support the dependency ``found``. The loss writes to ``changed``."""
     if not found or found in pattern.capabilities.step_may_read:
         return
@@ -91,7 +91,7 @@ def check_read(found: str, kind: str, changed: Sequence[str], pattern: Pattern, 
             "--pattern allreduce",
         )
     raise Incompatible(
-        f"Each step of {kind} depends on what {task}.loss stores in {some_of(changed)}, but under pattern "
+        f"Each step of {kind} depends on what {task}.loss stores in {abbreviate_names(changed)}, but under pattern "
         f"{pattern.name!r} {why}. Make it depend on the gradients or the step count (schedule(), or a counter in the "
         f"optimizer), or use {cure}."
     )

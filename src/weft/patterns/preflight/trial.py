@@ -22,41 +22,41 @@ from weft.machine.resource_limits import memory_left, usable_cores
 from weft.patterns.base import Pattern
 from weft.patterns.facts import BufferFact, Casting, Facts, FederatedFacts, OptimizerFacts, ParamFact, SideEffects
 from weft.patterns.preflight.added_parameters import why_not as why_not_settled
-from weft.patterns.preflight.batch_memory import about_batch_memory
-from weft.patterns.preflight.data import Data, load_data, some_examples, without_small
+from weft.patterns.preflight.batch_state import batch_state_warning
+from weft.patterns.preflight.buffer_averaging import buffer_averaging_warning, microbatch_buffer_warning
+from weft.patterns.preflight.data import Data, drop_small_clients, load_data, probe_source
 from weft.patterns.preflight.data_samples import samples_of
-from weft.patterns.preflight.joined_buffers import about_joined_buffers, about_repeated_buffers
-from weft.patterns.preflight.joined_gradients import about_joined_gradients
-from weft.patterns.preflight.loss import about_weights, fewest_examples
-from weft.patterns.preflight.metrics import about_metrics, trial_evaluation
-from weft.patterns.preflight.model import about_eval_mode, make_model, trainable
+from weft.patterns.preflight.gradient_averaging import gradient_averaging_warning
+from weft.patterns.preflight.loss import loss_weighting_warning, min_batch_size
+from weft.patterns.preflight.metrics import metrics_warning, trial_evaluation
+from weft.patterns.preflight.model import eval_mode_warning, make_model, trainable
 from weft.patterns.preflight.optimizer import (
     check_optimizer,
     check_schedule,
     check_without_optimizer,
+    find_lr_drop,
     has_momentum,
     momentum_before,
-    rate_drop,
-    watched_metric,
+    monitored_metric,
 )
 from weft.patterns.preflight.step_cost import measure_step_cost
-from weft.patterns.preflight.trial_step import moved, trial_step
+from weft.patterns.preflight.trial_step import describe_moved_parameter, trial_step
 from weft.patterns.preflight.tried_task import TriedTask
-from weft.patterns.preflight.written_parameters import about_written_parameters
-from weft.patterns.training.attributes.attribute_state import some_of
+from weft.patterns.preflight.written_parameters import parameter_write_warning
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.batches import Batches
+from weft.patterns.training.batches import BatchLoader
 from weft.patterns.training.devices import choose_device
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.patterns.training.parameters import (
-    about_hooks,
-    about_joint_norm,
-    about_max_norm,
     check_not_compiled,
+    gradient_hook_warning,
     hooked_parameter,
+    max_norm_warning,
+    sync_batch_norm_warning,
 )
 from weft.patterns.training.rng_state import seed_everything
-from weft.patterns.training.running_buffers import FirstStep
+from weft.patterns.training.running_buffers import BufferWriteDetector
 from weft.task import Parameters, Task, count_examples
 
 
@@ -84,63 +84,63 @@ def preflight(
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index instead
     seed_everything(key_int(config.seed, "init"))
     model, casting, rounded = make_model(task, data, device, config.dtype, saved_model)
-    about_norm = about_joint_norm(model, name, config.workers, pattern.capabilities.splits_model)
+    about_norm = sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     if pattern.capabilities.splits_model:
         check_not_compiled(model, name)
-    before_step = learned_before_step(pattern, task, model, casting, config)
+    before_step = facts_before_step(pattern, task, model, casting, config)
     params = trainable(model, name)
-    lay = {n: p.data_ptr() for n, p in params.items()}
+    pointers = {n: p.data_ptr() for n, p in params.items()}
     before_optimizer = dict(vars(task))
     optimizer = task.optimizer(Parameters(params))
-    moves = moved(f"{name}.optimizer", params, lay)
+    moves = describe_moved_parameter(f"{name}.optimizer", params, pointers)
     check_optimizer(optimizer, params, name)
     schedule = task.schedule(optimizer, 100)
     check_schedule(schedule, name)
     total_steps = config.total_steps(data.num_train)
     unsettled = why_not_settled(task, params, optimizer, pattern, total_steps)
-    rate_drops_at = rate_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
+    rate_drops_at = find_lr_drop(task, Parameters(params), total_steps) if pattern.resolver.needs_lr_drop else None
 
-    batches = Batches(data.train, task, device, casting)
-    if least := fewest_examples(task, model, batches) if 1 in data.clients else 0:
-        data = without_small(data, task, config, pattern, least)
-    batch_of = partial(batch_like_a_workers, task, data, batches, pattern)
+    batches = BatchLoader(data.train, task, device, casting)
+    if least := min_batch_size(task, model, batches) if 1 in data.clients else 0:
+        data = drop_small_clients(data, task, config, pattern, least)
+    batch_of = partial(representative_batch, task, data, batches, pattern)
     batch = batch_of(-(-config.batch // workers))
-    buffers = FirstStep(model, name)
+    buffers = BufferWriteDetector(model, name)
     # With a single local batch, the optimizer may read whatever the loss has stored.
-    is_alone = workers == 1 and bool(pattern.capabilities.step_may_read)
-    other = None if is_alone else partial(batch_of, -(-config.batch // workers), from_end=True)
+    is_single = workers == 1 and bool(pattern.capabilities.step_may_read)
+    other = None if is_single else partial(batch_of, -(-config.batch // workers), from_end=True)
     step = trial_step(task, pattern, model, params, optimizer, buffers, batch, batches.missing, other)
-    test_batches = Batches(data.test, task, device, casting)
+    test_batches = BatchLoader(data.test, task, device, casting)
     held_out = test_batches(np.arange(min(data.num_test, 2)))
     evaluation = trial_evaluation(task, pattern, model, params, held_out)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, batch, before_optimizer)
     running = buffers.written()  # includes buffers that the evaluation wrote, since such writes are discarded
 
-    told = [
+    messages = [
         rounded,
         about_norm,
-        about_eval_mode(model, name),
-        about_hooks(model, name, workers),
-        about_max_norm(model, name, workers),
+        eval_mode_warning(model, name),
+        gradient_hook_warning(model, name, workers),
+        max_norm_warning(model, name, workers),
         *data.warnings,
     ]
-    about_loss, some = "", some_examples(data, batches)
+    about_loss, some = "", probe_source(data, batches)
     # Clients are weighted by num_examples too.
     if pattern.workload.splits_batches(config.workers) or pattern.workload.num_clients is not None:
-        about_loss = about_weights(task, model, *some, data.train)
+        about_loss = loss_weighting_warning(task, model, *some, data.train)
         if not (about_loss or step.writes or hooked_parameter(model)):
-            about_loss = about_joined_gradients(task, model, *some, step.remembered)
-        told.append(about_loss)
-    if not is_alone and data.num_test > 1:
-        told.append(about_metrics(task, model, test_batches, data.num_test, evaluation))
+            about_loss = gradient_averaging_warning(task, model, *some, step.remembered)
+        messages.append(about_loss)
+    if not is_single and data.num_test > 1:
+        messages.append(metrics_warning(task, model, test_batches, data.num_test, evaluation))
     if workers > 1:
-        told.append(about_batch_memory(task, model, *some, step.remembered))
-        told.append(about_joined_buffers(task, model, *some, running))
-    least = least or fewest_examples(task, model, some[0])
+        messages.append(batch_state_warning(task, model, *some, step.remembered))
+        messages.append(buffer_averaging_warning(task, model, *some, running))
+    least = least or min_batch_size(task, model, some[0])
     most = pattern.workload.num_local_batches(max(config.workers, config.max_workers))
     if pattern.workload.num_clients is None and config.batch < least * most and least > 1:
-        told.append(
+        messages.append(
             f"batch={config.batch} leaves some of {most} workers a single example, which BatchNorm cannot normalize. "
             f"They compute it together with a second example. Use --batch {least * most} or more to avoid that."
         )
@@ -170,7 +170,7 @@ def preflight(
         metric_goals=evaluation.goals,
         evaluates_with_gradients=evaluation.with_gradients,
         notes=task.notes(),
-        warnings=[text for text in told if text],
+        warnings=[text for text in messages if text],
         about_loss=about_loss,
         casting=casting,
         device=device.type,
@@ -180,7 +180,7 @@ def preflight(
         memory_left=left,
         federated=FederatedFacts(
             client_examples=data.clients,
-            evaluated_clients=data.judged,
+            evaluated_clients=data.evaluated_clients,
             is_tensor_dataset=batches.tensors is not None,
         ),
         optimizer=OptimizerFacts(
@@ -208,16 +208,16 @@ def preflight(
     if pattern.preflight:
         facts = importlib.import_module(pattern.preflight).learn(pattern, tried, facts)
     if pattern.workload.has_microbatches(facts):
-        if text := about_repeated_buffers(task, model, *some, running):
+        if text := microbatch_buffer_warning(task, model, *some, running):
             facts.warnings.append(text)
-        if step.again:
+        if step.repeated_writes:
             facts.warnings.append(
-                f"{name}.loss changes {some_of(step.again)} on every call, which here means once per micro-batch and "
+                f"{name}.loss changes {abbreviate_names(step.repeated_writes)} on every call, which here means once per micro-batch and "
                 "several times per step."
             )
     pattern.check(facts, config)
     mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""
-    facts = msgspec.structs.replace(facts, schedule_metric=watched_metric(task, mode, pattern.metric_goals(facts)))
+    facts = msgspec.structs.replace(facts, schedule_metric=monitored_metric(task, mode, pattern.metric_goals(facts)))
     if task.schedule_metric and not mode:
         facts.warnings.append(
             f"schedule_metric={task.schedule_metric!r} has no effect, because the task's schedule() does not return a "
@@ -231,14 +231,14 @@ def preflight(
     if data.first is None:  # the time to read a stream cannot be measured here
         step_cost = measure_step_cost(task, model, optimizer, batch_of, facts, config, workers)
         facts = msgspec.structs.replace(facts, step_cost=step_cost)
-    if step.changes and workers > 1 and other is not None and not about_max_norm(model, name, workers):
+    if step.changes and workers > 1 and other is not None and not max_norm_warning(model, name, workers):
         # This check comes last, because it creates new models and the task may store them.
-        if text := about_written_parameters(task, lambda: place_model(task.model(), device, casting), batch, other()):
+        if text := parameter_write_warning(task, lambda: place_model(task.model(), device, casting), batch, other()):
             facts.warnings.append(text)
     return facts
 
 
-def learned_before_step(
+def facts_before_step(
     pattern: Pattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
     """Return the fields of Facts that the pattern derives from the untrained model, if it has such a hook."""
@@ -247,11 +247,11 @@ def learned_before_step(
     return {} if learn is None else dict(learn(pattern, task, model, casting, config))
 
 
-LOOKED_AT = 100  # batches
+MAX_BATCHES = 100  # batches
 
 
-def batch_like_a_workers(
-    task: Task, data: Data, batches: Batches, pattern: Pattern, examples: int, from_end: bool = False
+def representative_batch(
+    task: Task, data: Data, batches: BatchLoader, pattern: Pattern, examples: int, from_end: bool = False
 ) -> Any:
     """Return a batch from the start of the training set, or from its end.
 
@@ -261,7 +261,7 @@ def batch_like_a_workers(
     num = min(there, examples)
     apart = 1 if pattern.workload.num_clients is None else there // num  # for clients, sample across the dataset
     starts = range(0, there - (num - 1) * apart, num)
-    for start in (starts[::-1] if from_end else starts)[:LOOKED_AT]:
+    for start in (starts[::-1] if from_end else starts)[:MAX_BATCHES]:
         places = start + np.arange(num) * apart
         batch = batches(places) if data.first is None else batches.of([data.first[k] for k in places])
         if count_examples(task, batch):

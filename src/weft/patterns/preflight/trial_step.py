@@ -14,27 +14,27 @@ from weft.errors import Incompatible, TaskError
 from weft.patterns.base import Pattern
 from weft.patterns.preflight.backward import first_backward
 from weft.patterns.preflight.optimizer import (
-    BesideStep,
-    about_unsaved,
-    check_around_steps,
+    StepSideEffects,
+    check_between_steps,
+    unsaved_state_warning,
 )
-from weft.patterns.preflight.step_inputs import StepInputs, check_read
+from weft.patterns.preflight.step_inputs import StepInputs, check_step_inputs
 from weft.patterns.training.activation_memory import SavedBytes
-from weft.patterns.training.attributes.attribute_state import AttributeState, Place
+from weft.patterns.training.attributes.attribute_state import AttributeState, Location
 from weft.patterns.training.batches import check_loss
 from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.patterns.training.optimizers.optimizer_state import check_state, options_of
 from weft.patterns.training.parameters import (
-    ModelParameters,
-    check_beside,
-    noting_own_parameters,
+    ParameterWatcher,
+    check_no_outside_parameters,
+    noting_outside_parameters,
 )
 from weft.patterns.training.rng_state import random_state
-from weft.patterns.training.running_buffers import FirstStep
+from weft.patterns.training.running_buffers import BufferWriteDetector
 from weft.task import Task, count_examples
 
 
-class Stepped(NamedTuple):
+class StepFindings(NamedTuple):
     """The findings from a task's first step. Each string is a phrase for messages, or empty if it does not apply."""
 
     activation_bytes: int
@@ -43,8 +43,8 @@ class Stepped(NamedTuple):
     changes: str  # the loss leaves a parameter changed, or writes to one without a gradient (an average, a teacher)
     reassigns: str  # the optimizer step assigns a new tensor to a parameter
     sets: str  # the loss sets an optimizer option
-    remembered: list[Place]  # plain attributes of the task and the model that the step changed
-    again: list[str]  # attributes that the loss changes, and would change again in each micro-batch
+    remembered: list[Location]  # plain attributes of the task and the model that the step changed
+    repeated_writes: list[str]  # attributes that the loss changes, and would change again in each micro-batch
     unsaved: str  # the step changes state that checkpoints omit
     draws: bool  # the optimizer step samples random numbers
     freezes: str  # the loss freezes a parameter
@@ -56,11 +56,11 @@ def trial_step(
     model: nn.Module,
     params: dict[str, nn.Parameter],
     optimizer: torch.optim.Optimizer,
-    buffers: FirstStep,
+    buffers: BufferWriteDetector,
     batch: Any,
     missing: Callable[[Any], str],
     other: Callable[[], Any] | None = None,
-) -> Stepped:
+) -> StepFindings:
     """Run one update. Raise TaskError or Incompatible for behavior that a run does not support.
 
     Args:
@@ -71,14 +71,14 @@ def trial_step(
     others = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
     # Clients get a fresh optimizer in each round, so its attributes are not tracked.
     attributes = AttributeState(task, model, optimizer if pattern.workload.num_clients is None else None)
-    parameters, saved, options = ModelParameters(model, params, name), SavedBytes(model), options_of(optimizer)
+    parameters, saved, options = ParameterWatcher(model, params, name), SavedBytes(model), options_of(optimizer)
     trained = [n for n, p in params.items() if p.requires_grad]  # optimizer() may have frozen some
     for p in params.values():
         p.grad = None
     with (
         saved,
-        NoGradientWithin(name) if pattern.capabilities.splits_model else nullcontext(),
-        noting_own_parameters(task, model),
+        RejectAutogradGrad(name) if pattern.capabilities.splits_model else nullcontext(),
+        noting_outside_parameters(task, model),
     ):
         loss = task.loss(model, batch)
     check_loss(loss, task)
@@ -96,7 +96,7 @@ def trial_step(
                 "and micro-batches. Return the sum of all losses and let Weft call backward(), or use --workers 1 "
                 "--pattern allreduce."
             )
-    check_beside(task, model, loss)
+    check_no_outside_parameters(task, model, loss)
     sets = next((f"{name}.loss sets {key!r} of the optimizer" for key in differing_options(options, optimizer)), "")
     first_backward(task, model, batch, loss)
     parameters.check(1)
@@ -108,7 +108,7 @@ def trial_step(
     wrote_to += [n for n, (p, *was) in others.items() if now.get(n) is not p or was != [p._version, p.data_ptr()]]
     kept = [n for n in wrote_to if n not in used or not torch.equal(params[n], before[n][1])]
     writes, changes = (
-        f"{name}.loss writes to parameter {found[0]}{by(model, found[0])}" if found else ""
+        f"{name}.loss writes to parameter {found[0]}{write_cause(model, found[0])}" if found else ""
         for found in (wrote_to, kept)
     )
     if not used:
@@ -116,9 +116,9 @@ def trial_step(
             f"{name}.loss does not depend on any parameter of the model it was given. Compute it with that model."
         )
     is_unusual = has_hooks(optimizer) or type(optimizer) not in ELEMENTWISE
-    around = BesideStep(task, model, optimizer, used) if is_unusual else None
+    around = StepSideEffects(task, model, optimizer, used) if is_unusual else None
     again = attributes.changed()
-    lay = {n: p.data_ptr() for n, p in used.items()}
+    pointers = {n: p.data_ptr() for n, p in used.items()}
     random = random_state()
     try:
         optimizer.step()
@@ -132,18 +132,20 @@ def trial_step(
     draws = random_state() != random
     if around is not None:
         around.check(pattern)
-    unsaved = about_unsaved(attributes, pattern)
+    unsaved = unsaved_state_warning(attributes, pattern)
     if pattern.capabilities.splits_model:
         check_state(optimizer)
     sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
     remembered = [each for each in attributes.places() if each.path.startswith(("self.", "model."))]
-    reassigns = moved(f"Each step of {type(optimizer).__name__}", used, lay)
+    reassigns = describe_moved_parameter(f"Each step of {type(optimizer).__name__}", used, pointers)
     if remembered and other is not None and (is_unusual or sets):
         goes_by = StepInputs(task, model, optimizer, used, attributes).read(batch, other())
-        check_read(goes_by, type(optimizer).__name__, [each.path for each in remembered], pattern, name)
-    check_around_steps(optimizer, used, pattern)
+        check_step_inputs(goes_by, type(optimizer).__name__, [each.path for each in remembered], pattern, name)
+    check_between_steps(optimizer, used, pattern)
     freezes = f"{name}.loss freezes parameter {frozen!r} in training" if frozen else ""
-    return Stepped(saved.total, sparse, writes, changes, reassigns, sets, remembered, again, unsaved, draws, freezes)
+    return StepFindings(
+        saved.total, sparse, writes, changes, reassigns, sets, remembered, again, unsaved, draws, freezes
+    )
 
 
 def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optimizer) -> Iterator[str]:
@@ -151,19 +153,19 @@ def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optim
         yield from (key for key, value in now.items() if key not in was or repr(was[key]) != repr(value))
 
 
-def moved(who: str, params: Mapping[str, Tensor], lay: Mapping[str, int]) -> str:
-    """Describe the first parameter whose data pointer differs from ``lay``, or return "" if none does."""
-    name = next((n for n, p in params.items() if p.data_ptr() != lay[n]), "")
+def describe_moved_parameter(who: str, params: Mapping[str, Tensor], pointers: Mapping[str, int]) -> str:
+    """Describe the first parameter whose data pointer differs from ``pointers``, or return "" if none does."""
+    name = next((n for n, p in params.items() if p.data_ptr() != pointers[n]), "")
     return f"{who} assigns a new tensor to parameter {name} (p.data = ...)" if name else ""
 
 
-def by(model: nn.Module, parameter: str) -> str:
+def write_cause(model: nn.Module, parameter: str) -> str:
     """Return a phrase that names max_norm as the cause of a write, if the parameter's module has that option."""
     module = model.get_submodule(parameter.rpartition(".")[0])
     return " (by its max_norm)" if getattr(module, "max_norm", None) is not None else ""
 
 
-class NoGradientWithin(TorchFunctionMode):
+class RejectAutogradGrad(TorchFunctionMode):
     """A mode that raises Incompatible if the loss calls ``torch.autograd.grad``, as a gradient penalty does."""
 
     def __init__(self, who: str) -> None:

@@ -7,12 +7,12 @@ from typing import Any
 
 from torch import nn
 
-from weft.patterns.training.attributes.attribute_state import some_of
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
 
-def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
+def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
     """Return a warning if the batches ``one`` and ``other`` leave different parameter values, or "".
 
     Each batch gets a new model, because a layer may write only once.
@@ -31,7 +31,7 @@ def about_written_parameters(task: Task, new_model: Callable[[], nn.Module], one
     if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
         return ""
     return (
-        f"{type(task).__name__}.loss sets parameter {some_of(found)} from the examples in its batch. Each worker has "
+        f"{type(task).__name__}.loss sets parameter {abbreviate_names(found)} from the examples in its batch. Each worker has "
         "different examples, so their models will differ. If this initializes a layer, run a batch through it in "
         "model(). Otherwise use --workers 1."
     )

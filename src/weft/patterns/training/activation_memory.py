@@ -16,18 +16,18 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
 
     def __init__(self, model: nn.Module) -> None:
         self.total = 0
-        self._seen = {own(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
-        super().__init__(self._count, unchanged)
+        self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
+        super().__init__(self._count, unpack_unmodified)
 
     def _count(self, tensor: Tensor) -> tuple[Tensor, int]:
-        mine = own(tensor)
+        mine = local_tensor(tensor)
         if mine.layout == torch.strided and (key := mine.untyped_storage().data_ptr()) not in self._seen:
             self._seen.add(key)
             self.total += mine.untyped_storage().nbytes()
         return tensor, version_of(tensor)
 
 
-def unchanged(saved: tuple[Tensor, int]) -> Tensor:
+def unpack_unmodified(saved: tuple[Tensor, int]) -> Tensor:
     """Unpack a saved tensor and check for in-place changes. Autograd skips that check when hooks are installed."""
     tensor, version = saved
     if version_of(tensor) != version:
@@ -42,7 +42,7 @@ def version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def own(tensor: Any) -> Tensor:
+def local_tensor(tensor: Any) -> Tensor:
     """Return the plain local tensor: a DTensor's shard on this worker, or the result of an async collective."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()

@@ -16,16 +16,16 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from weft.patterns.facts import Casting
-from weft.task import MADE_OF, OTHERS, examples_of
+from weft.task import EXAMPLE_COUNT_ATTR, TENSORLESS_BATCHES, recorded_examples
 
-MOST_PLACES = 8  # later list items share the last name, because a list may be as long as the batch
+MAX_LIST_NAMES = 8  # later list items share the last name, because a list may be as long as the batch
 
 
 def dtype_of(casting: Casting) -> torch.dtype:
     return cast(torch.dtype, getattr(torch, casting.dtype))
 
 
-class Placing:
+class BatchPlacer:
     """A callable that moves and casts a batch, and tags it with its number of examples."""
 
     def __init__(self, device: torch.device, casting: Casting) -> None:
@@ -34,7 +34,7 @@ class Placing:
 
     def __call__(self, batch: Any, examples: int) -> Any:
         placed = self._place(batch, "", (examples, isinstance(batch, Tensor)))
-        if examples_of(placed) != examples:
+        if recorded_examples(placed) != examples:
             self._note(placed, examples)
         return placed
 
@@ -45,21 +45,25 @@ class Placing:
     def _place(self, value: Any, name: str, made_of: tuple[int, bool]) -> Any:
         if isinstance(value, Tensor):
             placed = self.tensor(value, name)
-            if getattr(placed, MADE_OF, made_of) != made_of:  # the task reuses this tensor in several batches
+            if (
+                getattr(placed, EXAMPLE_COUNT_ATTR, made_of) != made_of
+            ):  # the task reuses this tensor in several batches
                 placed = placed.detach()
-            setattr(placed, MADE_OF, made_of)
+            setattr(placed, EXAMPLE_COUNT_ATTR, made_of)
             return placed
         if isinstance(value, PackedSequence):
             moved = cast(Any, value).to(device=self.device)
-            return moved._replace(data=self._place(moved.data, joined(name, "data"), made_of))
+            return moved._replace(data=self._place(moved.data, dotted_name(name, "data"), made_of))
         if type(value) is dict:
-            return {key: self._place(part, joined(name, key), made_of) for key, part in value.items()}
+            return {key: self._place(part, dotted_name(name, key), made_of) for key, part in value.items()}
         if isinstance(value, tuple) and hasattr(value, "_fields"):
-            return type(value)(*(self._place(p, joined(name, k), made_of) for k, p in zip(value._fields, value)))
+            return type(value)(*(self._place(p, dotted_name(name, k), made_of) for k, p in zip(value._fields, value)))
         if isinstance(value, list | tuple):
-            names = (joined(name, place_in(k)) for k in range(len(value)))
+            names = (dotted_name(name, item_name(k)) for k in range(len(value)))
             return type(value)(self._place(part, own, made_of) for part, own in zip(value, names))
-        return self._with(value, {k: self._place(v, joined(name, k), made_of) for k, v in held(value).items()})
+        return self._with(
+            value, {k: self._place(v, dotted_name(name, k), made_of) for k, v in placeable_fields(value).items()}
+        )
 
     def _with(self, value: Any, parts: Mapping[Any, Any]) -> Any:
         """Return a copy of ``value`` that holds ``parts``.
@@ -87,19 +91,19 @@ class Placing:
         """
         key = id(batch)
         try:
-            OTHERS[key] = weakref.ref(batch, lambda _: OTHERS.pop(key, None)), examples
+            TENSORLESS_BATCHES[key] = weakref.ref(batch, lambda _: TENSORLESS_BATCHES.pop(key, None)), examples
         except TypeError:
-            OTHERS.pop(id(self._newest), None)
+            TENSORLESS_BATCHES.pop(id(self._newest), None)
             self._newest, me = batch, weakref.ref(self)
-            OTHERS[key] = (lambda: getattr(me(), "_newest", None)), examples
+            TENSORLESS_BATCHES[key] = (lambda: getattr(me(), "_newest", None)), examples
 
 
-def place_in(k: int) -> str:
+def item_name(k: int) -> str:
     """Return the name of the list item at index ``k``."""
-    return str(min(k, MOST_PLACES - 1))
+    return str(min(k, MAX_LIST_NAMES - 1))
 
 
-def joined(name: str, key: Any) -> str:
+def dotted_name(name: str, key: Any) -> str:
     return f"{name}.{key}" if name else str(key)
 
 
@@ -111,11 +115,13 @@ def tensors_in(value: Any, name: str = "") -> Iterator[tuple[str, Tensor]]:
         yield name, value.data
     else:
         is_list = isinstance(value, list | tuple)
-        for key, part in ((place_in(k), part) for k, part in enumerate(value)) if is_list else held(value).items():
-            yield from tensors_in(part, joined(name, key))
+        for key, part in (
+            ((item_name(k), part) for k, part in enumerate(value)) if is_list else placeable_fields(value).items()
+        ):
+            yield from tensors_in(part, dotted_name(name, key))
 
 
-def held(value: Any) -> dict[Any, Any]:
+def placeable_fields(value: Any) -> dict[Any, Any]:
     """Return the items of a mapping, the fields of a dataclass, or the tensor attributes of another object."""
     if isinstance(value, Mapping):
         return dict(value.items())

@@ -14,11 +14,11 @@ from weft.data.partition import Indices, Partitioner
 from weft.data.shards import Reader
 from weft.errors import TaskError
 from weft.patterns.facts import Casting
-from weft.patterns.training.batch_placement import Placing, place_in, tensors_in
-from weft.task import MADE_OF, Task
+from weft.patterns.training.batch_placement import BatchPlacer, item_name, tensors_in
+from weft.task import EXAMPLE_COUNT_ATTR, Task
 
 
-class Collated:
+class BatchCollator:
     """A loader that fetches examples by index and collates them as the task specifies."""
 
     def __init__(self, dataset: Any, task: Task) -> None:
@@ -32,7 +32,7 @@ class Collated:
                 "can build the batch. Remove one."
             )
 
-    def made(self, indices: Indices) -> Any:
+    def load(self, indices: Indices) -> Any:
         if self.whole:
             transform, records = self.dataset.shards.batch_transform, self.dataset.records(indices)
             return as_tensors(records if transform is None else transform(records))
@@ -41,30 +41,30 @@ class Collated:
         return self.collate([self.dataset[i] for i in indices.tolist()])
 
 
-class Batches(Collated):
+class BatchLoader(BatchCollator):
     """A loader that also moves each batch to the device and casts it."""
 
     def __init__(self, dataset: Any, task: Task, device: torch.device, casting: Casting) -> None:
         super().__init__(dataset, task)
-        self.place = Placing(device, casting)
+        self.place = BatchPlacer(device, casting)
         self.tensors: list[Tensor] | None = None
         if type(dataset) is TensorDataset and task.collate is None:
             # Plain indexing equals default_collate here and saves about 100 us. On a CPU, cast the data once up front.
             place = self.place.tensor if device.type == "cpu" else lambda t, name: t
-            self.tensors = [place(t, place_in(k)) for k, t in enumerate(dataset.tensors)]
+            self.tensors = [place(t, item_name(k)) for k, t in enumerate(dataset.tensors)]
         self.newest: Indices | None = None  # the indices of the latest batch
 
     def __call__(self, indices: Indices) -> Any:
         self.newest = indices
         if self.tensors is None:
-            return self.place(self.made(indices), len(indices))
+            return self.place(self.load(indices), len(indices))
         index = torch.from_numpy(indices)
         batch = [torch.index_select(t, 0, index) for t in self.tensors]
         if self.place.device.type != "cpu":
             return self.place(batch, len(indices))
         made_of = (len(indices), False)
         for tensor in batch:
-            setattr(tensor, MADE_OF, made_of)
+            setattr(tensor, EXAMPLE_COUNT_ATTR, made_of)
         return batch
 
     def of(self, examples: list[Any]) -> Any:
@@ -75,9 +75,13 @@ class Batches(Collated):
         found = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
         if (name := next(found, None)) is None:
             return ""
-        if isinstance(self.dataset, Reader) and self.newest is not None and (told := self.dataset.missing(self.newest)):
+        if (
+            isinstance(self.dataset, Reader)
+            and self.newest is not None
+            and (advice := self.dataset.missing(self.newest))
+        ):
             return (
-                f"{told}. Fill in missing values when you create the examples (np.nan_to_num), or drop those records."
+                f"{advice}. Fill in missing values when you create the examples (np.nan_to_num), or drop those records."
             )
         where = f" (in {name!r})" if name else ""
         return (
@@ -169,7 +173,7 @@ def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
     return np.asarray(targets)
 
 
-def no_rows(dataset: Any) -> str:
+def table_advice(dataset: Any) -> str:
     """Return advice for a table whose ``[i]`` is not an example, or "" for any other dataset."""
     kind = type(dataset).__name__
     if hasattr(dataset, "iloc"):  # pandas
@@ -200,8 +204,8 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
             f"{who}: the {which} set is {type(dataset).__name__}. Return a map-style dataset (with len() and [i]), "
             f"weft.data.Shards{streams}."
         )
-    if told := no_rows(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
-        raise TaskError(f"{who}: the {which} set {told}")
+    if advice := table_advice(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
+        raise TaskError(f"{who}: the {which} set {advice}")
     n = len(dataset)
     if n == 0:
         raise TaskError(f"{who}: the {which} set has no examples.")

@@ -34,7 +34,7 @@ class ByzantineWorkers:
     def __bool__(self) -> bool:
         return bool(self.members)
 
-    def believed(
+    def apply_attack(
         self, given: Mapping[int, Tensor], origin: Tensor | None = None, receiver: int = -1
     ) -> dict[int, Tensor]:
         """Return the received tensors by sender, with the attack applied and non-finite tensors dropped.
@@ -44,24 +44,24 @@ class ByzantineWorkers:
             origin: If given, the attack applies to the differences from this tensor.
             receiver: The receiving process. An attacker does not corrupt its own copy.
         """
-        came = dict(given)
-        liars = [member for member in came if member in self.members and member != receiver]
-        if len(liars) < len(came) and liars and self.attack in ATTACKS:
-            honest = torch.stack([tensor for member, tensor in came.items() if member not in liars])
-            lie = ATTACKS[self.attack](honest if origin is None else honest - origin, len(liars))
-            came |= dict.fromkeys(liars, lie if origin is None else lie + origin)
-        return {member: tensor for member, tensor in came.items() if bool(tensor.isfinite().all())}
+        received = dict(given)
+        attackers = [member for member in received if member in self.members and member != receiver]
+        if len(attackers) < len(received) and attackers and self.attack in ATTACKS:
+            honest = torch.stack([tensor for member, tensor in received.items() if member not in attackers])
+            lie = ATTACKS[self.attack](honest if origin is None else honest - origin, len(attackers))
+            received |= dict.fromkeys(attackers, lie if origin is None else lie + origin)
+        return {member: tensor for member, tensor in received.items() if bool(tensor.isfinite().all())}
 
-    def taught(self, train: Any, member: int) -> Any:
+    def training_set(self, train: Any, member: int) -> Any:
         """Return the training set of ``member``, with flipped labels if it is a label-flipping attacker."""
-        return with_false_labels(train) if self.attack == LABEL_FLIP and member in self.members else train
+        return with_flipped_labels(train) if self.attack == LABEL_FLIP and member in self.members else train
 
-    def taught_clients(self, train: Any, examples: Sequence[Indices]) -> Any:
+    def clients_training_set(self, train: Any, examples: Sequence[Indices]) -> Any:
         """Return the training set with the attackers' labels flipped. ``examples`` holds each client's indices."""
-        return with_false_labels(train, torch.cat([torch.from_numpy(examples[client]) for client in self.members]))
+        return with_flipped_labels(train, torch.cat([torch.from_numpy(examples[client]) for client in self.members]))
 
 
-def with_false_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
+def with_flipped_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
     """Return a dataset with each label y replaced by max(labels) - y. ``only`` limits this to the given indices."""
     labels = train.tensors[-1] if type(train) is TensorDataset and len(train.tensors) > 1 else None
     if labels is None or labels.dtype != torch.int64 or labels.dim() != 1:
@@ -71,9 +71,9 @@ def with_false_labels(train: Any, only: Tensor | None = None) -> TensorDataset:
         )
     false = labels.max() - labels
     if only is not None:
-        told = labels.clone()
-        told[only] = false[only]
-        false = told
+        labels_out = labels.clone()
+        labels_out[only] = false[only]
+        false = labels_out
     return TensorDataset(*train.tensors[:-1], false)
 
 
@@ -82,7 +82,7 @@ def flattened(buffers: Sequence[Tensor]) -> Tensor:
     return torch.cat([buffer.detach().view(-1) for buffer in buffers])
 
 
-def fill(buffers: Sequence[Tensor], flat: Tensor) -> None:
+def unflatten_into(buffers: Sequence[Tensor], flat: Tensor) -> None:
     """Copy ``flat`` back into ``buffers``. This is the inverse of ``flattened``."""
     for buffer, part in zip(buffers, flat.split([buffer.numel() for buffer in buffers]), strict=True):
         buffer.copy_(part.view(buffer.shape))

@@ -41,7 +41,7 @@ def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[
     return members(np.arange(len(owner)), owner)
 
 
-def left_out(train: Any, task: Task, config: Config, number: int, least: int) -> str:
+def small_clients_warning(train: Any, task: Task, config: Config, number: int, least: int) -> str:
     """Return a warning about clients with fewer than ``least`` examples, or "".
 
     Raise TaskError if all are too small.
@@ -59,7 +59,7 @@ def left_out(train: Any, task: Task, config: Config, number: int, least: int) ->
     return f"{who} {'has' if len(small) == 1 else 'have'} {why}. Such clients are excluded from all rounds. {cure}."
 
 
-def held_out_of(
+def validation_indices(
     train: Any, test: Any, task: Task, config: Config, number: int, owned: Sequence[Indices]
 ) -> list[Indices]:
     """Return the sorted validation indices of each client, or an empty list if they cannot be determined.
@@ -71,7 +71,7 @@ def held_out_of(
     for client, own in enumerate(owned):
         owner[own] = client
     takes_part = owner >= 0
-    rule, tells = parse_partitioner(config.partition), getattr(task, "held_out_client_of", None)
+    rule, client_of_example = parse_partitioner(config.partition), getattr(task, "held_out_client_of", None)
     if number and not rule.needs_keys:
         if not rule.needs_labels:
             found = alike(owner[takes_part], config.seed, np.zeros(takes_part.sum()), np.zeros(len(test)))
@@ -79,11 +79,11 @@ def held_out_of(
             return []
         else:
             found = alike(owner[takes_part], config.seed, labels_of(train)[takes_part], labels_of(test))
-    elif tells is None:
+    elif client_of_example is None:
         return []
     else:
         client_of = dict(zip(keys_of(train, task).tolist(), owner.tolist(), strict=True))
-        keys = np.asarray([tells(k) for k in range(len(test))]).tolist()
+        keys = np.asarray([client_of_example(k) for k in range(len(test))]).tolist()
         found = np.asarray([client_of.get(key, -1) for key in keys])  # -1 marks a client that does not train
         for key, client in client_of.items():
             if client >= 0 and client not in found:

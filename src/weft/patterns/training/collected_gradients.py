@@ -11,7 +11,7 @@ from weft.errors import TaskError
 from weft.patterns.update import Dense, Entry, Rows, Update
 
 
-def collect(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
+def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
     """Add the parameters' gradients to ``into`` without copying them. Those named in ``sparse`` become ``Rows``.
 
     A dense parameter without a gradient gets no entry, because AdamW would still update it if it had zeros.
@@ -26,7 +26,7 @@ def collect(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: U
     return into
 
 
-def put_back(update: Update, params: Mapping[str, nn.Parameter]) -> None:
+def assign_gradients(update: Update, params: Mapping[str, nn.Parameter]) -> None:
     """Set each parameter's ``grad`` to its entry in ``update``, or to None if it has no entry."""
     for name, p in params.items():
         entry = update.entries.get(name)

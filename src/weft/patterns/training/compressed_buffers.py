@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.codecs.base import Codec, Exchanging, Gather, Keys, Sum
-from weft.codecs.error_feedback import Momentum, MomentumCorrection, Plain, RunningMomentum, by_name
+from weft.codecs.error_feedback import CodecWrapper, Momentum, MomentumCorrection, RunningMomentum, by_name
 from weft.codecs.factory import build, build_codec
 from weft.codecs.spec import NONE, Spec, is_compressed, parse
 from weft.comm.link import Link
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.data.seeding import key_int
 from weft.errors import TaskError
 from weft.patterns.training.exchange import WorkerModel
@@ -87,7 +87,7 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
             )
 
 
-def taken_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
+def extract_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
     """Return the optimizer's momentum buffers by parameter name, and its step count.
 
     SGD's buffers are removed from it.
@@ -129,7 +129,7 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
 class CompressedBuffers(FlatBuffers):
     """Flat buffers whose large tensors are compressed in the all-reduce.
 
-    After an exchange, ``state`` is identical on all ranks. ``own_state`` is each rank's error feedback and momentum.
+    After an exchange, ``state`` is identical on all ranks. ``replica_state`` is each rank's error feedback and momentum.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class CompressedBuffers(FlatBuffers):
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
         super().__init__(params, link, first=large)
         self.link, self.seed = link, seed
-        self.feedbacks: list[Plain] = []
+        self.feedbacks: list[CodecWrapper] = []
         for flat in self.buffers[: len({p.dtype for p in large.values()})]:
             segments = [(n, p.shape) for n, p in large.items() if p.dtype == flat.dtype]
             self.feedbacks.append(
@@ -168,7 +168,7 @@ class CompressedBuffers(FlatBuffers):
         waiting = [*self.whole, *beside]
         for k, (feedback, flat) in enumerate(zip(self.feedbacks, self.buffers, strict=False)):
             keys = Keys(key_int(self.seed, "codec", k), number, link.rank)
-            waiting = carry_out(feedback.exchange(flat, keys, link.world), link, waiting)
+            waiting = run_collectives(feedback.exchange(flat, keys, link.world), link, waiting)
         if waiting:
             link.all_reduce(waiting)
         for moment, flat in zip(self.moments, self.whole, strict=False):
@@ -213,16 +213,16 @@ class CompressedBuffers(FlatBuffers):
 
         If the world size changed, divide the ranks' total error feedback evenly, so none is lost.
         """
-        if not (state := resume.parts[FIRST_PART]["exchange"].get(STATE)):
+        if not (state := resume.parts[COMMON_PART]["exchange"].get(STATE)):
             return  # the checkpoint was saved without this codec, so there is no state to load
         if resume.world == self.link.world:
             own = resume.parts[part_of(self.link.rank)][STATE]
         else:
-            own = shared_out([part[STATE] for part in resume.parts.values()], self.link.world)
+            own = divide_evenly([part[STATE] for part in resume.parts.values()], self.link.world)
         self.restore(state, own)
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """Load the results of ``state`` and ``own_state``."""
+        """Load the results of ``state`` and ``replica_state``."""
         for k, feedback in enumerate(self.feedbacks):
             feedback.load_state_dict(state[f"{k}"], own[f"{k}"])
         for name, view in self._velocity().items():
@@ -231,7 +231,7 @@ class CompressedBuffers(FlatBuffers):
             moment.steps = int(state["steps"])
 
 
-def carry_out(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
+def run_collectives(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
     """Run the collectives that a codec requests on ``link``.
 
     The tensors in ``beside`` are added to the first all-reduce. If the codec requests none, they are returned
@@ -252,11 +252,11 @@ def carry_out(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[
             return beside
 
 
-def shared_out(states: Sequence[Any], world: int) -> Any:
+def divide_evenly(states: Sequence[Any], world: int) -> Any:
     """Sum nested states tensor by tensor, and divide the result by ``world``."""
     first = states[0]
     if isinstance(first, Mapping):
-        return {key: shared_out([state[key] for state in states], world) for key in first}
+        return {key: divide_evenly([state[key] for state in states], world) for key in first}
     return torch.stack(list(states)).sum(0) / world
 
 

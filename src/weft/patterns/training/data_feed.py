@@ -21,12 +21,12 @@ from weft.data.shard_sampler import ShardSampler
 from weft.data.shards import Index, Reader, Shards
 from weft.errors import ConfigError, DataError
 from weft.patterns.context import Context
-from weft.patterns.training.batches import Batches, groups_of
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
+from weft.patterns.training.batches import BatchLoader, groups_of
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
 from weft.task import Task, count_examples
 
-SPARE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
-SPARES = 8  # the most spare batches that a stream offers
+SPARE_BATCH_SIZE = 2  # examples in a spare batch; BatchNorm cannot normalize a single one
+MAX_SPARE_BATCHES = 8  # the most spare batches that a stream offers
 
 
 class Feed(Protocol):
@@ -62,10 +62,10 @@ class Feed(Protocol):
     def load_stream_state(self, state: Any) -> None: ...
 
 
-class Indexed:
-    """A feed for datasets with random access. A sampler picks the indices, and ``Batches`` loads them."""
+class IndexedFeed:
+    """A feed for datasets with random access. A sampler picks the indices, and ``BatchLoader`` loads them."""
 
-    def __init__(self, sampler: Sampler | ShardSampler, batches: Batches) -> None:
+    def __init__(self, sampler: Sampler | ShardSampler, batches: BatchLoader) -> None:
         # Bind these once, because the loop calls them at every step.
         self.next, self.batch, self.cut = sampler.next, batches.__call__, sampler.cut
         self.missing, self.companion = batches.missing, sampler.companion
@@ -73,8 +73,8 @@ class Indexed:
         self.state_dict, self.load_state_dict = sampler.state_dict, sampler.load_state_dict
 
     def spares(self) -> Iterator[Any]:
-        for start in range(0, self.num_examples, SPARE):
-            yield self.batch(np.arange(start, start + SPARE) % self.num_examples)
+        for start in range(0, self.num_examples, SPARE_BATCH_SIZE):
+            yield self.batch(np.arange(start, start + SPARE_BATCH_SIZE) % self.num_examples)
 
     def stream_state(self) -> None:
         return None
@@ -83,7 +83,7 @@ class Indexed:
         pass
 
 
-class Streamed:
+class StreamFeed:
     """A feed for an IterableDataset.
 
     Every rank reads the whole stream and keeps its part of each global batch, so the global batches do not depend on
@@ -92,7 +92,7 @@ class Streamed:
     """
 
     def __init__(
-        self, dataset: IterableDataset[Any], batch: int, rank: int, world: int, seed: int, batches: Batches
+        self, dataset: IterableDataset[Any], batch: int, rank: int, world: int, seed: int, batches: BatchLoader
     ) -> None:
         self.dataset, self.size, self.rank, self.world, self.seed, self.batches = (
             dataset,
@@ -112,25 +112,25 @@ class Streamed:
         self._restored = False
 
     def next(self) -> Draw:
-        joined = self._pull(self.size)
-        if not joined and self.drawn:
+        examples = self._pull(self.size)
+        if not examples and self.drawn:
             self._end_epoch()
-            joined = self._pull(self.size)
-        if not joined:
+            examples = self._pull(self.size)
+        if not examples:
             raise DataError(f"{name_of(self.dataset)} yielded no examples in epoch {self.epoch + 1}.")
-        begin, end = part_of(len(joined), self._bounds, self.rank)
-        self._newest, self._first = joined, self.drawn
+        begin, end = part_of(len(examples), self._bounds, self.rank)
+        self._newest, self._first = examples, self.drawn
         draw = Draw(
             np.arange(self.drawn + begin, self.drawn + end),
-            len(joined),
+            len(examples),
             self.epoch,
-            len(joined) < self.size or self.drawn + len(joined) == self.num_examples,
+            len(examples) < self.size or self.drawn + len(examples) == self.num_examples,
         )
-        self.drawn += len(joined)
+        self.drawn += len(examples)
         if draw.last:
             self._end_epoch()
         elif self.num_examples is not None and self.drawn > self.num_examples:
-            raise self._longer(self.num_examples)
+            raise self._too_long_error(self.num_examples)
         return draw
 
     def batch(self, indices: Indices) -> Any:
@@ -144,8 +144,8 @@ class Streamed:
 
     def spares(self) -> Iterator[Any]:
         count = len(self._newest)
-        for start in range(0, min(count, SPARES * SPARE), SPARE):
-            yield self.batch(self._first + np.arange(start, start + SPARE) % count)
+        for start in range(0, min(count, MAX_SPARE_BATCHES * SPARE_BATCH_SIZE), SPARE_BATCH_SIZE):
+            yield self.batch(self._first + np.arange(start, start + SPARE_BATCH_SIZE) % count)
 
     def cut(self, shares: Sequence[int]) -> None:
         self._bounds = bounds_of(shares, self.world, self.size)
@@ -184,18 +184,18 @@ class Streamed:
         """Read up to ``count`` more examples of this epoch."""
         if self._iterator is None:
             self._iterator = self._begin()
-        return self._ask(self._iterator, self.drawn, count)
+        return self._read_seeded(self._iterator, self.drawn, count)
 
     def _begin(self) -> Iterator[Any]:
         if not self._restored:
             self._set_epoch()
-        with host_state_kept():
+        with preserve_host_rng():
             seed_everything(key_int(self.seed, "stream", self.epoch))
             iterator = iter(self.dataset)
         if not self._restored:
             for place in range(0, self.drawn, self.size):  # skip ahead with the same reads and seeds as before
-                if len(self._ask(iterator, place, min(self.size, self.drawn - place))) == 0:
-                    raise self._shorter(place)
+                if len(self._read_seeded(iterator, place, min(self.size, self.drawn - place))) == 0:
+                    raise self._too_short_error(place)
         self._restored = False
         return iterator
 
@@ -203,27 +203,27 @@ class Streamed:
         if hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(self.epoch)
 
-    def _ask(self, iterator: Iterator[Any], place: int, count: int) -> list[Any]:
-        with host_state_kept():
+    def _read_seeded(self, iterator: Iterator[Any], place: int, count: int) -> list[Any]:
+        with preserve_host_rng():
             seed_everything(key_int(self.seed, "stream", self.epoch, place))
             return list(islice(iterator, count))
 
     def _end_epoch(self) -> None:
         if self.num_examples is not None and self.drawn < self.num_examples:
-            raise self._shorter(self.drawn)
+            raise self._too_short_error(self.drawn)
         if self.num_examples is not None and (self.drawn > self.num_examples or self._pull(1)):
-            raise self._longer(self.num_examples)
+            raise self._too_long_error(self.num_examples)
         self.num_examples = self.num_examples or self.drawn
         self.epoch, self.drawn, self._iterator = self.epoch + 1, 0, None
 
-    def _longer(self, expected: int) -> DataError:
+    def _too_long_error(self, expected: int) -> DataError:
         return DataError(
             f"{name_of(self.dataset)} yielded more than {expected} examples in epoch {self.epoch + 1} (its length, or "
             "the size of an earlier epoch), so the rest would never be used. Fix its __len__, or use a stream that "
             "is the same in every epoch."
         )
 
-    def _shorter(self, place: int) -> DataError:
+    def _too_short_error(self, place: int) -> DataError:
         expected = self.num_examples or self.drawn
         return DataError(
             f"{name_of(self.dataset)} ended after {place} examples in epoch {self.epoch + 1}, but {expected} were "
@@ -260,7 +260,7 @@ def is_stateful(dataset: Any) -> bool:
     return hasattr(dataset, "state_dict") and hasattr(dataset, "load_state_dict")
 
 
-def readable(dataset: Any, index: Index | None) -> Any:
+def as_indexable(dataset: Any, index: Index | None) -> Any:
     """Return ``dataset`` in a form that supports indexing. Only Shards need to be opened for that."""
     if isinstance(dataset, Shards):
         assert index is not None
@@ -276,13 +276,15 @@ def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
         ctx.pattern.workload.num_local_batches(ctx.world),
     )
     where = (config.batch, *place, config.seed)
-    batches = Batches(readable(train if taught is None else taught, index), ctx.task, ctx.device, ctx.facts.casting)
+    batches = BatchLoader(
+        as_indexable(train if taught is None else taught, index), ctx.task, ctx.device, ctx.facts.casting
+    )
     if isinstance(train, Shards):
         assert index is not None
-        return Indexed(ShardSampler(index, *where), batches)
+        return IndexedFeed(ShardSampler(index, *where), batches)
     if isinstance(train, IterableDataset):
-        return Streamed(train, *where, batches)
+        return StreamFeed(train, *where, batches)
     # With clients, the partition has already been applied to them.
     partitioner = parse_partitioner(config.partition) if ctx.pattern.workload.num_clients is None else Random()
     groups = groups_of(train, ctx.task, partitioner)
-    return Indexed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)
+    return IndexedFeed(Sampler(len(cast(Any, train)), *where, partitioner, *groups), batches)

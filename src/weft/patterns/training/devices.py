@@ -14,7 +14,7 @@ from weft.errors import ConfigError
 from weft.patterns.base import Pattern
 from weft.patterns.facts import Facts
 
-IN_MAIN_MEMORY = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
+CPU_ONLY_LINKS = ("shm", "tcp", "inproc", HIERARCHICAL)  # transports that cannot send GPU tensors
 
 
 class Choice(NamedTuple):
@@ -35,32 +35,32 @@ def choose_device(config: Config, pattern: Pattern | None = None, workers: int =
     if is_needed:
         _check_gpus(config, num, workers, shared)
         return Choice(torch.device("cuda"), "requested" if config.device == "cuda" else "auto: link nccl requires GPUs")
-    why = _why_not(config, pattern, num, workers, shared)
+    why = _why_not_gpu(config, pattern, num, workers, shared)
     return Choice(torch.device("cpu" if why or not num else "cuda"), f"auto: {why}" if why else "auto")
 
 
 def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
     asked = "device=cuda" if config.device == "cuda" else "link=nccl"
-    cure = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
+    remedy = "--device cpu, or auto" if config.device == "cuda" else "--link gloo or shm"
     if not num:
-        raise ConfigError(f"{asked}, but torch sees no GPU here. Use {cure}.")
+        raise ConfigError(f"{asked}, but torch sees no GPU here. Use {remedy}.")
     if config.link == "nccl" and not has_nccl():
         raise ConfigError("link=nccl, but this torch was built without NCCL. Use --link gloo or shm.")
     if shared and num < workers:
         fewer = f"--nproc-per-node {num}" if config.cluster == "torchrun" else f"--workers {num}"
         raise ConfigError(
             f"{asked} needs one GPU for each of the {workers} workers on this machine, but torch sees {_gpus(num)} "
-            f"here. Use {fewer}, or {cure}."
+            f"here. Use {fewer}, or {remedy}."
         )
 
 
-def _why_not(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
+def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
     """Explain why "auto" does not use the available GPUs. Return "" if it uses them, or if there are none."""
     if not num:
         return ""
     if pattern is not None and not pattern.capabilities.supports_gpus:
         return f"{pattern.name} runs only on CPUs"
-    if config.link in IN_MAIN_MEMORY:
+    if config.link in CPU_ONLY_LINKS:
         return f"link {config.link} supports only CPU tensors"
     if workers > 1 and config.cluster == "inprocess":
         return "in-process workers exchange only CPU tensors"
@@ -75,7 +75,7 @@ def _gpus(num: int) -> str:
     return f"{num} GPU{'s' * (num != 1)}"
 
 
-def own_device(facts: Facts, rank: int) -> torch.device:
+def worker_device(facts: Facts, rank: int) -> torch.device:
     """Return the device of worker ``rank``. A GPU is chosen by the worker's local rank and made the current device."""
     if facts.device != "cuda":
         return torch.device(facts.device)
@@ -91,7 +91,7 @@ def own_device(facts: Facts, rank: int) -> torch.device:
     return device
 
 
-def identity(rank: int, hosts: Sequence[Sequence[int]]) -> str:
+def gpu_uuid(rank: int, hosts: Sequence[Sequence[int]]) -> str:
     """Return the UUID of the GPU that worker ``rank`` would use, or "" without a GPU."""
     place = next((list(ranks).index(rank) for ranks in hosts if rank in ranks), rank)
     num = torch.cuda.device_count() if torch.cuda.is_available() else 0

@@ -48,10 +48,10 @@ def hiding_meta_device(model: nn.Module) -> AbstractContextManager[Any]:
     """
     if not any(p.is_meta for p in model.parameters()):
         return nullcontext()
-    return MetaAsOn(next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu")))
+    return MetaDeviceOverride(next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu")))
 
 
-class MetaAsOn(TorchFunctionMode):
+class MetaDeviceOverride(TorchFunctionMode):
     """A mode in which meta tensors report ``device`` as their device."""
 
     def __init__(self, device: torch.device) -> None:
@@ -68,10 +68,10 @@ def has_modes(optimizer: Any) -> bool:
 
 def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> dict[str, tuple[Tensor, float]]:
     """Return the task's sums (float64, on the CPU) and counts for ``batch``. The loss is added if it is missing."""
-    return checked_parts(task, batch, task.evaluate(model, batch), lambda: task.loss(model, batch))
+    return validate_sums(task, batch, task.evaluate(model, batch), lambda: task.loss(model, batch))
 
 
-def evaluated_first(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str, tuple[Tensor, float]], bool]:
+def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str, tuple[Tensor, float]], bool]:
     """Run the first ``evaluate_batch`` of a task, and also return whether it needed gradients enabled."""
     try:
         with evaluating(model):
@@ -83,7 +83,7 @@ def evaluated_first(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str,
         return evaluate_batch(task, model, batch), True
 
 
-def checked_parts(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> dict[str, tuple[Tensor, float]]:
+def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> dict[str, tuple[Tensor, float]]:
     """Validate and convert ``parts``, the result of ``Task.evaluate``. Call ``loss`` if it has no "loss" entry."""
     who = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
@@ -126,9 +126,9 @@ class Totals:
         self.counts = dict(zip(shapes, counts, strict=True))
 
     def add(self, parts: Mapping[str, tuple[Tensor, float]]) -> None:
-        if strange := parts.keys() - self.sums.keys():
+        if unexpected := parts.keys() - self.sums.keys():
             raise TaskError(
-                f"{self.who}.evaluate returned the metric {min(strange)!r} for some batches only. Return the same "
+                f"{self.who}.evaluate returned the metric {min(unexpected)!r} for some batches only. Return the same "
                 f"names for every batch (the first had {', '.join(self.sums)}), with a count of 0 where a metric does "
                 "not apply."
             )

@@ -32,16 +32,16 @@ class WorkerModel:
         self.attributes: SavedAttributes | None = None
         self.step = 0
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
-        self.joined = 0.0  # the total number of examples in those batches in this step, as far as it is known
+        self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
         self.drawn = 0.0  # the weight of this worker's local batch
         self.epoch_ended = False
         self.report = StepReport()
-        self.applied_s = 0.0  # the duration of the last optimizer step
+        self.optimizer_step_s = 0.0  # the duration of the last optimizer step
         self.before_last_backward: Callable[[], None] | None = None  # called before a step's final backward pass
         #: Buffers that this worker wrote to for the first time, and has not yet announced to the others.
         self.late_buffers: Sequence[str] = ()
 
-    def hold(self, model: nn.Module, who: str) -> None:
+    def set_model(self, model: nn.Module, who: str) -> None:
         """Attach ``model``. ``who`` names its creator in messages."""
         self.model, self.params = model, trainable(model)
         self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
@@ -54,7 +54,7 @@ class WorkerModel:
         """The names of all trainable parameters, whichever process holds them."""
         return list(self.params)
 
-    def broken(self) -> list[str]:
+    def non_finite_parameters(self) -> list[str]:
         """Return the names of parameters with non-finite values.
 
         All ranks call this together and get the same result.
@@ -64,7 +64,7 @@ class WorkerModel:
     @property
     def seconds(self) -> float:
         """This worker's busy time since the last exchange, for which the other workers may have to wait."""
-        return self.applied_s + self.report.data_s + self.report.compute_s
+        return self.optimizer_step_s + self.report.data_s + self.report.compute_s
 
     def rebalance(self, seconds: Sequence[float]) -> None:
         """Adjust local batch sizes to each rank's ``seconds`` in this step. All ranks pass the same values."""

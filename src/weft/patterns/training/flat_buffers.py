@@ -74,7 +74,7 @@ class FlatBuffers:
     def load(self, resume: Resume) -> None: ...
 
 
-def fills_its_memory(p: Tensor) -> bool:
+def owns_storage(p: Tensor) -> bool:
     """Return True if ``p`` is contiguous and owns its whole storage."""
     return p.is_contiguous() and p.untyped_storage().nbytes() == p.numel() * p.element_size()
 
@@ -87,4 +87,4 @@ def all_finite(tensors: Iterable[Tensor]) -> bool:
 def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
     """Return the parameters that can be moved to other storage, because they fill theirs and do not share it."""
     places = Counter(p.untyped_storage().data_ptr() for p in params.values() if p.numel())
-    return {n: p for n, p in params.items() if fills_its_memory(p) and places[p.untyped_storage().data_ptr()] <= 1}
+    return {n: p for n, p in params.items() if owns_storage(p) and places[p.untyped_storage().data_ptr()] <= 1}

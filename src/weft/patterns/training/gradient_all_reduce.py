@@ -16,16 +16,16 @@ from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
 from weft.comm.link import Link, all_gather_object
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.errors import TaskError
 from weft.patterns.aspects import NUM_COLUMNS, tail_numel
 from weft.patterns.training.compressed_buffers import (
     STATE,
     CompressedBuffers,
     check_momentum,
+    extract_velocity,
     make_buffers,
     take_momentum,
-    taken_velocity,
 )
 from weft.patterns.training.exchange import Exchange, WorkerModel
 from weft.patterns.training.flat_buffers import FlatBuffers, flat_buffer
@@ -35,7 +35,7 @@ from weft.task import Task
 
 if TYPE_CHECKING:
     from weft.patterns.context import Resume
-    from weft.patterns.training.equal_copies import EqualCopies
+    from weft.patterns.training.divergence_check import DivergenceCheck
 
 
 class RunningBuffers:
@@ -83,17 +83,17 @@ class RunningBuffers:
             torch._foreach_copy_(self.floats, self.staged)
 
 
-def learn_late(replica: WorkerModel, link: Link) -> list[str]:
+def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
     """Start synchronizing the buffers that any worker has newly written, and return their names.
 
     All ranks call this.
     """
     names = sorted({name for told in all_gather_object(link, list(replica.late_buffers)) for name in told})
-    join_buffers(replica, names)
+    add_running_buffers(replica, names)
     return names
 
 
-def join_buffers(replica: WorkerModel, names: Collection[str]) -> None:
+def add_running_buffers(replica: WorkerModel, names: Collection[str]) -> None:
     """Add ``names`` to the synchronized buffers. All workers must pass the same names."""
     replica.buffers.follow(names)
     replica.late_buffers = ()
@@ -124,8 +124,8 @@ class GradientAllReduce(Exchange):
         self.compress = compress
         self.took_momentum = False
         self.narrow = compress != NONE and parse(compress).choice.narrow
-        self.equal_copies: EqualCopies | None = None  # set if all ranks should make identical updates
-        self.given: Update | None = None  # the last local gradients, kept if the codec's dtype may overflow
+        self.divergence_check: DivergenceCheck | None = None  # set if all ranks should make identical updates
+        self.last_local_update: Update | None = None  # the last local gradients, kept if the codec's dtype may overflow
         if link.world == 1:
             return
         self.flat = self._make_buffers()
@@ -139,9 +139,9 @@ class GradientAllReduce(Exchange):
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
         return RunningBuffers(self.replica, self.link, only=only)
 
-    def join_late_buffers(self, scale: float, correction: float) -> None:
+    def reduce_late_buffers(self, scale: float, correction: float) -> None:
         """Synchronize newly written buffers in a separate all-reduce. Later steps include them in the main one."""
-        late = self._make_running(learn_late(self.replica, self.link))
+        late = self._make_running(sync_late_buffers(self.replica, self.link))
         if staged := late.stage(scale):
             self.link.all_reduce(staged)
         late.take(correction)
@@ -155,16 +155,16 @@ class GradientAllReduce(Exchange):
         return make_buffers(dense, self.link, compress, seed=replica.seed, momentum=momentum, steps=steps)
 
     def gradients(self, update: Update) -> Update:
-        return self._join(update) if self.link.world > 1 else self._alone(update)
+        return self._join(update) if self.link.world > 1 else self._rescale_local(update)
 
-    def _alone(self, update: Update) -> Update:
+    def _rescale_local(self, update: Update) -> Update:
         """Validate and rescale the gradients of a group that has only one rank."""
         replica = self.replica
         self.stop = replica.ctx.stop_requested()
         if not update.weight and replica.ctx.world > 1:
             return update  # workers outside this group may still have examples
         self._check(replica.report.losses, [update.weight])
-        multiply(update.tensors(), replica.joined / update.weight)
+        multiply(update.tensors(), replica.total_examples / update.weight)
         return update
 
     def _join(self, update: Update) -> Update:
@@ -183,7 +183,7 @@ class GradientAllReduce(Exchange):
             stop,
             replica.seconds,
             late,
-            self.equal_copies.own() if self.equal_copies else 0.0,
+            self.divergence_check.own() if self.divergence_check else 0.0,
         )
         self.rows[rank] = torch.tensor(own, dtype=torch.float64, device=self.tail.device)
         touched = self._touched(update)
@@ -193,13 +193,13 @@ class GradientAllReduce(Exchange):
             self.presence[[self.position[n] for n in touched]] = 1.0
         if self.running.number != len(replica.running):
             self.running = self._make_running()
-        staged = self.running.stage(replica.drawn / replica.joined)
+        staged = self.running.stage(replica.drawn / replica.total_examples)
 
         self._exchange([*staged, self.tail])
 
         weights, losses, stops, seconds, late_buffers, sums = self.rows.T.tolist()
-        if self.equal_copies is not None:
-            self.equal_copies.compare(sums)
+        if self.divergence_check is not None:
+            self.divergence_check.compare(sums)
         replica.report.losses, replica.report.weights = losses, weights
         replica.report.skew_s = max(seconds) - seconds[rank]
         if is_whole:
@@ -211,12 +211,12 @@ class GradientAllReduce(Exchange):
         present = self.presence.tolist()
         if not all(present):
             self.flat.take_back(n for n, p in zip(self.position, present, strict=True) if not p)
-        correction = replica.joined / sum(weights)  # 1 unless local batches or the task's counts are uneven
+        correction = replica.total_examples / sum(weights)  # 1 unless local batches or the task's counts are uneven
         multiply(self.flat.sums, correction)  # empty if the exchange keeps no sums on this rank
         self.running.take(correction)
         if any(late_buffers):
-            self.join_late_buffers(replica.drawn / replica.joined, correction)
-        self.given = update if self.narrow else None
+            self.reduce_late_buffers(replica.drawn / replica.total_examples, correction)
+        self.last_local_update = update if self.narrow else None
         return self._combined(update, correction, present)
 
     def _exchange(self, beside: list[Tensor]) -> None:
@@ -253,7 +253,7 @@ class GradientAllReduce(Exchange):
         if math.isfinite(sum(losses)) and sum(weights) > 0:
             return
         step = self.replica.step
-        broken = self.replica.broken()
+        broken = self.replica.non_finite_parameters()
         if broken and step > 0:
             why = (
                 (
@@ -290,13 +290,13 @@ class GradientAllReduce(Exchange):
 
         All ranks call this.
         """
-        if self.given is None:
+        if self.last_local_update is None:
             return False
-        strange = torch.tensor(
-            float(not all(t.isfinite().all() for t in self.given.tensors())), device=self.tail.device
+        non_finite = torch.tensor(
+            float(not all(t.isfinite().all() for t in self.last_local_update.tensors())), device=self.tail.device
         )
-        self.link.all_reduce([strange], op="max")
-        return not strange
+        self.link.all_reduce([non_finite], op="max")
+        return not non_finite
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
         assert self.flat is not None
@@ -322,9 +322,9 @@ class GradientAllReduce(Exchange):
         if self.flat is None:
             return
         self.flat.load(resume)
-        compressed = STATE in resume.parts[FIRST_PART]["exchange"]
+        compressed = STATE in resume.parts[COMMON_PART]["exchange"]
         if isinstance(self.flat, CompressedBuffers) and self.flat.momentum is not None and not compressed:
-            self.flat.begin_with(*taken_velocity(self.replica, self.flat.momentum))
+            self.flat.begin_with(*extract_velocity(self.replica, self.flat.momentum))
 
     def _gather(self, rows: Rows, correction: float) -> Rows:
         indices: Tensor = torch.cat(self.link.all_gather(rows.indices))

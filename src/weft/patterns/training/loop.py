@@ -16,16 +16,16 @@ from functools import partial
 from typing import Any
 
 from weft.comm.link import WORLD
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.training.exchange import Exchange
-from weft.patterns.training.optimizers.metric_schedule import follow_scores
+from weft.patterns.training.optimizers.metric_schedule import step_on_scores
 from weft.patterns.training.replica import (
     Replica,
 )
 from weft.patterns.training.traffic_meter import Meter
 
-WATCHED_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
+MEMORY_STEPS = 3  # steps over which peak memory is measured; optimizer state exists only from the second
 
 
 def set_up(ctx: Context) -> tuple[Replica, Exchange]:
@@ -50,7 +50,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.flush()
         state = replica.state() | {"exchange": exchange.state()}
         own = {part_of(ctx.rank): exchange.own_state()} if ctx.rank in exchange.writers else {}
-        return own | ({FIRST_PART: state | own.get(FIRST_PART, {})} if ctx.rank == 0 else {})
+        return own | ({COMMON_PART: state | own.get(COMMON_PART, {})} if ctx.rank == 0 else {})
 
     def evaluate() -> dict[str, float]:
         exchange.flush()
@@ -58,13 +58,13 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         exchange.check_task("evaluate")
         return metrics
 
-    at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(follow_scores, replica.schedule))
-    memory, watched = replica.memory, min(ctx.total_steps, replica.step + WATCHED_STEPS)
+    at_safe_point = (parts, bool(exchange.writers), replica.meta, evaluate, partial(step_on_scores, replica.schedule))
+    memory, watched = replica.memory, min(ctx.total_steps, replica.step + MEMORY_STEPS)
     with contextlib.closing(exchange):
         ended = replica.step == ctx.total_steps
         if ended or ctx.scoreboard.is_due(replica.step):  # resumed before this step's evaluation or stop
             yield SafePoint(replica.step, False, ended, StepReport(), *at_safe_point)
-        meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.carried_aside)
+        meter = Meter({WORLD: ctx.link, **ctx.groups}, replica.background_groups)
         while replica.step < ctx.total_steps:
             meter.begin()
             report = replica.report = StepReport()

@@ -16,7 +16,7 @@ from weft.task import Task
 NEEDS_GRADIENT = attrgetter("requires_grad")
 
 
-class ModelParameters:
+class ParameterWatcher:
     """A per-step check that no parameter was unfrozen or replaced after the optimizer was created."""
 
     def __init__(self, model: nn.Module, trained: Mapping[str, nn.Parameter], who: str) -> None:
@@ -52,7 +52,7 @@ class ModelParameters:
         self.unused = unused
 
 
-def check_beside(task: Task, model: nn.Module, loss: Tensor) -> None:
+def check_no_outside_parameters(task: Task, model: nn.Module, loss: Tensor) -> None:
     """Raise TaskError if ``loss`` depends on a parameter outside ``model``.
 
     Modules in eval mode are exempt, because they are taken to be fixed, like a teacher model.
@@ -62,7 +62,7 @@ def check_beside(task: Task, model: nn.Module, loss: Tensor) -> None:
         if id(leaf) in own:
             continue
         if isinstance(leaf, nn.Parameter):
-            module, name = home_of(leaf)
+            module, name = find_owner(leaf)
             if module is not None and not module.training:
                 continue
             where = f"parameter {name!r} of {type(module).__name__}" if module is not None else "a parameter"
@@ -91,7 +91,7 @@ def hooked_parameter(model: nn.Module) -> str:
     return ""
 
 
-def about_hooks(model: nn.Module, who: str, workers: int) -> str:
+def gradient_hook_warning(model: nn.Module, who: str, workers: int) -> str:
     """Return a warning if a gradient hook would see only local gradients, or ""."""
     if workers == 1:
         return ""
@@ -107,7 +107,7 @@ def about_hooks(model: nn.Module, who: str, workers: int) -> str:
     )
 
 
-def about_max_norm(model: nn.Module, who: str, workers: int) -> str:
+def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
     for name, module in model.named_modules() if workers > 1 else ():
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
             return (
@@ -118,7 +118,7 @@ def about_max_norm(model: nn.Module, who: str, workers: int) -> str:
     return ""
 
 
-def about_joint_norm(model: nn.Module, who: str, workers: int, splits: bool) -> str:
+def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bool) -> str:
     """Return a warning if the model has a SyncBatchNorm, which does not synchronize without a torch process group.
 
     Patterns that split the model (``splits``) do have a process group. SyncBatchNorm then requires GPUs, so this raises
@@ -128,15 +128,15 @@ def about_joint_norm(model: nn.Module, who: str, workers: int, splits: bool) -> 
     if name is None or workers == 1:
         return ""
     does = f"{name or 'the root module'!r} of {who}'s model is a SyncBatchNorm, which"
-    cure = "GroupNorm and LayerNorm give the same result as a single process"
+    remedy = "GroupNorm and LayerNorm give the same result as a single process"
     if splits:
         raise Incompatible(
-            f"{does} needs GPUs, but this pattern runs on CPUs. {cure}. Or use BatchNorm, which normalizes each local "
+            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}. Or use BatchNorm, which normalizes each local "
             "batch or micro-batch separately."
         )
     return (
         f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "
-        f"separately. {cure}."
+        f"separately. {remedy}."
     )
 
 
@@ -157,7 +157,7 @@ def check_not_compiled(model: nn.Module, who: str) -> None:
 
 
 @contextmanager
-def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
+def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
     """Add a note to any RuntimeError if the task has parameters outside the model.
 
     Those parameters are not moved or cast, which often causes the error.
@@ -175,9 +175,9 @@ def noting_own_parameters(task: Task, model: nn.Module) -> Iterator[None]:
         raise
 
 
-def whose(parameter: Tensor) -> str:
+def describe_foreign_parameter(parameter: Tensor) -> str:
     """Describe a parameter that the optimizer holds but was not given. Return "" if its module is unknown."""
-    module, name = home_of(parameter)
+    module, name = find_owner(parameter)
     if module is None:
         return ""
     return (
@@ -186,7 +186,7 @@ def whose(parameter: Tensor) -> str:
     )
 
 
-def home_of(parameter: Tensor) -> tuple[nn.Module | None, str]:
+def find_owner(parameter: Tensor) -> tuple[nn.Module | None, str]:
     """Search all live modules for ``parameter``, and return its module and its name there."""
     for thing in gc.get_objects():
         if issubclass(type(thing), nn.Module):

@@ -14,18 +14,18 @@ from weft.patterns.context import Context
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task
 
-LONGEST = 256  # pixels per side; larger pictures are subsampled
+MAX_SIDE = 256  # pixels per side; larger pictures are subsampled
 
 
 def has_picture(task: Task) -> bool:
     return type(task).picture is not Task.picture
 
 
-def show(ctx: Context, task: Task, model: nn.Module) -> None:
+def emit_picture(ctx: Context, task: Task, model: nn.Module) -> None:
     """Emit a "picture" event if the task defines ``picture``."""
     if has_picture(task):
         with evaluating(model):
-            ctx.tell("picture", png=picture_of(task, model))
+            ctx.emit("picture", png=picture_of(task, model))
 
 
 @torch.no_grad()
@@ -37,7 +37,7 @@ def picture_of(task: Task, model: nn.Module) -> str:
             f"{type(task).__name__}.picture returned {got}. Return a tensor of shape (height, width), or (height, "
             "width, 3) for color, with values from 0 to 1."
         )
-    step = -(-max(drawn.shape[:2]) // LONGEST)
+    step = -(-max(drawn.shape[:2]) // MAX_SIDE)
     pixels = drawn[::step, ::step].detach().cpu().float().nan_to_num().clamp(0, 1).mul(255).round().to(torch.uint8)
     return base64.b64encode(png(pixels)).decode()
 

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from weft.config import FIRST_PART, Config
+from weft.config import COMMON_PART, Config
 from weft.data.load_balancing import Balancer
 from weft.data.partition import Indices
 from weft.data.sampler import Draw
@@ -25,32 +25,32 @@ from weft.patterns.context import Context
 from weft.patterns.training.attributes.attribute_state import AttributeState
 from weft.patterns.training.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.batches import Batches, check_loss
+from weft.patterns.training.batches import BatchLoader, check_loss
 from weft.patterns.training.byzantine import ByzantineWorkers
-from weft.patterns.training.collected_gradients import collect, put_back
-from weft.patterns.training.data_feed import SPARE, make_feed, readable, weighted_batch
+from weft.patterns.training.collected_gradients import assign_gradients, collect_gradients
+from weft.patterns.training.data_feed import SPARE_BATCH_SIZE, as_indexable, make_feed, weighted_batch
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
 from weft.patterns.training.exchange import WorkerModel
 from weft.patterns.training.flat_buffers import all_finite
 from weft.patterns.training.optimizers.metric_schedule import make_schedule
 from weft.patterns.training.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
-from weft.patterns.training.parameters import ModelParameters
-from weft.patterns.training.pictures import show
+from weft.patterns.training.parameters import ParameterWatcher
+from weft.patterns.training.pictures import emit_picture
 from weft.patterns.training.rng_state import (
-    drawing_for_step,
-    host_state,
-    host_state_kept,
+    host_rng_state,
+    optimizer_step_rng,
+    preserve_host_rng,
     seed_everything,
     seed_torch,
-    set_host_state,
+    set_host_rng_state,
 )
-from weft.patterns.training.running_buffers import aside
+from weft.patterns.training.running_buffers import discard_writes
 from weft.patterns.update import Transform, Update, apply_all
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Parameters, Task, count_examples
 
-AS_IS: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
-EVAL_SHARE = 4  # evaluation batches are this many times larger, because they store no activations
+NULL_CONTEXT: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
+EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
 
 
 class Replica(WorkerModel):
@@ -61,7 +61,7 @@ class Replica(WorkerModel):
     #: Why buffers that are first written after step 1 cannot be synchronized. It is empty if they can.
     why_buffers_fixed = ""
     #: The groups that communicate in the background. Their time does not count toward the step's exchange time.
-    carried_aside: Collection[str] = ()
+    background_groups: Collection[str] = ()
 
     def __init__(
         self, ctx: Context, *, accumulate: int = 1, autocast: str = "none", chain: Sequence[Transform] = ()
@@ -78,8 +78,8 @@ class Replica(WorkerModel):
         train, test = ctx.data or task.data()
         self.memory = PeakMemory.of(ctx.device) if config.cluster != "inprocess" else None  # threads share a process
         seed_everything(key_int(config.seed, "init"))
-        self.hold(self._make_model(), type(task).__name__)
-        self.parameters = ModelParameters(self.model, self.params, type(task).__name__)
+        self.set_model(self._make_model(), type(task).__name__)
+        self.parameters = ParameterWatcher(self.model, self.params, type(task).__name__)
         self.optimizer = self._make_optimizer()
         self.schedule = self._make_schedule()
         if ctx.pattern.capabilities.saves_attributes:
@@ -88,9 +88,9 @@ class Replica(WorkerModel):
         self.stepped: Mapping[str, nn.Parameter] = self.params
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self.train = train
-        self.feed = make_feed(train, ctx, self._taught(train))
-        test = readable(test, ctx.facts.indexes.get("held-out"))
-        self.test_batches = Batches(test, task, ctx.device, ctx.facts.casting)
+        self.feed = make_feed(train, ctx, self._training_set(train))
+        test = as_indexable(test, ctx.facts.indexes.get("held-out"))
+        self.test_batches = BatchLoader(test, task, ctx.device, ctx.facts.casting)
         self.num_test = len(cast(Any, test))
         self.balancer = make_balancer(config, self.shares, bool(self.running))
         self.step_seed = key_int(config.seed, "step", self.share) >> 1  # leave room to add the step
@@ -99,21 +99,21 @@ class Replica(WorkerModel):
         self.spans = ctx.spans
         seed_everything(key_int(config.seed, "worker", self.share, ctx.resume.step if ctx.resume else 0))
         if ctx.resume is not None:
-            state = ctx.resume.parts[FIRST_PART]
+            state = ctx.resume.parts[COMMON_PART]
             self.load(state, ctx.resume.meta)
             if self.attributes is not None:
                 self.attributes.load(ctx.resume)
-            take_host_state(state, ctx)
+            restore_host_rng(state, ctx)
         else:
-            self._equalise()
+            self._broadcast_model()
         self.buffers.begin()
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
         return self.task.optimizer(Parameters(self.params))
 
-    def _taught(self, train: Any) -> Any:
+    def _training_set(self, train: Any) -> Any:
         """Return this worker's training set, which has flipped labels if the worker is a label-flipping attacker."""
-        return ByzantineWorkers.among_workers(self.ctx.config).taught(train, self.ctx.rank)
+        return ByzantineWorkers.among_workers(self.ctx.config).training_set(train, self.ctx.rank)
 
     def _make_schedule(self) -> Any:
         return make_schedule(self.task, self.optimizer, self.ctx.total_steps, self.ctx.facts.schedule_metric)
@@ -123,7 +123,7 @@ class Replica(WorkerModel):
         self.first_names = first_names(model)  # recorded before the model is split
         return model
 
-    def _equalise(self) -> None:
+    def _broadcast_model(self) -> None:
         """Broadcast rank 0's model. The seed is shared, but the task's code may still differ between processes."""
         self.link.broadcast([t.detach() for t in (*self.model.parameters(), *self.model.buffers())])
 
@@ -135,25 +135,27 @@ class Replica(WorkerModel):
         They are the sum over its examples divided by the size of the global batch, so their sum over ranks is the
         global gradient. If ranks train independently (``averaged_over`` is 1), they are the mean over the local batch.
         """
-        begun = time.perf_counter()
+        start = time.perf_counter()
         if (spans := self.spans) is not None:
             spans.step = self.step + 1
         draw = self.feed.next()
         self.epoch_ended = draw.last
         is_alone = self.averaged_over == 1
-        self.joined = float(len(draw.indices)) if is_alone else draw.total * (self.averaged_over / self.shares)
+        self.total_examples = float(len(draw.indices)) if is_alone else draw.total * (self.averaged_over / self.shares)
         seed_torch(self.step_seed + self.step)
         self.attached = Update()  # free the previous step's gradients
         for p in self.params.values():
             p.grad = None
         data_s, loss_sum, weight = self._compute(draw)
-        self.follow_task()
-        update = self.attached = collect(self.params, self.sparse, Update({}, weight, self.step, self.ctx.rank))
+        self.check_task_writes()
+        update = self.attached = collect_gradients(
+            self.params, self.sparse, Update({}, weight, self.step, self.ctx.rank)
+        )
         self.drawn = weight
         r = self.report
         r.losses, r.weights, r.examples = [loss_sum], [weight], draw.total
         r.data_s = data_s
-        r.compute_s = time.perf_counter() - begun - data_s
+        r.compute_s = time.perf_counter() - start - data_s
         return update
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
@@ -163,7 +165,7 @@ class Replica(WorkerModel):
         last = max((k for k, indices in enumerate(pieces) if len(indices)), default=0)
         for k, indices in enumerate(pieces):
             loading = time.perf_counter()
-            batch, n = self.weighed(indices)
+            batch, n = self.load_weighted(indices)
             loaded = time.perf_counter()
             data_s += loaded - loading
             if not n and not self.computes_jointly:
@@ -171,7 +173,7 @@ class Replica(WorkerModel):
             with self.precision():
                 loss = self._loss(batch) if n else self._uncounted_loss(batch)
             check_loss(loss, self.task)
-            share = n / self.joined
+            share = n / self.total_examples
             if spans is not None:
                 spans.add("data", loading, loaded)
                 spans.add("forward", loaded, forwarded := time.perf_counter())
@@ -186,7 +188,7 @@ class Replica(WorkerModel):
                 spans.add("backward", forwarded, time.perf_counter())
         return data_s, loss_sum, weight
 
-    def weighed(self, indices: Indices) -> tuple[Any, float]:
+    def load_weighted(self, indices: Indices) -> tuple[Any, float]:
         """Load a batch and return it with its weight.
 
         The loss of a batch with weight 0 may be NaN. If this worker must compute anyway, it gets a spare batch instead,
@@ -201,22 +203,22 @@ class Replica(WorkerModel):
                 break
         return batch, 0.0
 
-    def follow_task(self) -> None:
+    def check_task_writes(self) -> None:
         """Check for parameters and buffers that the task's code replaced or newly wrote during this step."""
         self.parameters.check(self.step + 1)
-        if not (late := self.buffers.settle()):
+        if not (late := self.buffers.after_step()):
             return
         if self.why_buffers_fixed:
-            raise first_written(late[0], self.step + 1, self.task, self.why_buffers_fixed)
+            raise late_buffer_error(late[0], self.step + 1, self.task, self.why_buffers_fixed)
         self.late_buffers = [*self.late_buffers, *late]
 
     def _uncounted_loss(self, batch: Any) -> Tensor:
         """Compute the loss of a spare batch, and discard its changes to running buffers."""
-        with aside(self.buffers.running_places):
+        with discard_writes(self.buffers.running_places):
             return self._loss(batch)
 
     def _pieces(self, draw: Draw) -> list[Indices]:
-        return cut(draw.indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
+        return split_microbatches(draw.indices, self.pieces, least=2 if self.running else self.ctx.facts.least_examples)
 
     def _loss(self, batch: Any) -> Tensor:
         return self.task.loss(self.model, batch)
@@ -226,42 +228,42 @@ class Replica(WorkerModel):
 
     def apply(self, update: Update) -> None:
         """Apply the transforms, such as clipping, and then step the optimizer and the scheduler."""
-        begun = time.perf_counter()
+        start = time.perf_counter()
         if self.chain:
             update = apply_all(self.chain, update)
         if update is not self.attached or self.sparse:
-            put_back(update, self.stepped)
+            assign_gradients(update, self.stepped)
         self.step_optimizer()
         if self.schedule is not None:
             self.schedule.step()
         self.step += 1
         ended = time.perf_counter()
-        self.applied_s = ended - begun
-        self.report.compute_s += self.applied_s
+        self.optimizer_step_s = ended - start
+        self.report.compute_s += self.optimizer_step_s
         if self.spans is not None:
-            self.spans.add("optimizer", begun, ended)
+            self.spans.add("optimizer", start, ended)
 
     def step_optimizer(self) -> None:
-        with drawing_for_step(self.seed, self.step) if self.ctx.facts.optimizer.is_random else AS_IS:
+        with optimizer_step_rng(self.seed, self.step) if self.ctx.facts.optimizer.is_random else NULL_CONTEXT:
             self.optimizer.step()
 
     def rebalance(self, seconds: Sequence[float]) -> None:
-        if self.balancer is None or self.joined < self.ctx.config.batch:
+        if self.balancer is None or self.total_examples < self.ctx.config.batch:
             return
         self.report.balance = decision = self.balancer.observe(seconds)
         if decision is not None:
             self.feed.cut(decision.shares)
 
     def precision(self) -> contextlib.AbstractContextManager[Any]:
-        return torch.autocast(self.ctx.device.type, torch.bfloat16) if self.autocast else AS_IS
+        return torch.autocast(self.ctx.device.type, torch.bfloat16) if self.autocast else NULL_CONTEXT
 
     # -- evaluation, state ---------------------------------------------------------------------------------------
 
-    @host_state_kept()
+    @preserve_host_rng()
     def evaluate(self) -> dict[str, float]:
         """Return the validation metrics. All ranks call this together and get the same values."""
         self.link.barrier()  # let rank 0 finish saving before the task's evaluation can raise
-        totals = self.evaluated(self.share, self.shares)
+        totals = self.evaluate_part(self.share, self.shares)
         totals.join(self.link, self.ctx.device)
         if not self.ctx.pattern.capabilities.splits_model:
             self.draw()
@@ -269,24 +271,27 @@ class Replica(WorkerModel):
 
     def draw(self) -> None:
         if self.ctx.rank == 0:
-            show(self.ctx, self.task, self.model)
+            emit_picture(self.ctx, self.task, self.model)
 
-    def evaluated(self, share: int, shares: int) -> Totals:
+    def evaluate_part(self, share: int, shares: int) -> Totals:
         """Return the metric totals of part ``share`` of the validation set, which is split into ``shares`` parts."""
         ctx = self.ctx
-        size = max(1, EVAL_SHARE * math.ceil(ctx.config.batch / self.shares / self.pieces))
+        size = max(1, EVAL_BATCH_FACTOR * math.ceil(ctx.config.batch / self.shares / self.pieces))
         totals = Totals(self.task, ctx.facts.sums)
         least = ctx.facts.least_examples  # BatchNorm without running statistics has the same minimum in eval mode
         shares = min(shares, max(1, self.num_test // least))
-        mine = own_share(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)
+        mine = indices_for_rank(self.num_test, share, shares, neighbours="held-out" in ctx.facts.indexes)
         mine = mine if share < shares else mine[:0]
         longest = math.ceil(self.num_test / shares) if self.computes_jointly else len(mine)
         pieces = np.split(mine, range(size, len(mine) - least + 1, size))
         pieces += [mine[:0]] * (math.ceil(longest / size) - len(pieces)) * self.computes_jointly
-        spare = np.arange(min(SPARE, self.num_test))  # filler for a rank that runs out of examples first
+        spare = np.arange(min(SPARE_BATCH_SIZE, self.num_test))  # filler for a rank that runs out of examples first
         seed_torch(key_int(self.seed, "evaluate"))
         optimizer = self.optimizer if ctx.pattern.capabilities.supports_optimizer_modes else None
-        with aside(self.buffers.running_places), evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer):
+        with (
+            discard_writes(self.buffers.running_places),
+            evaluating(self.model, ctx.facts.evaluates_with_gradients, optimizer),
+        ):
             for indices in pieces if longest else ():
                 batch = self.test_batches(indices if len(indices) else spare)
                 with self.precision():
@@ -297,11 +302,11 @@ class Replica(WorkerModel):
 
     def state(self) -> dict[str, Any]:
         """Return the common state for a checkpoint. All ranks must call this together."""
-        own = host_state().to(self.ctx.device)
+        own = host_rng_state().to(self.ctx.device)
         return {
             "host_random": [state.cpu() for state in self.link.all_gather(own)],  # by rank
-            "draws": draws(self.ctx.pattern, self.link.world),
-        } | own_state(self)
+            "draws": rng_streams(self.ctx.pattern, self.link.world),
+        } | replica_state(self)
 
     def _model_state(self) -> dict[str, Any]:
         return dict(self.model.state_dict())
@@ -332,10 +337,10 @@ class Replica(WorkerModel):
         self.step = int(meta["step"])
 
 
-def own_state(replica: Replica) -> dict[str, Any]:
+def replica_state(replica: Replica) -> dict[str, Any]:
     """Return the replica's state keyed by parameter name, so that any pattern or layout can load it."""
     return {
-        "model": stored_once(replica._model_state(), replica.first_names),
+        "model": retie_weights(replica._model_state(), replica.first_names),
         "optimizer": replica.optimizer_state(),
         "schedule": replica.schedule.state_dict() if replica.schedule is not None else None,
         "chain": [[type(t).__name__, kept] for t in replica.chain if (kept := t.state_dict())],
@@ -358,7 +363,7 @@ def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | N
     return Balancer(config.batch, shares, max(2, config.batch // shares // 4) if normalises else 1)
 
 
-def first_written(buffer: str, step: int, task: Task, why_late: str) -> TaskError:
+def late_buffer_error(buffer: str, step: int, task: Task, why_late: str) -> TaskError:
     return TaskError(
         f"Step {step} is the first to write to buffer {buffer!r} of {type(task).__name__}'s model, but {why_late}. "
         "Write to the buffer in every training step, even if its values do not change (buffer.copy_(buffer)), or use "
@@ -366,17 +371,17 @@ def first_written(buffer: str, step: int, task: Task, why_late: str) -> TaskErro
     )
 
 
-def take_host_state(state: Mapping[str, Any], ctx: Context) -> None:
+def restore_host_rng(state: Mapping[str, Any], ctx: Context) -> None:
     """Restore Python's and NumPy's generators, if the ranks use the same random streams as when ``state`` was saved.
 
     Otherwise two ranks that share a local batch could resume with different generator states.
     """
     kept = state.get("host_random", [])
-    if kept and state.get("draws", [*range(len(kept))]) == draws(ctx.pattern, ctx.world):
-        set_host_state(kept[ctx.rank])
+    if kept and state.get("draws", [*range(len(kept))]) == rng_streams(ctx.pattern, ctx.world):
+        set_host_rng_state(kept[ctx.rank])
 
 
-def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
+def split_microbatches(indices: Indices, pieces: int, least: int) -> list[Indices]:
     """Split evenly into micro-batches of at least ``least`` examples. The last ones may be empty."""
     if pieces == 1:
         return [indices]
@@ -384,7 +389,7 @@ def cut(indices: Indices, pieces: int, least: int) -> list[Indices]:
     return [*np.array_split(indices, filled), *[indices[:0]] * (pieces - filled)]
 
 
-def draws(pattern: Pattern, world: int) -> list[int]:
+def rng_streams(pattern: Pattern, world: int) -> list[int]:
     """Return each rank's Python and NumPy random stream: its local batch index or, with clients, the rank."""
     return [
         rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)
@@ -399,7 +404,7 @@ def first_names(model: nn.Module) -> dict[str, str]:
     return {n: first.setdefault(id(t), n) for n, t in everything}
 
 
-def stored_once(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
+def retie_weights(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
     """Make all names of a tied parameter refer to one tensor, even if each name was gathered separately."""
     return {name: state[first.get(name, name)] for name in state}
 
@@ -422,6 +427,6 @@ def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> No
         )
 
 
-def own_share(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
+def indices_for_rank(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
     """Return a rank's part of range(n): a contiguous block if ``neighbours``, or else every ``world``-th index."""
     return np.arange(n * rank // world, n * (rank + 1) // world) if neighbours else np.arange(rank, n, world)

@@ -32,7 +32,7 @@ def seed_everything(seed: int) -> None:
     random.seed(seed)
 
 
-def host_state() -> torch.Tensor:
+def host_rng_state() -> torch.Tensor:
     """Return the state of Python's and NumPy's global generators, as a (K,) uint8 tensor."""
     state = np.random.get_state(legacy=False)
     inner = state["state"]
@@ -40,14 +40,14 @@ def host_state() -> torch.Tensor:
     return torch.frombuffer(bytearray(msgspec.msgpack.encode(parts)), dtype=torch.uint8)
 
 
-def set_host_state(saved: torch.Tensor) -> None:
+def set_host_rng_state(saved: torch.Tensor) -> None:
     (version, words, gauss_next), key, pos, has_gauss, gauss = msgspec.msgpack.decode(saved.cpu().numpy().tobytes())
     random.setstate((version, tuple(words), gauss_next))
     np.random.set_state(("MT19937", np.frombuffer(key, np.uint32), pos, has_gauss, gauss))
 
 
 @contextmanager
-def host_state_kept() -> Iterator[None]:
+def preserve_host_rng() -> Iterator[None]:
     """Restore Python's and NumPy's global generators on exit."""
     python, numpys = random.getstate(), np.random.get_state(legacy=False)
     try:
@@ -58,19 +58,19 @@ def host_state_kept() -> Iterator[None]:
 
 
 @contextmanager
-def drawing_for_step(seed: int, step: int, *part: str | int) -> Iterator[None]:
+def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]:
     """Seed the generators for an optimizer step that samples random numbers, as in Langevin dynamics.
 
     Every process that makes this ``step`` on the same ``part`` of the model gets the same numbers.
     """
-    with host_state_kept():
+    with preserve_host_rng():
         seed_everything(key_int(seed, "update", step, *part))
         yield
 
 
 def random_state() -> Hashable:
     """Return the state of all global CPU generators, in order to detect whether code samples random numbers."""
-    return tuple(bytes(state.numpy()) for state in (host_state(), torch.default_generator.get_state()))
+    return tuple(bytes(state.numpy()) for state in (host_rng_state(), torch.default_generator.get_state()))
 
 
 #: The generator types that a task may keep as attributes.

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from weft.errors import TaskError
 
 #: The location of a buffer: its module's buffer dict, and its name there.
-Place = tuple[dict[str, Tensor | None], str]
+BufferSlot = tuple[dict[str, Tensor | None], str]
 
 
-def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
+def buffer_slots(model: nn.Module, names: Collection[str]) -> dict[str, list[BufferSlot]]:
     """Return the locations of each named buffer. A buffer that several modules share has several."""
     of = {id(b): n for n, b in model.named_buffers() if n in names}
-    found: dict[str, list[Place]] = {n: [] for n in of.values()}
+    found: dict[str, list[BufferSlot]] = {n: [] for n in of.values()}
     for module in model.modules():
         for key, buffer in module._buffers.items():
             if id(buffer) in of:
@@ -28,7 +28,7 @@ def places(model: nn.Module, names: Collection[str]) -> dict[str, list[Place]]:
 
 
 @contextmanager
-def aside(buffers: Sequence[Place]) -> Iterator[None]:
+def discard_writes(buffers: Sequence[BufferSlot]) -> Iterator[None]:
     """Replace ``buffers`` with copies inside this context, so that writes to them are discarded."""
     kept = [of[name] for of, name in buffers]
     for of, name in buffers:
@@ -54,9 +54,9 @@ def fill_lowest(buffer: Tensor) -> None:
     buffer.fill_(False if buffer.dtype == torch.bool else torch.iinfo(buffer.dtype).min)
 
 
-class Held(NamedTuple):
+class TrackedBuffer(NamedTuple):
     name: str
-    places: list[Place]
+    places: list[BufferSlot]
     tensor: Tensor
 
 
@@ -71,49 +71,49 @@ class ModelBuffers:
         """Track the buffers. ``running`` names those that the first step writes, and ``who`` names the task."""
         self.who = who
         saved, named = saved_buffers(model), dict(model.named_buffers())
-        held = [Held(n, at, named[n]) for n, at in places(model, named.keys()).items()]
+        held = [TrackedBuffer(n, at, named[n]) for n, at in buffer_slots(model, named.keys()).items()]
         self.running = [each for each in held if each.name in running]
-        self.still = [each for each in held if each.name not in running and each.name in saved]
+        self.static = [each for each in held if each.name not in running and each.name in saved]
         self._versions: list[int] = []
 
     @property
-    def running_places(self) -> list[Place]:
+    def running_places(self) -> list[BufferSlot]:
         return [place for each in self.running for place in each.places]
 
-    def settle(self) -> Sequence[str]:
+    def after_step(self) -> Sequence[str]:
         """Restore reassigned buffers after a step. Return the names of newly written ones, which become ``running``."""
         for _, at, tensor in self.running:
             for of, key in at:
                 if of.get(key) is not tensor:
-                    self._take_back(self.running)
+                    self._restore_tensors(self.running)
                     break
-        if not self.still:
+        if not self.static:
             return ()
-        versions = [tensor._version for _, _, tensor in self.still]
-        if versions == self._versions and all(of.get(key) is t for _, at, t in self.still for of, key in at):
+        versions = [tensor._version for _, _, tensor in self.static]
+        if versions == self._versions and all(of.get(key) is t for _, at, t in self.static for of, key in at):
             return ()
         late = [
             each
-            for each, before, now in zip(self.still, self._versions, versions, strict=True)
+            for each, before, now in zip(self.static, self._versions, versions, strict=True)
             if before != now or any(of.get(key) is not each.tensor for of, key in each.places)
         ]
-        self._take_back(late)
+        self._restore_tensors(late)
         self.follow(names := [each.name for each in late])
         return names
 
     def begin(self) -> None:
         """Record the current buffer versions as the baseline for detecting writes."""
-        self._versions = [each.tensor._version for each in self.still]
+        self._versions = [each.tensor._version for each in self.static]
 
     def follow(self, names: Collection[str]) -> None:
         """Mark ``names`` as running, because this worker or another one has written to them."""
-        self.running += [each for each in self.still if each.name in names]
-        self.still = [each for each in self.still if each.name not in names]
+        self.running += [each for each in self.static if each.name in names]
+        self.static = [each for each in self.static if each.name not in names]
         self.begin()
 
     @torch.no_grad()
-    def _take_back(self, held: Sequence[Held]) -> None:
-        replaced: list[tuple[Held, Tensor]] = []
+    def _restore_tensors(self, held: Sequence[TrackedBuffer]) -> None:
+        replaced: list[tuple[TrackedBuffer, Tensor]] = []
         for each in held:
             now = [of.get(key) for of, key in each.places]
             if all(tensor is each.tensor for tensor in now):
@@ -153,7 +153,7 @@ def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -
         raise TaskError(f"{who} assigns {new} to buffer {name!r}, which holds {old}. Create it with its final dtype.")
 
 
-class FirstStep:
+class BufferWriteDetector:
     """A tracker that finds the buffers written in the preflight, and checks that workers can synchronize them."""
 
     def __init__(self, model: nn.Module, who: str) -> None:
@@ -173,6 +173,6 @@ class FirstStep:
         stays = [n in self.saved or shapes.get(n) == b.shape for n, _, b in self.buffers.running]
         self.buffers.running = list(compress(self.buffers.running, stays))
         self.values = list(compress(self.values, stays))
-        self.buffers.settle()
+        self.buffers.after_step()
         watched = zip(self.buffers.running, self.values, strict=True)
         return {n for (n, _, b), (version, value) in watched if not (b._version == version and torch.equal(b, value))}

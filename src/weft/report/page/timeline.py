@@ -39,7 +39,7 @@ class Timeline:
 
     def chart(self, key: str, title: str, lines: list[Line], text: Callable[[float], str]) -> Markup:
         """Render a chart with one line per process. ``text`` formats the y values."""
-        chart = Chart(title, "", summarise_lines(lines), from_zero=True)
+        chart = Chart(title, "", summarize_lines(lines), from_zero=True)
         return line_chart(key, chart, text, seconds=self.length, marks=self.marks)
 
     def mark_legend(self) -> Markup:
@@ -49,7 +49,7 @@ class Timeline:
         return Markup('<ul class="legend">{}</ul>').format(items) if kinds else Markup("")
 
 
-def summarise_lines(lines: list[Line]) -> list[Line]:
+def summarize_lines(lines: list[Line]) -> list[Line]:
     """Replace more than ``MAX_LINES`` lines with their maximum, median and minimum over equal intervals of x."""
     if len(lines) <= MAX_LINES:
         return lines

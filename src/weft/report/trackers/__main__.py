@@ -16,11 +16,11 @@ from weft.report.history import History
 from weft.report.html import events_of
 from weft.report.trackers import UPLOADED
 from weft.report.trackers.upload import Upload
-from weft.report.trackers.upload_process import MODULE, in_one_line
+from weft.report.trackers.upload_process import MODULE, one_line_error
 from weft.utils.safe_text import sanitize
 
 
-def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
+def upload_during_run(tracker: str, run_dir: str, launcher: int) -> int:
     """Run as the child of an ``UploadProcess``. Write notices to stdout, and read the final status from stdin."""
     die_with_parent(launcher)
     survive_sigterm()
@@ -39,19 +39,19 @@ def beside_a_run(tracker: str, run_dir: str, launcher: int) -> int:
         Upload(tracker, RunFolder.open(run_dir), tell).follow(wait_for_end)
     except Exception as error:
         print(sanitize(traceback.format_exc()), file=sys.stderr, flush=True)
-        tell("error", in_one_line(error))
+        tell("error", one_line_error(error))
         return 1
     return 0
 
 
-def after_a_run(tracker: str, run_dir: str) -> int:
+def upload_after_run(tracker: str, run_dir: str) -> int:
     try:
         folder = RunFolder.open(run_dir)
         with folder.locked():
             status = History(events_of(folder)).last or "failed"
             Upload(tracker, folder, lambda _, text: print(sanitize(text))).follow(lambda _: status)
     except Exception as error:
-        print(f"error: {sanitize(in_one_line(error))}.", file=sys.stderr)
+        print(f"error: {sanitize(one_line_error(error))}.", file=sys.stderr)
         return 1
     return 0
 
@@ -62,7 +62,11 @@ def main() -> None:
     parser.add_argument("run", help="the run folder")
     parser.add_argument("--launcher", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
-    code = beside_a_run(args.tracker, args.run, args.launcher) if args.launcher else after_a_run(args.tracker, args.run)
+    code = (
+        upload_during_run(args.tracker, args.run, args.launcher)
+        if args.launcher
+        else upload_after_run(args.tracker, args.run)
+    )
     sys.stdout.flush()
     os._exit(code)  # the libraries' exit hooks would mark a run that is still open as finished
 

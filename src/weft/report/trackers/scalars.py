@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from weft.events import Event, losses_of
-from weft.report.summary import SHARES, Speed, number
+from weft.report.summary import SHARES, ThroughputMeter, number
 
 
 class Row(NamedTuple):
@@ -19,12 +19,12 @@ class Scalars:
 
     def __init__(self) -> None:
         self._loss_step = self._speed_step = 0
-        self._speed = Speed()
+        self._speed = ThroughputMeter()
 
     def rows(self, event: Event) -> list[Row]:
-        if (step := goes_back_to(event)) is not None:
+        if (step := rollback_step(event)) is not None:
             self._loss_step = self._speed_step = step
-            self._speed = Speed()
+            self._speed = ThroughputMeter()
         self._speed.add(event)
         rows = []
         for step, loss in losses_of(event):
@@ -40,7 +40,7 @@ class Scalars:
         return rows
 
 
-def goes_back_to(event: Event) -> int | None:
+def rollback_step(event: Event) -> int | None:
     """Return the step that the event rolls training back to, or None. A launch starts at 0 unless "resumed" follows."""
     match event.kind:
         case "plan":

@@ -10,7 +10,7 @@ from weft.config import Config
 from weft.errors import ConfigError
 from weft.events import Event
 from weft.plan import Plan
-from weft.report.trackers.scalars import Scalars, goes_back_to
+from weft.report.trackers.scalars import Scalars, rollback_step
 from weft.report.trackers.settings import settings_of
 
 try:
@@ -52,7 +52,7 @@ class TensorBoardWriter:
         self._add(Record(wall_time=time.time(), summary=Summary(value=[value])))
 
     def on_event(self, event: Event) -> None:
-        if (step := goes_back_to(event)) is not None:
+        if (step := rollback_step(event)) is not None:
             self._starts_over = event.kind == "plan"
             if not self._starts_over:
                 self._purge_after(step, event.time)

@@ -9,12 +9,12 @@ from typing import Protocol
 
 import msgspec
 
-from weft.config import REPORT, RunFolder, write_whole
+from weft.config import REPORT, RunFolder, write_atomically
 from weft.events import Event
 from weft.report.html import read_plan, render_for_upload
 from weft.report.trackers.scalars import Row, Scalars
 from weft.report.trackers.settings import settings_of
-from weft.report.trackers.upload_process import in_one_line, tracker_folder
+from weft.report.trackers.upload_process import one_line_error, tracker_folder
 from weft.serialization.bounded_json import decode_json
 from weft.utils.safe_text import hide_passwords
 
@@ -88,7 +88,7 @@ class Upload:
             except Exception as error:
                 if not failing:
                     text = (
-                        f"--track {self._tracker} cannot upload: {in_one_line(error)}. Weft keeps retrying, and the "
+                        f"--track {self._tracker} cannot upload: {one_line_error(error)}. Weft keeps retrying, and the "
                         "run continues."
                     )
                     self._tell("warning", text)
@@ -96,7 +96,7 @@ class Upload:
         try:
             self._catch_up()
             report = self._path.with_name(REPORT)
-            write_whole(report, render_for_upload(self._folder).encode())
+            write_atomically(report, render_for_upload(self._folder).encode())
             self._run.attach(report)
         finally:
             self._run.end(status)
@@ -122,4 +122,4 @@ class Upload:
 
     def _save_bookmark(self) -> None:
         if self._run.identity:
-            write_whole(self._path, msgspec.json.encode(Bookmark(self._run.identity, self._sent)))
+            write_atomically(self._path, msgspec.json.encode(Bookmark(self._run.identity, self._sent)))

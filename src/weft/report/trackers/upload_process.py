@@ -32,7 +32,7 @@ def tracker_folder(folder: RunFolder, tracker: str) -> Path:
     return path
 
 
-def in_one_line(error: Exception) -> str:
+def one_line_error(error: Exception) -> str:
     """Format the error as one line, with any password in a URL hidden."""
     return f"{type(error).__name__}: {Redaction(' '.join(str(error).split())).settings[:500].rstrip('.')}"
 

@@ -11,7 +11,7 @@ costs one CRC32 pass (about 4 GB/s). Contiguous CPU tensors are not copied, and 
 from weft.resilience.checkpoint.disk import check_writable, writing
 from weft.resilience.checkpoint.parameter_distance import Difference, largest_difference
 from weft.resilience.checkpoint.parts import Part
-from weft.resilience.checkpoint.same_model import check_same_model, unlike
+from weft.resilience.checkpoint.same_model import check_same_model, describe_differences
 from weft.resilience.checkpoint.state import Json, State
 from weft.resilience.checkpoint.store import (
     Checkpoint,
@@ -41,6 +41,7 @@ __all__ = [
     "check_same_model",
     "check_writable",
     "commit",
+    "describe_differences",
     "largest_difference",
     "list_checkpoints",
     "load",
@@ -48,7 +49,6 @@ __all__ = [
     "read_manifest",
     "save",
     "step_of",
-    "unlike",
     "verify",
     "write_part",
     "writing",

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from weft.errors import CheckpointError, cure_of
+from weft.errors import CheckpointError, remedy_for
 
 
 def check_writable(root: Path, nbytes: int) -> None:
@@ -32,7 +32,7 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         yield
     except OSError as error:
         size = f"{_human(nbytes)} to write, " if nbytes else ""
-        cure = cure_of(error) or "Choose another run folder, or check the disk"
+        cure = remedy_for(error) or "Choose another run folder, or check the disk"
         raise CheckpointError(f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {cure}.") from error
 
 

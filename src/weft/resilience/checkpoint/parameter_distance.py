@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from weft.errors import ConfigError
-from weft.resilience.checkpoint.same_model import unlike
+from weft.resilience.checkpoint.same_model import describe_differences
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ def largest_difference(a: Mapping[str, Tensor], b: Mapping[str, Tensor]) -> Diff
     Elements that are equal, or both NaN, differ by 0. If only one is NaN or infinite, the difference is infinite.
     Different names or shapes raise ConfigError, but dtypes may differ.
     """
-    if differs := unlike(a, b, "the first run", "the second"):
+    if differs := describe_differences(a, b, "the first run", "the second"):
         raise ConfigError(
             f"The runs have different parameters: {differs}. Compare two runs with the same task and options."
         )

@@ -12,13 +12,13 @@ from weft.errors import CheckpointError
 
 def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
     """Raise a CheckpointError that lists the differences, unless ``saved`` is a state_dict of this model."""
-    if differs := unlike(saved, model.state_dict(), "the checkpoint", "the task's model"):
+    if differs := describe_differences(saved, model.state_dict(), "the checkpoint", "the task's model"):
         raise CheckpointError(
             f"The checkpoint is for a different model: {differs}. Resume with the task and options that saved it."
         )
 
 
-def unlike(a: Mapping[str, Any], b: Mapping[str, Any], first: str, second: str, most: int = 5) -> str:
+def describe_differences(a: Mapping[str, Any], b: Mapping[str, Any], first: str, second: str, most: int = 5) -> str:
     """Describe up to ``most`` differences in names and shapes, or return "".
 
     ``first`` and ``second`` label the inputs.

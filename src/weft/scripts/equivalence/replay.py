@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_map_only
 
-from weft.scripts.local_batches import Share
+from weft.scripts.local_batches import LocalBatch
 from weft.scripts.lockstep import is_script_file
 
 aten = torch.ops.aten
@@ -63,10 +63,10 @@ class Replay(TorchDispatchMode):
         self._counts, self._pid = Counter[bool](), os.getpid()
         self.draws = 0  # random operations with gradients enabled
         self.is_order_known = True  # a custom collate_fn may sort the examples
-        self._shares: list[Share] = []
+        self._shares: list[LocalBatch] = []
         self._batch_norm, F.batch_norm = F.batch_norm, self._fixed_batch_norm
 
-    def begin_batch(self, position: tuple[int, ...], share: Share) -> None:
+    def begin_batch(self, position: tuple[int, ...], share: LocalBatch) -> None:
         self._position, self._counts, self.is_order_known = position, Counter(), True
         self._shares = [share, *self._shares[:3]]  # the script may fetch ahead, or use several loaders
 

@@ -16,11 +16,11 @@ from torch.utils.data import default_collate
 from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
 from weft.errors import Incompatible, NotEquivalent, WeftError
-from weft.patterns.training.equal_copies import numbers_in
+from weft.patterns.training.divergence_check import numeric_options
 from weft.patterns.training.optimizers.optimizer_state import options_of
-from weft.patterns.training.rng_state import generator_state, host_state
+from weft.patterns.training.rng_state import generator_state, host_rng_state
 from weft.scripts.equivalence.replay import Replay, Tape
-from weft.scripts.local_batches import Share, are_alike, checksum
+from weft.scripts.local_batches import LocalBatch, are_close, checksum
 from weft.scripts.lockstep import Lockstep
 from weft.scripts.random_numbers import seed_all
 from weft.scripts.request import TrialSettings
@@ -81,7 +81,7 @@ class Trial:
 
     # -- batches
 
-    def global_batch(self, own: Any, share: Share) -> Any:
+    def global_batch(self, own: Any, share: LocalBatch) -> Any:
         """Return the single process's version of the next batch, or None if it has none.
 
         ``own`` is a list of examples, or the tensors that the script passed to ``run.split``.
@@ -106,7 +106,7 @@ class Trial:
             )
         return batch
 
-    def collate(self, own: Any, share: Share, collate_fn: Callable[[Any], Any]) -> Any:
+    def collate(self, own: Any, share: LocalBatch, collate_fn: Callable[[Any], Any]) -> Any:
         """Collate this worker's part of the single process's examples, so that both see the same augmentation."""
         recorded = self.global_batch(own, share)
         is_replayed = type(recorded) is list and len(recorded) == share.total
@@ -139,7 +139,7 @@ class Trial:
                 )
             )
         self._gradients, self._is_first_gradient_kept = gradients, in_closure
-        states = [host_state(), *map(generator_state, host_generators())]
+        states = [host_rng_state(), *map(generator_state, host_generators())]
         self._random_state = repr([checksum(state) for state in states])
 
     def _current_gradients(self) -> dict[str, Tensor]:
@@ -246,7 +246,7 @@ class Trial:
             leaf for leaf, batches in self._outside.values() if isinstance(leaf, nn.Parameter) or len(batches) > 1
         ]
         for leaf, *values in zip(leaves, *all_gather_object(self.lockstep.link, [checksum(leaf) for leaf in leaves])):
-            if not are_alike(values):
+            if not are_close(values):
                 names = script_variables(lambda value, leaf=leaf: value is leaf)  # type: ignore[misc]
                 name = next(iter(names), f"of shape {tuple(leaf.shape)}").replace("._parameters", "")
                 self._fail(
@@ -276,7 +276,8 @@ def merged_options(optimizer: Optimizer) -> dict[str, list[Any]]:
     """Return each hyperparameter with its values in all parameter groups."""
     groups = options_of(optimizer)
     return {
-        key: [x for group in groups for x in numbers_in({key: group.get(key)})] for key in (groups[0] if groups else ())
+        key: [x for group in groups for x in numeric_options({key: group.get(key)})]
+        for key in (groups[0] if groups else ())
     }
 
 

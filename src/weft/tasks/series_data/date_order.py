@@ -24,10 +24,10 @@ SHORT_YEAR = re.compile(r"^(\d\d[-/.]\d{1,2}[-/.]\d{1,2})(?!\d)")  # 24-01-31
 Order = Literal["ascending", "descending", "none"]
 #: Interpretations of an ambiguous date, as (two-digit year comes first, day comes before month).
 READINGS = ((False, True), (False, False), (True, False))
-CLOCKS = 120  # largest backward jump, in minutes, that is attributed to a clock change
+MAX_CLOCK_CHANGE_MINUTES = 120  # largest backward jump, in minutes, that is attributed to a clock change
 MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
 #: Month prefixes in German, French, Spanish, Italian, Portuguese and Dutch that differ from English.
-ELSEWHERE = {
+FOREIGN_MONTHS = {
     month: number
     for number, months in {
         1: "ene gen",
@@ -44,7 +44,7 @@ ELSEWHERE = {
     }.items()
     for month in months.split()
 }
-MOST_BACK = 0.2  # fraction of steps, or of the time span, that may go backward (clock changes, late records)
+MAX_BACKWARD = 0.2  # fraction of steps, or of the time span, that may go backward (clock changes, late records)
 FEW = 10  # with fewer rows, a measurement may be monotonic by chance
 YEARS = (1000, 2200)
 UNIX = (10**9, 4 * 10**9)  # Unix times in seconds, from 2001 on
@@ -55,7 +55,7 @@ def date_order(cells: Sequence[str]) -> Order | None:
 
     An ambiguous date such as 01/02/2024 is tried both day-first and month-first. One ordered reading is enough.
     """
-    cells = list(map(_usual, cells))
+    cells = list(map(_normalize_date, cells))
     dates = [cell for cell in cells if DATE.fullmatch(cell) and not re.match(r"\d+:", cell)]
     if len(dates) < MOSTLY * len(cells):
         return None
@@ -103,7 +103,7 @@ def time_order(cells: Sequence[str]) -> Order | None:
     jumps = [other for other in steps if other not in (0, step)]  # restarts at the first year of another series
     if any(jump * step > 0 or abs(jump) <= abs(step) for jump in jumps):
         return None
-    if sum(steps[jump] for jump in jumps) > MOST_BACK * len(cells):
+    if sum(steps[jump] for jump in jumps) > MAX_BACKWARD * len(cells):
         return None
     return "ascending" if step > 0 else "descending"
 
@@ -118,17 +118,17 @@ def jump_back(cells: Sequence[str], order: Order) -> tuple[str, str] | None:
     """Return two adjacent cells between which time jumps far against ``order``, as at the start of another series."""
     if _are_counted(cells):
         return _jump(cells, list(map(rough_value, cells)), order)
-    dates = [cell for cell in cells if DATE.fullmatch(_usual(cell))]
+    dates = [cell for cell in cells if DATE.fullmatch(_normalize_date(cell))]
     jump = None
     for reading in READINGS:
         if moments := _moments(dates, reading):
-            jump = _jump(dates, moments, order, least=CLOCKS)
+            jump = _jump(dates, moments, order, least=MAX_CLOCK_CHANGE_MINUTES)
             if not jump:
                 return None
     return jump
 
 
-def clock_of(cells: Sequence[str], order: Order) -> Callable[[str], float | None] | None:
+def time_parser(cells: Sequence[str], order: Order) -> Callable[[str], float | None] | None:
     """Return a function that converts a time in the format of ``cells`` to a number, or None if there is no such
     format.
 
@@ -136,10 +136,10 @@ def clock_of(cells: Sequence[str], order: Order) -> Callable[[str], float | None
     """
     if _are_counted(cells):
         return lambda cell: rough_value(cell) if is_number(cell) else None
-    dates = [cell for cell in cells if DATE.fullmatch(_usual(cell))]
+    dates = [cell for cell in cells if DATE.fullmatch(_normalize_date(cell))]
     for reading in READINGS:
         moments = _moments(dates, reading)
-        if moments and not _jump(dates, moments, order, least=CLOCKS):
+        if moments and not _jump(dates, moments, order, least=MAX_CLOCK_CHANGE_MINUTES):
             return partial(_moment, reading=reading)
     return None
 
@@ -157,7 +157,7 @@ def _moments(dates: Sequence[str], reading: tuple[bool, bool]) -> list[float]:
 
 def _moment(cell: str, reading: tuple[bool, bool]) -> float | None:
     year_first, day_first = reading
-    cell = _usual(cell)
+    cell = _normalize_date(cell)
     if not DATE.fullmatch(cell):
         return None
     key = _key(SHORT_YEAR.sub(r"20\1", cell) if year_first else cell, day_first)
@@ -167,7 +167,7 @@ def _moment(cell: str, reading: tuple[bool, bool]) -> float | None:
 def _jump(cells: Sequence[str], moments: list[float], order: Order, least: float = 0) -> tuple[str, str] | None:
     if len(moments) < FEW:
         return None
-    most = max(MOST_BACK * (max(moments) - min(moments)), least)
+    most = max(MAX_BACKWARD * (max(moments) - min(moments)), least)
     sign = 1 if order == "ascending" else -1
     return next(((cells[k], cells[k + 1]) for k, (a, b) in enumerate(pairwise(moments)) if (a - b) * sign > most), None)
 
@@ -205,7 +205,7 @@ def _parts(cell: str) -> list[tuple[int, str]]:
     return [(rough_int(part), "") if part.isdecimal() else (-1, part) for part in re.findall(r"\d+|\D+", cell)]
 
 
-def _usual(cell: str) -> str:
+def _normalize_date(cell: str) -> str:
     """Rewrite other date formats into one that ``DATE`` matches."""
     if match := COMPACT.fullmatch(cell):
         return "-".join(match.groups()[:3]) + (f" {match[4]}:00" if match[4] else "")
@@ -224,7 +224,7 @@ def _usual(cell: str) -> str:
 def month_of(word: str) -> str:
     """Return the entry of ``MONTHS`` for a month name, or "" if ``word`` is not one."""
     word = "".join(c for c in unicodedata.normalize("NFKD", word.lower()) if c.isalpha())
-    number = ELSEWHERE.get(word[:4]) or ELSEWHERE.get(word[:3])
+    number = FOREIGN_MONTHS.get(word[:4]) or FOREIGN_MONTHS.get(word[:3])
     return MONTHS[number - 1] if number else word[:3] if word[:3] in MONTHS else ""
 
 
@@ -244,7 +244,7 @@ def _order(keys: list[tuple[float, ...]]) -> Order | None:
     if not forward + back:
         return None
     share = back / (forward + back)
-    return "ascending" if share < MOST_BACK else "descending" if share > 1 - MOST_BACK else "none"
+    return "ascending" if share < MAX_BACKWARD else "descending" if share > 1 - MAX_BACKWARD else "none"
 
 
 def _key(cell: str, day_first: bool) -> tuple[float, ...] | None:

@@ -15,9 +15,9 @@ from weft.errors import DataError, UnknownName
 Values = npt.NDArray[np.float64]
 #: The names follow pandas.
 Missing = Literal["refuse", "ffill", "interpolate", "drop"]
-WAYS = "missing=ffill (repeat the last value), interpolate or drop"
+MISSING_OPTIONS = "missing=ffill (repeat the last value), interpolate or drop"
 #: Common sentinels for missing values: -99, 999.9, -9999, -888.8, the limits of numeric types, and 1e20 or larger.
-MADE_UP = re.compile(
+SENTINEL = re.compile(
     r"-?([789])\1*(\.\1+)?|-32768|-?32767|65535|-?2\.14748\de\+09"
     r"|-?1e\+(20|3\d)|9\.96921e\+36|-?3\.40282\de\+38|-?1\.79769\de\+308"
 )
@@ -44,7 +44,7 @@ def fill(values: Values, missing: Missing) -> Values:
 # -- markers for missing values
 
 
-class Stated:
+class MissingMarkers:
     """The user's comma-separated markers for missing values, such as "n.a.,-999".
 
     In a table with decimal commas, "-999,9" is a single marker.
@@ -71,13 +71,13 @@ class Stated:
         return values
 
 
-def check_none_made_up(values: Values, missing: Missing, where: str) -> None:
+def check_no_sentinels(values: Values, missing: Missing, where: str) -> None:
     """Raise DataError if a typical sentinel such as -999.9 is too far from the other values to be a measurement."""
     distinct, counts = np.unique(values[np.isfinite(values)], return_counts=True)
     low, high = 0, len(distinct)
-    while low < high and _is_made_up(distinct[low]):
+    while low < high and _is_sentinel(distinct[low]):
         low += 1
-    while low < high and _is_made_up(distinct[high - 1]):
+    while low < high and _is_sentinel(distinct[high - 1]):
         high -= 1
     others = distinct[low:high]
     ends = [*range(low), *range(high, len(distinct))]
@@ -88,14 +88,14 @@ def check_none_made_up(values: Values, missing: Missing, where: str) -> None:
     raise DataError(
         f"{where} contains {' and '.join(names)} ({num} time{'s' * (num > 1)}), but all other values are between "
         f"{others[0]:.4g} and {others[-1]:.4g}. If this marks missing values, set "
-        f"na_values={','.join(names)}{f' and {WAYS}' if missing == 'refuse' else ''}. If it is real data, set "
+        f"na_values={','.join(names)}{f' and {MISSING_OPTIONS}' if missing == 'refuse' else ''}. If it is real data, set "
         "na_values=no."
     )
 
 
-def _is_made_up(value: float) -> bool:
+def _is_sentinel(value: float) -> bool:
     text = f"{value:.7g}"
-    return abs(value) == 99 or (bool(MADE_UP.fullmatch(text)) and sum(map(str.isdecimal, text)) > 2)
+    return abs(value) == 99 or (bool(SENTINEL.fullmatch(text)) and sum(map(str.isdecimal, text)) > 2)
 
 
 def _is_far(value: float, count: int, others: Values) -> bool:

@@ -6,14 +6,14 @@ import re
 from collections.abc import Sequence
 
 from weft.data.tables.cells import has_digit, is_word, kind_of_cells
-from weft.tasks.series_data.missing_values import WAYS, Missing
+from weft.tasks.series_data.missing_values import MISSING_OPTIONS, Missing
 
 DASHES = ("-", "--", "\u2013", "\u2014")
 LONGEST = 20  # maximum length of a plausible missing-value marker
 INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 
 
-def cure_of(cell: str, missing: Missing, name: str, others: Sequence[str], *, is_only_column: bool) -> str:
+def remedy_for(cell: str, missing: Missing, name: str, others: Sequence[str], *, is_only_column: bool) -> str:
     """Return the remedy, without a final period, for an error about ``cell``.
 
     ``name`` is the name of its column, and ``others`` is a sample of that column's cells.
@@ -32,7 +32,7 @@ def cure_of(cell: str, missing: Missing, name: str, others: Sequence[str], *, is
         return "Replace it with a finite number"
     if has_digit(cell) and not cell.startswith("#"):
         return "Save the column as plain numbers, without units or other text"
-    also = f" and {WAYS}" if missing == "refuse" else ""
+    also = f" and {MISSING_OPTIONS}" if missing == "refuse" else ""
     if cell in DASHES:
         return f"Write 0 if it means zero. If it marks a missing value, set na_values={cell}{also}"
     if len(cell) > LONGEST or "," in cell:

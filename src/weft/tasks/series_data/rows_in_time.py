@@ -16,15 +16,15 @@ from weft.data.tables.records import Part
 from weft.errors import DataError
 from weft.tasks.series_data.date_order import (
     Order,
-    clock_of,
     date_order,
     jump_back,
     never_rises,
     row_order,
     split_date_order,
     time_order,
+    time_parser,
 )
-from weft.tasks.series_data.several_series import named_in_turn, told_apart_by
+from weft.tasks.series_data.several_series import cycling_column, series_key_column
 from weft.tasks.series_data.time_gaps import find_gaps
 
 MANY = 10_000  # leading records that are searched for repeated times
@@ -38,7 +38,7 @@ TIME_OR_ID = re.compile(
 )
 
 
-class RowsInTime:
+class TimeOrder:
     """The time order of a table's rows. Raises DataError if the rows are unordered or hold several series.
 
     Attributes:
@@ -87,7 +87,7 @@ class RowsInTime:
     def _follow(self, column: str, order: Order) -> None:
         """Use ``column`` as the time axis: check that it holds a single series, and find its gaps."""
         self._check_one_series(column, order)
-        if clock := clock_of(self._spread(column), order):
+        if clock := time_parser(self._spread(column), order):
             texts = self.texts(column)
             self.gaps = find_gaps(lambda row: clock(_cell(texts[row])), len(texts))
 
@@ -105,7 +105,7 @@ class RowsInTime:
         """Raise DataError if the times in ``column`` repeat or restart, which indicates several series."""
         others = {other: self.cells(other) for other in self.beside if other != column}
         times, name = self.cells(column), self._name(column)
-        if other := told_apart_by(times, others):
+        if other := series_key_column(times, others):
             raise DataError(
                 f"{self.table.path} contains several series: the times in column {name!r} repeat for each "
                 f"{self._name(other)!r}. Keep the rows of one series, such as {shortened(others[other][0])!r}. If "
@@ -121,7 +121,7 @@ class RowsInTime:
 
     def _check_no_turns(self) -> None:
         words = [column for column in self.beside if kind_of_cells(_first(self.records[column])) == "text"]
-        if column := named_in_turn({column: self.cells(column) for column in words}):
+        if column := cycling_column({column: self.cells(column) for column in words}):
             one, other, *_ = dict.fromkeys(self.cells(column))
             raise DataError(
                 f"{self.table.path} contains several series: column {self._name(column)!r} cycles through "

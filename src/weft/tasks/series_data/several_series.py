@@ -55,7 +55,7 @@ PARTS_OF_DAY = (24, 48, 96, 144, 288, 1440, 2400)  # intervals per day, from hou
 MIDNIGHT = re.compile(r"[^:]*|.*[T ]00:00(:00.*)?")
 
 
-def told_apart_by(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> str | None:
+def series_key_column(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> str | None:
     """Return the column, such as a city or a sensor, that distinguishes rows with the same time, or None.
 
     ``others`` maps the other columns to their cells, in the same rows as ``times``.
@@ -79,7 +79,7 @@ def told_apart_by(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> 
     )
 
 
-def named_in_turn(columns: Mapping[str, Sequence[str]]) -> str | None:
+def cycling_column(columns: Mapping[str, Sequence[str]]) -> str | None:
     """Return a text column that cycles through a few values (A, B, A, B), which indicates interleaved series."""
     return next((name for name, cells in columns.items() if _take_turns(cells)), None)
 

@@ -17,9 +17,16 @@ from weft.data.tables.layout import SAMPLE, TableFormat, TableOptions, lines_bef
 from weft.data.tables.number_format import NotNumber, amounts, text_at
 from weft.data.tables.records import Part, pieces, record_ends
 from weft.errors import DataError
-from weft.tasks.series_data.missing_values import WAYS, Missing, Stated, Values, check_none_made_up, fill
-from weft.tasks.series_data.odd_cells import cure_of
-from weft.tasks.series_data.rows_in_time import RowsInTime
+from weft.tasks.series_data.missing_values import (
+    MISSING_OPTIONS,
+    Missing,
+    MissingMarkers,
+    Values,
+    check_no_sentinels,
+    fill,
+)
+from weft.tasks.series_data.odd_cells import remedy_for
+from weft.tasks.series_data.rows_in_time import TimeOrder
 
 ROUNDED = 1e-3  # relative tolerance between a total and the sum of rounded values
 EMPTY_LINE = re.compile(rb"(?<![^\n])([ \t]*)\r?\n")
@@ -49,9 +56,9 @@ def read_series(
         if content.packed == "spreadsheet":
             column.why_empty = partial(uncalculated, file)
         values = np.concatenate([np.empty(0), *map(column.read, parts)])
-        rows = RowsInTime(parts, table, at, text) if parts else None
+        rows = TimeOrder(parts, table, at, text) if parts else None
     if na_values == AUTO:
-        check_none_made_up(values, missing, f"{path}, {column.label}")
+        check_no_sentinels(values, missing, f"{path}, {column.label}")
     if stated.footer == AUTO:
         _check_no_total(values, path)
     if rows is None:
@@ -69,7 +76,7 @@ class _Column:
     def __init__(self, table: TableFormat, at: int, file: BinaryIO, missing: Missing, na_values: str) -> None:
         self.table, self.file, self.missing = table, file, missing
         self.at, self.numbered, self.key = at, table.by_position(), str(at)
-        self.stated = Stated(na_values, table.decimal)
+        self.stated = MissingMarkers(na_values, table.decimal)
         self.label = f"column {table.columns[at]!r}" if table.has_header and table.columns[at] else f"column {at}"
         self.units: dict[str, str] = {}
         self.why_empty: Callable[[], str] = str
@@ -114,11 +121,11 @@ class _Column:
         if is_missing and not value.strip() and (why := self.why_empty()):
             cure = why
         elif is_missing:
-            cure = f"Fill in a finite number, or set {WAYS}"
+            cure = f"Fill in a finite number, or set {MISSING_OPTIONS}"
         else:
             some = [text_at(texts, k).strip() for k in range(0, len(texts), 1 + len(texts) // SAMPLE)]
             is_only = len(self.table.columns) == 1
-            cure = cure_of(value, self.missing, self.table.columns[self.at], some, is_only_column=is_only)
+            cure = remedy_for(value, self.missing, self.table.columns[self.at], some, is_only_column=is_only)
         line = first + line_of(data, self.numbered, self.key, value)
         return DataError(f"{self.table.path}, line {line}, {self.label} {what}. {cure}.")
 

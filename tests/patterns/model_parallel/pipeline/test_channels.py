@@ -83,7 +83,7 @@ def test_both_sides_know_the_order_of_messages(lists: Program) -> None:
         if (n := lists.needs(action)) is not None
     ]
     between = sorted((a, b, n) for a, b, n in needed if a != b)
-    assert between == sorted((*channel, lists.gives(a)) for channel, actions in order.items() for a in actions)
+    assert between == sorted((*channel, lists.produces(a)) for channel, actions in order.items() for a in actions)
     assert all(n == 1 for n in sent.values())
     for (source, _), actions in order.items():
         at = [lists.actions[source].index(action) for action in actions]
@@ -146,7 +146,7 @@ def runs(lists: Program, rnd: random.Random, last: int = -1) -> tuple[bool, Coun
         done.add(action)
         if (needed := lists.needs(action)) is not None:
             held[lists.placement[needed.stage + (-1 if needed.forward else 1)], rank] -= 1
-        if (given := lists.gives(action)) is not None:
+        if (given := lists.produces(action)) is not None:
             there.add(given)
             channel = rank, lists.placement[given.stage]
             held[channel] += 1

@@ -8,7 +8,7 @@ import pytest
 
 from weft.cost import LinkSpeed
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.pipeline.schedule.choose import TIE, Ranked, best, rank_schedules, why
+from weft.patterns.model_parallel.pipeline.schedule.choose import TIE, RankedSchedule, best, rank_schedules, why
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 from weft.patterns.model_parallel.pipeline.schedule.schedules import SCHEDULES
 from weft.patterns.model_parallel.pipeline.schedule.simulate import FREE
@@ -25,7 +25,7 @@ BLOCKS = [BLOCK] * 24
 SLOW = LinkSpeed(1e-3, 12.5e6)
 
 
-def names(ranked: list[Ranked]) -> set[str]:
+def names(ranked: list[RankedSchedule]) -> set[str]:
     return {one.words for one in ranked}
 
 

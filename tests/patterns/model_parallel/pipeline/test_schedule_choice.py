@@ -14,13 +14,13 @@ from weft.clusters.base import LinkSpec
 from weft.codecs.selection import LinkRow
 from weft.config import Config, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
-from weft.driver.planning.auto_choices import Found, Order, Resolved, alike, resolve
+from weft.driver.planning.auto_choices import MeasureRequest, MeasureResults, Resolved, representative_pairs, resolve
 from weft.patterns import registry
 from weft.patterns.facts import Facts
 from weft.patterns.model_parallel.mesh import Mesh
 from weft.patterns.model_parallel.pipeline.pattern import Pipeline
 from weft.patterns.model_parallel.pipeline.schedule.choose import best, rank_schedules
-from weft.patterns.model_parallel.pipeline.schedule_choice import Known, Pipelined, choose
+from weft.patterns.model_parallel.pipeline.schedule_choice import PipelineOptions, ScheduleInputs, choose
 from weft.report.exporters import Silent
 from weft.testing import throttle
 
@@ -39,13 +39,15 @@ class Measuring:
     """Stands for temporary workers; ``speeds``: of each pair, else ``speed``."""
 
     def __init__(self, speed: LinkSpeed, speeds: dict[tuple[int, int], LinkSpeed] | None = None) -> None:
-        self.speed, self.speeds, self.orders = speed, speeds or {}, list[Order]()
+        self.speed, self.speeds, self.orders = speed, speeds or {}, list[MeasureRequest]()
 
-    def __call__(self, order: Order, *_: Any) -> Found:
+    def __call__(self, order: MeasureRequest, *_: Any) -> MeasureResults:
         self.orders.append(order)
         each = [(list(pair), self.speeds.get(pair, self.speed)) for pair in order.pairs]
         each.append((list(range(order.config.workers)), self.speed))
-        return Found([LinkRow(members=m, latency_s=s.latency_s, bytes_per_s=s.bytes_per_s) for m, s in each], [])
+        return MeasureResults(
+            [LinkRow(members=m, latency_s=s.latency_s, bytes_per_s=s.bytes_per_s) for m, s in each], []
+        )
 
 
 def config_of(workers: int, pattern: str = "pipeline", **options: Any) -> Config:
@@ -98,7 +100,11 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
     found = resolved(monkeypatch, config_of(2), facts, measuring)
     assert len(measuring.orders) == 1
     assert taken(found)[0] == SCHEDULES[speed]
-    truth = best(rank_schedules(Known(facts, Pipelined()).costs, 2, 8, speed, stages_per_rank=(1, 2), cores=8.0 / 2))
+    truth = best(
+        rank_schedules(
+            ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, speed, stages_per_rank=(1, 2), cores=8.0 / 2
+        )
+    )
     assert taken(found) == (truth.schedule.name, truth.partition.stages)
     assert found.config.measured is not None
     assert found.config.measured.neighbours == {"0-1": speed}
@@ -120,8 +126,13 @@ def test_the_slowest_of_the_links_between_two_places_counts(monkeypatch: pytest.
 
 def test_of_pairs_on_the_same_hosts_one_is_measured() -> None:
     neighbours = {"0-1": [(0, 2), (1, 3)], "1-2": [(2, 4), (3, 5)]}
-    assert alike(neighbours, [(0, 1), (2, 3, 4, 5)]) == {(0, 2): (0, 2), (1, 3): (0, 2), (2, 4): (2, 4), (3, 5): (2, 4)}
-    assert set(alike(neighbours, []).values()) == {(0, 2)}
+    assert representative_pairs(neighbours, [(0, 1), (2, 3, 4, 5)]) == {
+        (0, 2): (0, 2),
+        (1, 3): (0, 2),
+        (2, 4): (2, 4),
+        (3, 5): (2, 4),
+    }
+    assert set(representative_pairs(neighbours, []).values()) == {(0, 2)}
 
 
 def test_what_is_not_measured_is_settled_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,7 +241,7 @@ def test_what_is_no_pipeline_settles_nothing(monkeypatch: pytest.MonkeyPatch) ->
 
 def taken_bytes(facts: Facts, workers: int) -> float:
     """Of the fullest worker: parameters, gradients and AdamW's two moments of its blocks, and its activations at the peak."""
-    chosen = choose(facts, Pipelined(), workers)
+    chosen = choose(facts, PipelineOptions(), workers)
     state = [0.0] * workers
     for stage, items in enumerate(chosen.stages):
         state[chosen.program.placement[stage]] += len(items) * 4 * 10 * MB
@@ -244,29 +255,33 @@ def test_it_is_the_quickest_within_the_memory_of_a_host(per_host: int) -> None:
     most = taken_bytes(free, 2)
     tight = msgspec.structs.replace(free, memory_left=int(per_host * 0.9 * most))
     assert taken_bytes(tight, 2) <= 0.9 * most
-    assert choose(tight, Pipelined(), 2).program.schedule != choose(free, Pipelined(), 2).program.schedule
+    assert choose(tight, PipelineOptions(), 2).program.schedule != choose(free, PipelineOptions(), 2).program.schedule
     assert taken_bytes(msgspec.structs.replace(free, memory_left=int(per_host * 1.01 * most)), 2) == most
 
 
 def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
     facts = facts_of(microbatches=8, cores=1.0, per_host=2)
-    truth = best(rank_schedules(Known(facts, Pipelined()).costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=1.0))
-    assert choose(facts, Pipelined(), 2).program.schedule == truth.schedule.name == "1f1b"
-    assert choose(facts_of(microbatches=8), Pipelined(), 2).program.schedule == "interleaved-1f1b"
+    truth = best(
+        rank_schedules(
+            ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=1.0
+        )
+    )
+    assert choose(facts, PipelineOptions(), 2).program.schedule == truth.schedule.name == "1f1b"
+    assert choose(facts_of(microbatches=8), PipelineOptions(), 2).program.schedule == "interleaved-1f1b"
 
 
 def test_where_nothing_fits_it_is_what_comes_nearest_and_says_so() -> None:
-    chosen = choose(facts_of(microbatches=8, memory_left=MB), Pipelined(), 2)
+    chosen = choose(facts_of(microbatches=8, memory_left=MB), PipelineOptions(), 2)
     assert "closest to the limit of 262 kB per worker" in chosen.why
-    known = Known(facts_of(microbatches=8), Pipelined())
+    known = ScheduleInputs(facts_of(microbatches=8), PipelineOptions())
     ranked = rank_schedules(known.costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=4.0)
     assert max(chosen.activation_bytes) + NUM_BLOCKS / 2 * 40 * MB == min(max(one.memory_bytes) for one in ranked)
 
 
 def test_between_hosts_a_slower_link_is_assumed() -> None:
     facts = facts_of(microbatches=8)
-    assert Known(facts, Pipelined()).speed == UNMEASURED
-    assert Known(msgspec.structs.replace(facts, between_hosts=True), Pipelined()).speed == GIGABIT
+    assert ScheduleInputs(facts, PipelineOptions()).speed == UNMEASURED
+    assert ScheduleInputs(msgspec.structs.replace(facts, between_hosts=True), PipelineOptions()).speed == GIGABIT
 
 
 def test_a_choice_is_of_frozen_facts() -> None:
@@ -275,14 +290,14 @@ def test_a_choice_is_of_frozen_facts() -> None:
     sent = msgspec.convert(msgspec.to_builtins(facts), Facts, strict=False)
     settled = Pipeline().placement.choose(facts, 2, None)
     back = msgspec.convert(msgspec.to_builtins(settled), Facts, strict=False)
-    assert choose(sent, Pipelined(), 2) == choose(facts, Pipelined(), 2)
-    assert choose(back, Pipelined(), 2) == choose(settled, Pipelined(), 2)
+    assert choose(sent, PipelineOptions(), 2) == choose(facts, PipelineOptions(), 2)
+    assert choose(back, PipelineOptions(), 2) == choose(settled, PipelineOptions(), 2)
 
 
 def test_a_stage_held_by_two_workers_takes_and_holds_less_on_each() -> None:
     facts = facts_of(microbatches=8, tensor=2, activation_bytes=1600 * MB)
     assert facts.tensor is not None
-    whole, halved = Known(facts, Pipelined()), Known(facts, Pipelined(tensor=2))
+    whole, halved = ScheduleInputs(facts, PipelineOptions()), ScheduleInputs(facts, PipelineOptions(tensor=2))
     computed = facts.tensor.compute_s / (facts.step_s - facts.optimizer_s)
     kept = facts.tensor.activation_bytes / facts.activation_bytes
     assert 0 < computed < 1
@@ -292,5 +307,5 @@ def test_a_stage_held_by_two_workers_takes_and_holds_less_on_each() -> None:
         assert other.activation_bytes == pytest.approx(kept * one.activation_bytes)
         assert other.output_bytes == one.output_bytes  # what passes from stage to stage is whole
         assert other.state_bytes < state
-    held = [choose(facts, Pipelined("1f1b", tensor=degree), 2).activation_bytes for degree in (1, 2)]
+    held = [choose(facts, PipelineOptions("1f1b", tensor=degree), 2).activation_bytes for degree in (1, 2)]
     assert held[1] == pytest.approx([kept * nbytes for nbytes in held[0]])

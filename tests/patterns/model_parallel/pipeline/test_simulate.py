@@ -116,7 +116,7 @@ def test_ranks_compute_their_lists_in_order_and_after_their_inputs(
     costs = any_costs(lists, rnd)
     found = simulate(lists, costs, link, cores=cores, sending=sending)
     assert [[span.action for span in spans] for spans in found.timeline] == [list(row) for row in lists.actions]
-    given_at = {lists.gives(span.action): span.end_s for spans in found.timeline for span in spans}
+    given_at = {lists.produces(span.action): span.end_s for spans in found.timeline for span in spans}
     for spans in found.timeline:
         end = 0.0
         for span in spans:
@@ -148,7 +148,7 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
                 changed |= ends.get(action) != clock
                 ends[action] = clock
                 if lists.sends(action) is None:
-                    arrived[lists.gives(action)] = clock
+                    arrived[lists.produces(action)] = clock
         for sent in channel_order(lists).values():
             free = 0.0
             for action in sent:
@@ -156,7 +156,7 @@ def test_a_plain_clock_tells_the_same(lists: Program, rnd: random.Random, link: 
                     break
                 source = action.stage if action.kind == "F" else action.stage - 1
                 free = max(free, ends[action]) + costs[source].output_bytes / link.bytes_per_s
-                arrived[lists.gives(action)] = free + link.latency_s
+                arrived[lists.produces(action)] = free + link.latency_s
     found = simulate(lists, costs, link)
     for spans in found.timeline:
         for span in spans:

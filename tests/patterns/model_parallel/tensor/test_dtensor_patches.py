@@ -20,7 +20,7 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 from weft.comm.link import Link
 from weft.comm.shm import supported
-from weft.patterns.model_parallel.tensor.dtensor_patches import WritesArrive
+from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.skipif(supported() is not None, reason=f"{supported()}")]
 
@@ -151,7 +151,7 @@ def wrong_ones(link: Link) -> dict[str, str]:
             truth = computed(op, x.clone().requires_grad_())
             parts = distribute_tensor(x, mesh, [Shard(dim)], src_data_rank=None).requires_grad_()
             try:
-                with implicit_replication(), WritesArrive():
+                with implicit_replication(), ForbidWritesToCopies():
                     got = computed(op, parts)
             except Exception as error:
                 found[f"{name}, parts of {dim}"] = f"{type(error).__name__}: {error}"[:200]

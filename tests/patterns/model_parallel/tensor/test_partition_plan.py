@@ -17,9 +17,9 @@ from weft.comm.process_group_backend import process_groups
 from weft.patterns.facts import Casting, TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
-from weft.patterns.model_parallel.tensor.parallelize import computing
-from weft.patterns.model_parallel.tensor.partition_plan import BySequence, learn
-from weft.patterns.training.batches import Batches
+from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
+from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest, learn
+from weft.patterns.training.batches import BatchLoader
 from weft.tasks.codelm import CodeLM
 
 DEGREE = 2
@@ -52,7 +52,7 @@ def test_attention_goes_by_examples_and_heads(mesh: DeviceMesh, mask: str, dim: 
     shape = MASKS[mask]
     told = torch.randn(shape, dtype=torch.float64) if shape else None
     truth = F.scaled_dot_product_attention(*whole, attn_mask=told, is_causal=told is None)
-    with computing(None):
+    with tensor_parallel_context(None):
         made = F.scaled_dot_product_attention(
             *(part(t, mesh, dim) for t in whole), attn_mask=told, is_causal=told is None
         )
@@ -68,7 +68,7 @@ def test_and_so_does_its_gradient(mesh: DeviceMesh, mask: str) -> None:
     shape = MASKS[mask]
     told = torch.randn(shape, dtype=torch.float64) if shape else None
     F.scaled_dot_product_attention(*whole, attn_mask=told).sin().sum().backward()
-    with computing(None):
+    with tensor_parallel_context(None):
         cut = [DTensor.from_local(t, mesh, [Shard(1)], run_check=False) for t in local]
         F.scaled_dot_product_attention(*cut, attn_mask=told).to_local().sin().sum().backward()
     for mine, all_of_it in zip(local, whole, strict=True):
@@ -125,9 +125,9 @@ def test_what_torch_draws_by_the_part_is_refused(mesh: DeviceMesh) -> None:
 
 def learned(task: weft.Task, examples: int = 4, by_sequence: bool = False) -> TensorFacts:
     model, (train, _) = task.model(), task.data()
-    batch = Batches(train, task, torch.device("cpu"), Casting())(np.arange(examples))
+    batch = BatchLoader(train, task, torch.device("cpu"), Casting())(np.arange(examples))
     blocks = list(find_blocks(task, model))
-    asked = BySequence(blocks, blocks[-1:], batch) if by_sequence else None
+    asked = SequenceParallelRequest(blocks, blocks[-1:], batch) if by_sequence else None
     return learn(task, model, batch, DEGREE, asked)
 
 

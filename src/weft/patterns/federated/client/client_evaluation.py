@@ -14,9 +14,9 @@ from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.evaluation import Totals, evaluate_batch, evaluating
-from weft.patterns.training.replica import EVAL_SHARE, Replica
-from weft.patterns.training.rng_state import host_state_kept
-from weft.patterns.training.running_buffers import aside
+from weft.patterns.training.replica import EVAL_BATCH_FACTOR, Replica
+from weft.patterns.training.rng_state import preserve_host_rng
+from weft.patterns.training.running_buffers import discard_writes
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
 
@@ -38,7 +38,7 @@ class ClientEvaluation:
         self.replica, self.rule, self.held_out = replica, pattern.personal, held_out
         self.training, self.personal = training, personal
 
-    @host_state_kept()
+    @preserve_host_rng()
     @torch.no_grad()
     def evaluate(self, names: Sequence[str]) -> dict[str, float]:
         """Return the per-client metrics that supplement the validation metrics ``names``. All workers must call this.
@@ -63,7 +63,7 @@ class ClientEvaluation:
                 means = each[worst].nanmean(0).tolist()
                 result |= {f"{kind}worst_{name}": mean for name, mean in zip(names, means, strict=True)}
         if self.replica.ctx.rank == 0:
-            self.replica.ctx.tell("clients", clients=clients, metrics=told[0], personal=told[1])
+            self.replica.ctx.emit("clients", clients=clients, metrics=told[0], personal=told[1])
         return result
 
     def _chosen(self) -> list[int]:
@@ -89,7 +89,7 @@ class ClientEvaluation:
                 continue
             if not self.rule.parts:
                 found[0, row] = torch.tensor([1.0, *self._evaluate_model(client).summary().values()])
-            if self.rule.rule != "none" and self._personalise_model(client):
+            if self.rule.rule != "none" and self._personalize_model(client):
                 totals = self._evaluate_model(client)
                 personal_totals.flat += totals.flat
                 found[1, row] = torch.tensor([1.0, *totals.summary().values()])
@@ -101,14 +101,14 @@ class ClientEvaluation:
     def _evaluate_model(self, client: int) -> Totals:
         """Evaluate the worker's current model on the client's validation examples."""
         replica, facts, examples = self.replica, self.replica.ctx.facts, self.held_out[client]
-        totals, size = Totals(replica.task, facts.sums), EVAL_SHARE * replica.ctx.config.batch
-        with aside(replica.buffers.running_places), evaluating(replica.model, facts.evaluates_with_gradients):
+        totals, size = Totals(replica.task, facts.sums), EVAL_BATCH_FACTOR * replica.ctx.config.batch
+        with discard_writes(replica.buffers.running_places), evaluating(replica.model, facts.evaluates_with_gradients):
             for first in range(0, len(examples), size):
                 batch = replica.test_batches(examples[first : first + size])
                 totals.add(evaluate_batch(replica.task, replica.model, batch))
         return totals
 
-    def _personalise_model(self, client: int) -> bool:
+    def _personalize_model(self, client: int) -> bool:
         """Turn the worker's model into the client's personalized model. Return False if the client has none yet."""
         if self.personal is not None:
             return self.personal.load_into_model(client)

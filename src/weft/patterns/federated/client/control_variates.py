@@ -14,7 +14,7 @@ from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.flat_buffers import FlatBuffers
 
 
-class Corrections(ABC):
+class DriftCorrection(ABC):
     """The client and server state that corrects the gradients of local training."""
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
@@ -57,14 +57,14 @@ class Corrections(ABC):
         torch._foreach_copy_(self.server, [server[name] for name in self.names])
 
 
-def make_corrections(pattern: Federated, params: Mapping[str, nn.Parameter], link: Link) -> Corrections | None:
+def make_corrections(pattern: Federated, params: Mapping[str, nn.Parameter], link: Link) -> DriftCorrection | None:
     """Create the drift correction that the pattern's options select, or return None."""
     if pattern.control:
         return Scaffold(params, link)
     return Dynamic(params, link, pattern.dynamic) if pattern.dynamic else None
 
 
-class Scaffold(Corrections):
+class Scaffold(DriftCorrection):
     """SCAFFOLD control variates (Karimireddy et al. 2020).
 
     A client's new control variate is the mean of its gradients during the round. This equals the paper's option II for
@@ -99,7 +99,7 @@ class Scaffold(Corrections):
         torch._foreach_add_(self.server, list(self.sums.views.values()), alpha=1 / clients)
 
 
-class Dynamic(Corrections):
+class Dynamic(DriftCorrection):
     """FedDyn dynamic regularization (Acar et al. 2021, arXiv 2111.04263).
 
     In addition to a proximal term of strength ``alpha``, each client subtracts the gradient at the end of its previous

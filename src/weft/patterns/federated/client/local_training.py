@@ -13,7 +13,7 @@ from torch import Tensor
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
-from weft.patterns.federated.client.control_variates import Corrections
+from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client_selection import ClientSelection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.server_optimizer import set_options
@@ -27,7 +27,7 @@ from weft.task import Parameters, count_examples
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 
 
-class Trained(NamedTuple):
+class LocalResult(NamedTuple):
     loss: float  # the mean over all examples that the client trained on
     weight: float  # the mean weight per example according to num_examples, or 0 if no example counts
 
@@ -47,7 +47,7 @@ class LocalTraining:
         #: The optimizer of the current client. It is recreated for each client if it may hold data outside of its
         #: ``state``, because it has hooks or its class is unknown.
         self.client_optimizer = self.optimizer
-        self.is_renewed = type(self.optimizer) not in ELEMENTWISE or has_hooks(self.optimizer)
+        self.recreates_optimizer = type(self.optimizer) not in ELEMENTWISE or has_hooks(self.optimizer)
         self.start_round()
         self.reset_optimizer()
 
@@ -57,8 +57,8 @@ class LocalTraining:
 
     @torch.enable_grad()
     def train(
-        self, client: int, pull: float = 0.0, corrections: Corrections | None = None, epochs: int | None = None
-    ) -> Trained:
+        self, client: int, pull: float = 0.0, corrections: DriftCorrection | None = None, epochs: int | None = None
+    ) -> LocalResult:
         """Train the current model on the client's data, for this round's steps or for ``epochs`` epochs.
 
         ``pull`` is the strength of the proximal term, which penalizes the distance to the global model (FedProx).
@@ -80,14 +80,14 @@ class LocalTraining:
                 self._correct_gradients(pull, corrections)
             self.client_optimizer.step()
             loss_sum, weight = loss_sum + loss.item() * n, weight + n
-        replica.follow_task()
+        replica.check_task_writes()
         self.reset_optimizer()
-        return Trained(loss_sum / weight if weight else 0.0, weight / examples)
+        return LocalResult(loss_sum / weight if weight else 0.0, weight / examples)
 
     def reset_optimizer(self) -> None:
         """Clear the previous client's optimizer state, including values that it stored in the parameter groups."""
         set_options(self.optimizer, self.options)  # the scheduler continues from these values
-        if self.is_renewed:
+        if self.recreates_optimizer:
             self.client_optimizer = self.replica.task.optimizer(Parameters(self.replica.params))
         self.client_optimizer.state.clear()
         set_options(self.client_optimizer, self.options)
@@ -100,7 +100,7 @@ class LocalTraining:
         return batch
 
     @torch.no_grad()
-    def _correct_gradients(self, pull: float, corrections: Corrections | None) -> None:
+    def _correct_gradients(self, pull: float, corrections: DriftCorrection | None) -> None:
         """Add the proximal term and the drift correction to all gradients, even those of unused parameters."""
         params = self.replica.params.values()
         for p in params:

@@ -22,7 +22,7 @@ NORMS = (
 )
 
 
-def own_parts(model: nn.Module, rule: str) -> list[str]:
+def personal_parameter_names(model: nn.Module, rule: str) -> list[str]:
     """Return the names of the parameters that never leave a client.
 
     ``rule`` is "norms" for the normalization layers (FedBN, Li et al. 2021) or "head" for the last layer (FedPer,
@@ -89,7 +89,7 @@ class PersonalModels:
             self.kept.put(client, [*torch._foreach_add(start, updates), *self.model[len(updates) :]])
             torch._foreach_zero_(updates)
 
-    def train_whole(self, client: int) -> None:
+    def train_personal_model(self, client: int) -> None:
         """Train the client's personal model with a proximal term toward the global model (Ditto)."""
         self.load_into_model(client)  # a new client starts from the global model
         loss = self.training.train(client, self.pull).loss

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from weft.patterns.federated.client.control_variates import Corrections
+from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client_updates import ClientUpdates
@@ -21,7 +21,7 @@ class SequentialClients:
         pattern: Federated,
         training: LocalTraining,
         personal_parts: PersonalModels | None,
-        corrections: Corrections | None,
+        corrections: DriftCorrection | None,
     ) -> None:
         self.training, self.personal_parts, self.corrections = training, personal_parts, corrections
         self.pull = pattern.prox + pattern.dynamic
@@ -32,7 +32,7 @@ class SequentialClients:
         number = self.training.replica.step
         for client in clients:
             if client in global_model.late:
-                global_model.go_to(global_model.late[client])
+                global_model.load_version(global_model.late[client])
             if parts is not None:
                 parts.enter(client)
             if self.corrections is not None:
@@ -45,5 +45,5 @@ class SequentialClients:
             if parts is not None:
                 parts.leave()
             if client in global_model.late:
-                global_model.go_to(number)
+                global_model.load_version(number)
             global_model.restore()

@@ -18,7 +18,7 @@ SHAPING = VIEWS | {aten.expand.default}
 #: Operations that use only the shape, dtype and device of their argument.
 FILLED = {aten.scalar_tensor.default, aten.new_zeros.default, aten.new_ones.default, aten.zeros_like.default}
 FILLED |= {aten.ones_like.default, aten.full_like.default, aten.new_full.default}
-KEPT = 2**16  # maximum elements of a folded constant; larger ones would hold too much memory between calls
+MAX_FOLDED_NUMEL = 2**16  # maximum elements of a folded constant; larger ones would hold too much memory between calls
 
 
 def compiled(traced: fx.GraphModule, given: Sequence[Tensor]) -> Traced:
@@ -48,10 +48,10 @@ def simplified(traced: fx.GraphModule, given: Sequence[Tensor]) -> fx.GraphModul
     if constants.nodes.intersection(traced.graph.output_node().all_input_nodes):
         return traced  # a constant output would share its memory across calls
     _fold(traced, constants.values)
-    _merge(traced.graph)
+    _deduplicate(traced.graph)
     traced.graph.eliminate_dead_code()
     traced.recompile()
-    _part(traced, given)
+    _unalias_outputs(traced, given)
     return traced
 
 
@@ -78,7 +78,7 @@ class Constants(fx.Interpreter):
         value, inputs = super().run_node(n), n.all_input_nodes
         if n.op == "call_function" and (n.target in FILLED or (inputs and self.nodes.issuperset(inputs))):
             self.nodes.add(n)
-            if isinstance(value, Tensor) and value.numel() <= KEPT:
+            if isinstance(value, Tensor) and value.numel() <= MAX_FOLDED_NUMEL:
                 self.values[n] = value
         return value
 
@@ -92,12 +92,12 @@ def _fold(traced: fx.GraphModule, constants: dict[fx.Node, Tensor]) -> None:
     ones = {f"constant_{node.name}" for node, value in constants.items() if bool((value == 1).all())}
     for node in traced.graph.find_nodes(op="call_function", target=aten.mul.Tensor):
         for one, other in (node.args, node.args[::-1]):
-            if isinstance(one, fx.Node) and one.target in ones and _alike(other, node):
+            if isinstance(one, fx.Node) and one.target in ones and _same_shape_and_dtype(other, node):
                 node.replace_all_uses_with(other)
                 break
 
 
-def _merge(graph: fx.Graph) -> None:
+def _deduplicate(graph: fx.Graph) -> None:
     """Eliminate common subexpressions and no-op nodes."""
     known: dict[tuple[Any, str, str], fx.Node] = {}
     for node in graph.nodes:
@@ -106,12 +106,12 @@ def _merge(graph: fx.Graph) -> None:
         source = node.args[0] if node.args else None
         if node.target in VIEWS and isinstance(source, fx.Node) and source.target in VIEWS:
             node.update_arg(0, source.args[0])
-        same = _unchanged(node) or known.setdefault((node.target, str(node.args), str(node.kwargs)), node)
+        same = _noop_source(node) or known.setdefault((node.target, str(node.args), str(node.kwargs)), node)
         if same is not node:
             node.replace_all_uses_with(same)
 
 
-def _unchanged(node: fx.Node) -> fx.Node | None:
+def _noop_source(node: fx.Node) -> fx.Node | None:
     """Return an earlier node with the same value if ``node`` is a no-op, and otherwise None."""
     source = node.args[0] if node.args else None
     if not isinstance(source, fx.Node):
@@ -120,26 +120,26 @@ def _unchanged(node: fx.Node) -> fx.Node | None:
         before = source.args[0]
         return before if isinstance(before, fx.Node) else None
     by_one = node.target is aten.mul.Scalar and node.args[1] == 1
-    return source if (by_one or node.target in SHAPING) and _alike(source, node) else None
+    return source if (by_one or node.target in SHAPING) and _same_shape_and_dtype(source, node) else None
 
 
-def _alike(before: Any, after: fx.Node) -> bool:
+def _same_shape_and_dtype(before: Any, after: fx.Node) -> bool:
     one, other = (each.meta.get("tensor_meta") for each in (before, after))
     return one is not None and other is not None and (one.shape, one.dtype) == (other.shape, other.dtype)
 
 
-def _part(traced: fx.GraphModule, given: Sequence[Tensor]) -> None:
+def _unalias_outputs(traced: fx.GraphModule, given: Sequence[Tensor]) -> None:
     """Clone the outputs that share memory with an input or with another output."""
-    taken, output = {place(t) for t in given}, traced.graph.output_node()
+    taken, output = {storage_address(t) for t in given}, traced.graph.output_node()
     results = list(cast(Sequence[fx.Node], output.args[0]))
     for k, tensor in enumerate(traced(*given)):
-        if place(tensor) in taken:
+        if storage_address(tensor) in taken:
             with traced.graph.inserting_before(output):
                 results[k] = traced.graph.call_function(aten.clone.default, (results[k],))
-        taken.add(place(tensor))
+        taken.add(storage_address(tensor))
     output.args = (tuple(results),)
     traced.recompile()
 
 
-def place(tensor: Tensor) -> int:
+def storage_address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr()

@@ -19,20 +19,20 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
 from weft.errors import TaskError
-from weft.patterns.federated.client.control_variates import Corrections
+from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.client.local_training import LocalTraining
 from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.client.traced_graph import Traced, compiled, simplified
-from weft.patterns.federated.client.vectorized_batches import Turn, Turns
+from weft.patterns.federated.client.vectorized_batches import ClientGroup, GroupBatches
 from weft.patterns.federated.client_updates import ClientUpdates, stacked_zeros
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.training.attributes.attribute_state import AttributeState
-from weft.patterns.training.optimizers.elementwise_optimizers import is_large, plain_step
+from weft.patterns.training.optimizers.elementwise_optimizers import is_per_element, unwrapped_step
 from weft.task import Task, count_examples
 
 #: The tolerance for per-example gradients, relative to their largest magnitude. It also applies to losses.
 TOLERANCE = {torch.float64: 1e-9, torch.float32: 1e-3}
-TRIED = 32  # the batch size of the preflight check
+PROBE_BATCH_SIZE = 32  # the batch size of the preflight check
 
 
 class Loss(nn.Module):
@@ -46,7 +46,7 @@ class Loss(nn.Module):
         return self.task.loss(self.model, batch)
 
 
-class Step:
+class VectorizedStep:
     """A traced function that computes the gradients and losses of stacked models, each on its own batch."""
 
     def __init__(self, loss: Loss, names: Sequence[str]) -> None:
@@ -86,25 +86,25 @@ class Step:
         return compiled(simplified(make_fx(flat)(*given), given), given)
 
 
-def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
+def why_not_vectorizable(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
     """Return the reason why this model's clients cannot be vectorized, or "" if they can.
 
     The check compares the gradients of two stacked models with plain autograd, including on examples that were not used
     for tracing. ``batch(n)`` must return n examples from across the training set.
     """
     params = {n: p for n, p in model.named_parameters() if p.requires_grad}
-    leaves, spec = tree_flatten(batch(2 * TRIED))
-    if not all(isinstance(leaf, Tensor) and leaf.dim() and len(leaf) == 2 * TRIED for leaf in leaves):
+    leaves, spec = tree_flatten(batch(2 * PROBE_BATCH_SIZE))
+    if not all(isinstance(leaf, Tensor) and leaf.dim() and len(leaf) == 2 * PROBE_BATCH_SIZE for leaf in leaves):
         return "a batch does not consist only of tensors with one row per example"
-    step = Step(Loss(task, model), list(params))
+    step = VectorizedStep(Loss(task, model), list(params))
     with torch.no_grad():
         twice = [torch.stack([p.detach()] * 2) for p in params.values()]
     try:
-        one_by_one = (tree_unflatten([leaf[k : k + 1] for leaf in leaves], spec) for k in range(2 * TRIED))
+        one_by_one = (tree_unflatten([leaf[k : k + 1] for leaf in leaves], spec) for k in range(2 * PROBE_BATCH_SIZE))
         if len({count_examples(task, example) for example in one_by_one}) > 1:
             return "the task's num_examples weights examples unequally"
-        for first in (0, TRIED):
-            own = [leaf[first : first + TRIED] for leaf in leaves]
+        for first in (0, PROBE_BATCH_SIZE):
+            own = [leaf[first : first + PROBE_BATCH_SIZE] for leaf in leaves]
             before = AttributeState(task, model)
             given: Sequence[Tensor | None] = torch.autograd.grad(
                 task.loss(model, tree_unflatten(own, spec)), list(params.values()), allow_unused=True
@@ -113,7 +113,7 @@ def why_not(task: Task, model: nn.Module, batch: Callable[[int], Any]) -> str:
                 return f"the task's loss modifies state ({changed[0]})"
             with torch.no_grad():
                 both = [torch.stack([leaf] * 2) for leaf in own]
-                found, _ = step(twice, both, spec, twice[0].new_full((2, TRIED), 1 / TRIED))
+                found, _ = step(twice, both, spec, twice[0].new_full((2, PROBE_BATCH_SIZE), 1 / PROBE_BATCH_SIZE))
             for gradient, alone in zip(found, given, strict=True):
                 if alone is None:  # vmap would give it a zero gradient, so weight decay or momentum would change it
                     return "a parameter is not used by the task's loss"
@@ -133,15 +133,15 @@ class VectorizedClients:
         pattern: Federated,
         training: LocalTraining,
         personal_parts: PersonalModels | None,
-        corrections: Corrections | None,
+        corrections: DriftCorrection | None,
     ) -> None:
         self.training, self.global_model, self.replica = training, training.global_model, training.replica
         self.personal_parts, self.corrections = personal_parts, corrections
         self.pull = pattern.prox + pattern.dynamic
         rows = pattern.rows(self.replica.ctx.facts)
-        self.turns = Turns(training, rows)
-        self.step = Step(Loss(self.replica.task, self.replica.model), list(self.replica.params))
-        self.step_optimizer = plain_step(training.optimizer)
+        self.turns = GroupBatches(training, rows)
+        self.step = VectorizedStep(Loss(self.replica.task, self.replica.model), list(self.replica.params))
+        self.step_optimizer = unwrapped_step(training.optimizer)
         places = {id(p): k for k, p in enumerate(self.global_model.params)}
         self.groups = [[places[id(p)] for p in group["params"]] for group in training.optimizer.param_groups]
         self.rows, self.values = stacked_zeros(self.global_model.start, rows, self.global_model.separate)
@@ -156,7 +156,7 @@ class VectorizedClients:
             left -= len(turn.clients)
             yield self._train(turn)
 
-    def _train(self, turn: Turn) -> ClientUpdates:
+    def _train(self, turn: ClientGroup) -> ClientUpdates:
         """Train one group of clients. Clients that finish early stay unchanged while the others continue."""
         turns, corrections, clients, round_number = self.turns, self.corrections, turn.clients, self.replica.step
         others = {row: own for row, client in enumerate(clients) if (own := self._own_start(client)) is not None}
@@ -165,11 +165,11 @@ class VectorizedClients:
         if corrections is not None:
             corrections.start_clients(clients)
         active, computed, stepped = 0, 0, list[nn.Parameter]()
-        lost = list[Tensor]()  # the per-client losses of each step
+        step_losses = list[Tensor]()  # the per-client losses of each step
         left = np.searchsorted(-np.asarray(turn.steps), -np.arange(turn.steps[0])).tolist()
         for number, now in enumerate(left):
             if now != active:
-                stepped, active = self._hand_over(stepped, now), now
+                stepped, active = self._attach_optimizer(stepped, now), now
                 computed = self._room(now)  # padded with unused rows, so that few sizes need tracing
                 if computed not in self.inputs:
                     self.inputs[computed] = [value[:computed] for value in self.values]
@@ -186,11 +186,11 @@ class VectorizedClients:
                 rows = {k: turns.indices[turn.begin, k, : counts[k]] for k in range(active) if k not in others}
                 self._check(rows, losses)
             self.step_optimizer()
-            lost.append(losses[:active])
+            step_losses.append(losses[:active])
         self.training.reset_optimizer()
-        self._give_back(stepped)
+        self._detach_optimizer(stepped)
         counts = turns.counts[turn.begin : turn.begin + len(left), : len(clients)]
-        sums, at, losses_of_all = np.zeros(len(clients)), 0, torch.cat(lost).double().cpu().numpy()
+        sums, at, losses_of_all = np.zeros(len(clients)), 0, torch.cat(step_losses).double().cpu().numpy()
         for now, count in zip(left, counts, strict=True):
             sums[:now] += losses_of_all[at : at + now] * count[:now]
             at += now
@@ -248,7 +248,7 @@ class VectorizedClients:
             room //= 2
         return room
 
-    def _hand_over(self, before: Sequence[nn.Parameter], active: int) -> list[nn.Parameter]:
+    def _attach_optimizer(self, before: Sequence[nn.Parameter], active: int) -> list[nn.Parameter]:
         """Point the optimizer at the first ``active`` clients' parameters, and slice its state to match."""
         optimizer = self.training.optimizer
         if active not in self.first:
@@ -258,12 +258,12 @@ class VectorizedClients:
             old.grad = None
             if old in optimizer.state:
                 state = optimizer.state.pop(old)
-                optimizer.state[new] = {k: v[:active] if is_large(k, v) else v for k, v in state.items()}
+                optimizer.state[new] = {k: v[:active] if is_per_element(k, v) else v for k, v in state.items()}
         for group, places in zip(optimizer.param_groups, self.groups, strict=True):
             group["params"] = [stepped[k] for k in places]
         return stepped
 
-    def _give_back(self, stepped: Sequence[nn.Parameter]) -> None:
+    def _detach_optimizer(self, stepped: Sequence[nn.Parameter]) -> None:
         for p in stepped:
             p.grad = None
         for group, places in zip(self.training.optimizer.param_groups, self.groups, strict=True):

@@ -18,11 +18,11 @@ from weft.data.partition import Indices
 from weft.data.seeding import shuffled
 from weft.patterns.federated.client.local_training import ROUND_BITS, LocalTraining
 
-FETCHED = 4096  # examples loaded at once, unless a single step needs more
-DRAWN = 4  # indices are cheap, so they are sampled this many times further ahead than examples are loaded
+PREFETCH_EXAMPLES = 4096  # examples loaded at once, unless a single step needs more
+SAMPLE_AHEAD_FACTOR = 4  # indices are cheap, so they are sampled this many times further ahead than examples are loaded
 
 
-class Turn(NamedTuple):
+class ClientGroup(NamedTuple):
     """A group of clients that are trained together, sorted by decreasing number of steps.
 
     ``begin`` is the index of the group's first step among the steps that were sampled together.
@@ -33,7 +33,7 @@ class Turn(NamedTuple):
     begin: int
 
 
-class Turns:
+class GroupBatches:
     """A source of client groups and their stacked batches, which have shape (clients, examples, ...).
 
     Short batches are padded with an example of the same client, which gets the weight 0.
@@ -43,15 +43,15 @@ class Turns:
         self.training, self.rows = training, rows
         self.batch_size = training.replica.ctx.config.batch
         self.examples = min(self.batch_size, max(map(len, training.examples)))  # the padded batch size
-        self.ahead = max(1, FETCHED // (rows * self.examples))  # steps that are loaded at once
-        self.left = deque[Turn]()
+        self.ahead = max(1, PREFETCH_EXAMPLES // (rows * self.examples))  # steps that are loaded at once
+        self.left = deque[ClientGroup]()
         self.indices: Indices = np.empty((0, 0, 0), np.int64)  # (steps, rows, examples)
         self.counts = np.empty((0, 0))  # batch sizes without padding, (steps, rows)
         self.weights: Sequence[Tensor] = ()  # the example weights of each step
         self.fetched, self.leaves = -1, list[Sequence[Tensor]]()  # the loaded chunk of ``ahead`` steps
         self.spec: Any = None
 
-    def next(self) -> Turn:
+    def next(self) -> ClientGroup:
         if not self.left:
             self._draw()
         return self.left.popleft()
@@ -82,7 +82,7 @@ class Turns:
                 steps += [played[client] for client in part]
                 turn += [number] * len(part)
                 number, total = number + 1, total + max(steps[-len(part) :])
-            if total >= DRAWN * self.ahead:
+            if total >= SAMPLE_AHEAD_FACTOR * self.ahead:
                 break
         own_items = [training.examples[client] for client in clients]
         sizes, made_by, turn_of = np.asarray([len(each) for each in own_items]), np.asarray(steps), np.asarray(turn)
@@ -111,4 +111,4 @@ class Turns:
         self.fetched = -1
         for k in range(number):
             members = order[starts[k] : starts[k + 1]].tolist()
-            self.left.append(Turn([clients[m] for m in members], [steps[m] for m in members], int(begins[k])))
+            self.left.append(ClientGroup([clients[m] for m in members], [steps[m] for m in members], int(begins[k])))

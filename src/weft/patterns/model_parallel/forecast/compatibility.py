@@ -5,7 +5,7 @@ from __future__ import annotations
 from weft.config import Config
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit
-from weft.patterns.option_checks import OTHER_WRITES, SET_BY_STEPS, WRITE_IN_PLACE, check_accumulate, check_autocast
+from weft.patterns.option_checks import OTHER_WRITES, USE_SCHEDULE, WRITE_IN_PLACE, check_accumulate, check_autocast
 
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:
@@ -25,7 +25,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "
             "or use --pattern allreduce."
         )
-    if not split.gathers_twice and layout.sharded == 1 < config.workers:
+    if not split.reshard_after_forward and layout.sharded == 1 < config.workers:
         raise Incompatible(
             f"reshard=false applies to sharded parameters, but {layout} shards none. Remove the option, or add "
             "workers on the sharded axis."
@@ -38,7 +38,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
     if facts.side_effects.sets_optimizer_option and layout.pipeline > 1:
         raise Incompatible(
             f"{facts.side_effects.sets_optimizer_option}, but each pipeline stage calls loss several times per step: "
-            f"{SET_BY_STEPS}"
+            f"{USE_SCHEDULE}"
         )
     if facts.side_effects.freezes_parameter and layout.pipeline > 1:
         raise Incompatible(

@@ -10,14 +10,14 @@ from weft.patterns.model_parallel.scaled_facts import activation_bytes
 
 def worker_memory(split: ModelSplit) -> dict[str, int]:
     """Return the bytes by purpose for the worker that needs the most memory."""
-    workers = (_memory_at(split, place) for place in range(len(split.by_stage_worker)))
+    workers = (_memory_at(split, place) for place in range(len(split.params_by_pipeline_rank)))
     return max(workers, key=lambda purposes: sum(purposes.values()))
 
 
 def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
     """Return the bytes by purpose for pipeline rank ``place``."""
     facts, layout, chosen = split.facts, split.layout, split.chosen
-    params = split.by_stage_worker[place]
+    params = split.params_by_pipeline_rank[place]
     trained = split.held_bytes(trainable(params))
     whole = sum(p.nbytes for p in trainable(facts.params))
     activations = activation_bytes(facts, layout.tensor) if chosen is None else chosen.activation_bytes[place]
@@ -43,7 +43,7 @@ def _added_gradients(split: ModelSplit, place: int) -> int:
     pipeline = split.facts.pipeline
     if split.chosen is None or pipeline is None or pipeline.microbatches <= 1:
         return 0
-    return 3 * max((split.held_bytes([p]) for p in trainable(split.by_stage_worker[place])), default=0)
+    return 3 * max((split.held_bytes([p]) for p in trainable(split.params_by_pipeline_rank[place])), default=0)
 
 
 def _gathered_bytes(split: ModelSplit) -> int:
@@ -55,5 +55,5 @@ def _gathered_bytes(split: ModelSplit) -> int:
     facts = split.facts
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)
     rest = sum(p.nbytes for p in facts.params) - in_blocks
-    gathered = largest if split.gathers_twice else in_blocks
+    gathered = largest if split.reshard_after_forward else in_blocks
     return (2 * rest + gathered + largest + max(rest, largest)) // split.layout.tensor

@@ -12,9 +12,9 @@ import msgspec
 from weft.codecs.spec import NONE
 from weft.patterns.facts import Facts, ParamFact
 from weft.patterns.model_parallel.device_mesh import Layout
-from weft.patterns.model_parallel.pipeline.schedule_choice import Chosen, Pipelined, choose
+from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, PipelineOptions, choose
 
-NOTHING_ASKED = Pipelined()
+DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
 
 
 @dataclass(frozen=True)
@@ -30,19 +30,19 @@ class ModelSplit:
 
     facts: Facts
     layout: Layout
-    pipelined: Pipelined = NOTHING_ASKED
+    pipelined: PipelineOptions = DEFAULT_PIPELINE_OPTIONS
     codec: str = NONE
-    gathers_twice: bool = True
+    reshard_after_forward: bool = True
     accumulate: int = 1
 
     @cached_property
-    def chosen(self) -> Chosen | None:
+    def chosen(self) -> ChosenPipeline | None:
         """The chosen pipeline, or None if the layout has none. Raises ConfigError if no schedule is possible."""
         size = self.layout.pipeline
         return choose(self.facts, self.pipelined, size) if size > 1 else None
 
     @cached_property
-    def by_stage_worker(self) -> list[list[ParamFact]]:
+    def params_by_pipeline_rank(self) -> list[list[ParamFact]]:
         """The parameters on each pipeline rank. Without a pipeline, there is a single list."""
         facts, chosen = self.facts, self.chosen
         if chosen is None:
@@ -52,7 +52,7 @@ class ModelSplit:
         return [[p for p in facts.params if place in places[p.name]] for place in range(self.layout.pipeline)]
 
     @cached_property
-    def held_by_several(self) -> set[str]:
+    def duplicated_params(self) -> set[str]:
         """The parameters duplicated within one replica: shared between stages, or not split by ``tensor``."""
         facts, chosen, shared = self.facts, self.chosen, set[str]()
         cut = facts.tensor.parameters if facts.tensor else ()

@@ -6,26 +6,26 @@ from collections.abc import Iterator, Sequence
 
 from weft.codecs.selection import format_time
 from weft.codecs.spec import NONE, is_compressed
-from weft.patterns.facts import summed_up
+from weft.patterns.facts import summarize_names
 from weft.patterns.model_parallel.device_mesh import TENSOR
-from weft.patterns.model_parallel.forecast.model_split import NOTHING_ASKED, ModelSplit
+from weft.patterns.model_parallel.forecast.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.patterns.model_parallel.forecast.replica_compression import compression
-from weft.patterns.model_parallel.pipeline.schedule_choice import at_least_s
+from weft.patterns.model_parallel.pipeline.schedule_choice import min_step_s
 from weft.patterns.model_parallel.scaled_facts import compute_s
 
 
 def notes(split: ModelSplit) -> list[str]:
     return [
         *_stages(split),
-        *_cut_tensors(split),
+        *_tensor_parallelism(split),
         *_gathered_blocks(split),
-        *_initialisation(split),
+        *_initialization(split),
         *_compression(split),
         *_running_buffers(split),
     ]
 
 
-def why_made_whole(split: ModelSplit) -> str:
+def why_not_deferred(split: ModelSplit) -> str:
     """Explain why each worker must build the full model first, or return "" if it does not have to."""
     return (
         "pipeline stages are separated after initialization"
@@ -37,7 +37,7 @@ def why_made_whole(split: ModelSplit) -> str:
 def _stages(split: ModelSplit) -> Iterator[str]:
     chosen, pipeline = split.chosen, split.facts.pipeline
     if chosen is None:
-        if split.pipelined._replace(tensor=1) != NOTHING_ASKED:
+        if split.pipelined._replace(tensor=1) != DEFAULT_PIPELINE_OPTIONS:
             yield "One worker runs no pipeline, so schedule, microbatches, stages_per_worker and chunks have no effect."
         return
     assert pipeline is not None
@@ -48,7 +48,7 @@ def _stages(split: ModelSplit) -> Iterator[str]:
     num = pipeline.microbatches
     flow = "micro-batches of {} examples flow" if num > 1 else "micro-batch of {} examples flows"
     yield f"{num} {flow.format(pipeline.examples)} through the stages{_time_chunks(pipeline.chunks)}."
-    if limit_s := at_least_s(pipeline):
+    if limit_s := min_step_s(pipeline):
         alone_s = compute_s(split.facts, 1)
         text = (
             f"Time steps are sequential, so with chunks={len(pipeline.chunks) or 1} a step computes for at least "
@@ -69,11 +69,11 @@ def _time_chunks(steps: Sequence[int]) -> str:
     return f", each in {len(steps)} time chunks of {each} steps (a wavefront)"
 
 
-def _cut_tensors(split: ModelSplit) -> Iterator[str]:
+def _tensor_parallelism(split: ModelSplit) -> Iterator[str]:
     facts, layout = split.facts, split.layout
     if facts.tensor:
-        yield from facts.tensor.in_words()
-    if across := layout.crossing(TENSOR, facts.together):
+        yield from facts.tensor.describe()
+    if across := layout.crossing(TENSOR, facts.local_groups):
         workers = " and ".join(str(rank) for rank in across[0])
         yield (
             f"tensor={layout.tensor} spans hosts (workers {workers}), so every block waits for the network. Use a "
@@ -95,10 +95,10 @@ def _gathered_blocks(split: ModelSplit) -> Iterator[str]:
         yield "The model has no blocks, so it is gathered in full at every step. Define blocks(model) on the task."
 
 
-def _initialisation(split: ModelSplit) -> Iterator[str]:
+def _initialization(split: ModelSplit) -> Iterator[str]:
     if split.layout.world == split.layout.data:
         return
-    if why := why_made_whole(split):
+    if why := why_not_deferred(split):
         yield f"Each worker builds the full model before it keeps its part: {why}."
     else:
         yield "The model is initialized block by block, so no worker ever holds all of it."
@@ -109,10 +109,10 @@ def _compression(split: ModelSplit) -> Iterator[str]:
         return
     yield from compression(split, split.facts.params).notes(split.layout.data)
     large = {p.name for p in split.facts.params if is_compressed(split.held_part(p).shape)}
-    if several := sorted(large & split.held_by_several):
+    if several := sorted(large & split.duplicated_params):
         yield (
             f"compress={split.codec} does not apply to parameters that are duplicated within a replica: "
-            f"{summed_up(several)}."
+            f"{summarize_names(several)}."
         )
 
 

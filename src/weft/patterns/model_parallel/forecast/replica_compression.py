@@ -47,7 +47,7 @@ def check_codec(compress: str, copies: str, number: int) -> None:
 
 def compression(split: ModelSplit, params: Sequence[ParamFact]) -> CompressionPlan:
     """Return the compression plan for one worker's shards of ``params``."""
-    parts = [split.held_part(p) for p in trainable(params) if p.name not in split.held_by_several]
+    parts = [split.held_part(p) for p in trainable(params) if p.name not in split.duplicated_params]
     stays = "each worker's optimizer keeps the momentum of its own shard"
     optimizer = msgspec.structs.replace(split.facts.optimizer, momentum=None, why_no_momentum=stays)
     facts = msgspec.structs.replace(split.facts, params=parts, optimizer=optimizer)

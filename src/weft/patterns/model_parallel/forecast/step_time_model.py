@@ -19,7 +19,7 @@ from weft.patterns.model_parallel.forecast.memory_forecast import worker_memory
 from weft.patterns.model_parallel.forecast.model_split import ModelSplit, trainable
 from weft.patterns.model_parallel.forecast.step_traffic import BytesFor, Traffic, sent_by_axis
 from weft.patterns.model_parallel.pipeline.schedule_choice import predicted
-from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, on_host, scaled, slowest_in_words
+from weft.patterns.model_parallel.scaled_facts import assumed_speed, compute_s, describe_slowest_link, on_host, scaled
 from weft.plan import Alternative, StepPlan
 
 SHARDING_S = 0.5e-3  # CPU time of FSDP's hooks and copies per collective, regardless of its size
@@ -41,7 +41,7 @@ def step_plan(
     alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
     others = [(alone, "allreduce", []), *halves, (copies, "allreduce", [])] if workers > 1 else []
     alternatives = [alternative(split, *other, bytes_for, transport) for other in others]
-    return StepPlan(seconds=seconds, link=link_in_words(split.facts), alternatives=alternatives, tried_s=tried_s)
+    return StepPlan(seconds=seconds, link=describe_link(split.facts), alternatives=alternatives, tried_s=tried_s)
 
 
 def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, float]:
@@ -53,7 +53,7 @@ def step_seconds(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     else:
         flow = predicted(facts, split.pipelined, chosen)
         parts = {"computing": max(flow.busy_s), "waiting for stages": flow.step_s - max(flow.busy_s)}
-    parts["optimizer"] = facts.optimizer_s * stepped_part(split) * slowdown
+    parts["optimizer"] = facts.optimizer_s * optimized_fraction(split) * slowdown
     if layout.world > 1:
         sent = sent_by_axis(split, bytes_for, transport)
         parts["exchanging"] = sum(exchange_s(on, speed_on(facts, layout, axis)) for axis, on in sent.items())
@@ -66,23 +66,23 @@ def exchange_s(traffic: Traffic, speed: LinkSpeed) -> float:
     return traffic.exchanges * speed.latency_s + traffic.nbytes / speed.bytes_per_s
 
 
-def stepped_part(split: ModelSplit) -> float:
+def optimized_fraction(split: ModelSplit) -> float:
     """Return the fraction of the trainable parameters that the busiest worker's optimizer updates."""
     whole = sum(p.nbytes for p in trainable(split.facts.params))
-    return max(split.held_bytes(trainable(params)) for params in split.by_stage_worker) / whole
+    return max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank) / whole
 
 
 def speed_on(facts: Facts, layout: Layout, axis: str) -> LinkSpeed:
     """Return the measured or assumed link speed along ``axis``. Any name that is not an axis means all workers."""
     if not facts.between_hosts:
         return facts.speed or UNMEASURED
-    crosses = axis not in AXES or layout.crossing(axis, facts.together)
+    crosses = axis not in AXES or layout.crossing(axis, facts.local_groups)
     return facts.speed or GIGABIT if crosses else UNMEASURED
 
 
-def link_in_words(facts: Facts) -> str:
+def describe_link(facts: Facts) -> str:
     speeds = facts.pipeline.speeds.values() if facts.pipeline else ()
-    return slowest_in_words([facts.speed] if facts.speed else speeds, assumed_speed(facts))
+    return describe_slowest_link([facts.speed] if facts.speed else speeds, assumed_speed(facts))
 
 
 def alternative(

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from weft.codecs.spec import NONE
 from weft.comm.link import WORLD
 from weft.config import Config
-from weft.cost import all_gather_bytes, reduce_scatter_bytes, transport_aside
+from weft.cost import all_gather_bytes, background_transport, reduce_scatter_bytes
 from weft.patterns.aspects import tail_numel
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
@@ -41,7 +41,7 @@ def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict
     if layout.sharded > 1:
         sent[SHARDED] = _gathered_parameters(split, bytes_for, transport)
     if layout.data > 1:
-        sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.by_stage_worker)
+        sent[DATA] = max(_gradients(split, params, bytes_for, transport) for params in split.params_by_pipeline_rank)
     return sent
 
 
@@ -56,7 +56,7 @@ def _activations(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traf
 
 
 def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str) -> Traffic:
-    facts, size, times = split.facts, split.layout.sharded, 2 if split.gathers_twice else 1
+    facts, size, times = split.facts, split.layout.sharded, 2 if split.reshard_after_forward else 1
     in_blocks = split.held_bytes(facts.params, in_blocks=True) * size
     # Parameters outside any block are gathered once and kept until the backward pass ends.
     rest = split.held_bytes(facts.params) * size - in_blocks
@@ -76,7 +76,7 @@ def _gradients(
     trained, size = trainable(params), split.layout.data
     if split.codec == NONE:
         return Traffic(bytes_for(split.held_bytes(trained), size), 1)
-    uncompressed = split.held_bytes([p for p in trained if p.name in split.held_by_several])
+    uncompressed = split.held_bytes([p for p in trained if p.name in split.duplicated_params])
     return Traffic(compression(split, params).bytes_sent(uncompressed, size, bytes_for, transport, steps), 1)
 
 
@@ -99,15 +99,15 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
         what = f"activations, forward and backward, in {facts.tensor.exchanges} collectives"
         plans.append(plan(TENSOR, members, what, sent[TENSOR].nbytes))
     if layout.sharded > 1:
-        when = "before forward and again before backward" if split.gathers_twice else "once"
+        when = "before forward and again before backward" if split.reshard_after_forward else "once"
         members = f"{layout.sharded} workers that shard one replica"
         plans.append(plan(SHARDED, members, f"parameters ({dtypes}), gathered {when}; gradients", sent[SHARDED].nbytes))
-    plans += _between_stages(split, transport_aside(transport, config.link))
+    plans += _between_stages(split, background_transport(transport, config.link))
     if layout.data > 1:
         members = f"{layout.data} workers that hold the same part"
         compressed = f", compressed by {split.codec} except for small tensors" if split.codec != NONE else ""
         steps = config.total_steps(facts.train_examples)
-        for params in split.by_stage_worker:
+        for params in split.params_by_pipeline_rank:
             nbytes = _gradients(split, params, bytes_for, transport, steps).nbytes
             plans.append(plan(DATA, members, f"gradients ({dtypes}) of that part{compressed}", nbytes))
     return plans

@@ -17,7 +17,7 @@ def groups(split: ModelSplit) -> list[Group]:
     """Return the communication groups. The first one contains all workers."""
     layout = split.layout
     workers, tail = layout.world, 8 * tail_numel(layout.world, len(split.facts.params))
-    gradients = max(split.held_bytes(trainable(params)) for params in split.by_stage_worker)
+    gradients = max(split.held_bytes(trainable(params)) for params in split.params_by_pipeline_rank)
     along_axes = [
         Group(axis, ranks, gradients if axis == DATA else tail)
         for axis in AXES

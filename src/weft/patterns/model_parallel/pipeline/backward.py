@@ -15,7 +15,7 @@ from torch.distributed.pipelining._backward import stage_backward_input, stage_b
 from torch.utils._pytree import tree_map
 
 
-def whole_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
+def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
     """Backpropagate from the outputs ``made``, and return the gradients of the inputs ``given``.
 
     The weight gradients are accumulated as usual.
@@ -49,6 +49,6 @@ def take_grad(tensor: Tensor) -> Tensor:
     return torch.zeros_like(tensor) if grad is None else grad
 
 
-def passed(made: Any) -> Any:
+def as_received(made: Any) -> Any:
     """Detach the tensors in ``made`` into autograd leaves, as the next stage would receive them."""
     return tree_map(lambda t: t.detach().requires_grad_(t.is_floating_point()) if isinstance(t, Tensor) else t, made)

@@ -13,11 +13,11 @@ from torch.overrides import TorchFunctionMode
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.stage_runner import (
-    GOES_BY_SHAPE,
     READS_METADATA,
     READS_VALUES,
+    SHAPE_ONLY_ARGUMENT,
     StagedModel,
-    kind_of,
+    describe_output,
     made_of,
     reads_too_early,
     skips_a_block,
@@ -28,7 +28,7 @@ from weft.patterns.training.evaluation import evaluating
 MADE_AT = "_weft_made_at"  # tensor attribute: the item that computed the tensor from parameters
 
 
-class WatchDataFlow(TorchFunctionMode):
+class DataFlowTracer(TorchFunctionMode):
     """A torch function mode that records which items use each parameter and buffer.
 
     It raises TaskError if data passes between items other than as a block's output, either directly or through an
@@ -51,8 +51,8 @@ class WatchDataFlow(TorchFunctionMode):
     def begin(self, batch: Any) -> None:
         """Reset the trace for a forward pass over ``batch``."""
         model = self.staged.model
-        self._born = {memory_of(t): BEFORE for t in tensors_of(batch)}
-        self._born |= {memory_of(t): None for t in (*model.parameters(), *model.buffers())}
+        self._born = {storage_of(t): BEFORE for t in tensors_of(batch)}
+        self._born |= {storage_of(t): None for t in (*model.parameters(), *model.buffers())}
         self._passed = {}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -60,8 +60,8 @@ class WatchDataFlow(TorchFunctionMode):
         given = tensors_of((args, kwargs or {}))
         for t in (
             given
-            if func not in GOES_BY_SHAPE
-            else tensors_of([t for k, t in enumerate(args) if k != GOES_BY_SHAPE[func]])
+            if func not in SHAPE_ONLY_ARGUMENT
+            else tensors_of([t for k, t in enumerate(args) if k != SHAPE_ONLY_ARGUMENT[func]])
         ):
             if id(t) in self.names:
                 self.found[self.names[id(t)]].add(now)
@@ -76,9 +76,9 @@ class WatchDataFlow(TorchFunctionMode):
         result = func(*args, **(kwargs or {}))
         for t, version in zip(given, versions, strict=True):
             if version_of(t) != version:
-                self._written(memory_of(t), now, func)
+                self._written(storage_of(t), now, func)
         for t in tensors_of(result):
-            self._born.setdefault(memory_of(t), now)
+            self._born.setdefault(storage_of(t), now)
         if learned:
             mark(result, now)
         return result
@@ -87,7 +87,7 @@ class WatchDataFlow(TorchFunctionMode):
         """Record that block ``k`` returned ``made``."""
         mark(made, k + 1)
         for t in tensors_of(made):
-            self._passed[memory_of(t)] = k
+            self._passed[storage_of(t)] = k
 
     def _written(self, memory: Memory, now: int, func: Any) -> None:
         names, how = self.staged.names, getattr(func, "__name__", func)
@@ -124,7 +124,7 @@ def version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def memory_of(tensor: Tensor) -> Memory:
+def storage_of(tensor: Tensor) -> Memory:
     """Return the storage that ``tensor`` shares with its views, or None if it is not strided."""
     return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
 
@@ -161,13 +161,13 @@ class DataFlow(NamedTuple):
     loss_aside: bool
 
 
-def follow_data(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
+def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
     """Trace the loss on ``batch`` and the validation on ``held_out``.
 
     Raise Incompatible or TaskError if data passes between blocks other than through their outputs.
     """
     task, model = staged.task, staged.model
-    watched = WatchedRun(staged)
+    watched = TracedRun(staged)
     with buffers_restored(model) as before:
         made, _ = watched.run(lambda: task.loss(model, batch), batch)
         written = [n for n, b in model.named_buffers() if not torch.equal(b, before[n])]
@@ -181,16 +181,16 @@ def follow_data(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
                 "training than in validation. A pipeline always sends the same number of tensors. Return the same "
                 "structure in both modes."
             )
-        uses = {n: sorted(at) or [home(staged, n)] for n, at in watched.flow.found.items()}
+        uses = {n: sorted(at) or [default_item(staged, n)] for n, at in watched.flow.found.items()}
         check_written(staged, written, uses)
     return DataFlow(uses, written, made, loss_aside)
 
 
-class WatchedRun:
+class TracedRun:
     """A traced run of the task's code through all blocks."""
 
     def __init__(self, staged: StagedModel) -> None:
-        self.staged, self.flow = staged, WatchDataFlow(staged)
+        self.staged, self.flow = staged, DataFlowTracer(staged)
         self._who = type(staged.task).__name__
         self._kinds: list[Any] = []
 
@@ -213,7 +213,7 @@ class WatchedRun:
         self._kinds.append(made_of(made))
         if self._kinds[-1] is None:
             raise Incompatible(
-                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {kind_of(made)}, but a pipeline can "
+                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(made)}, but a pipeline can "
                 "send only a tensor or a plain tuple of tensors. Return one of these (a tuple may contain None), or "
                 "choose other blocks in the task's blocks(model)."
             )
@@ -233,6 +233,6 @@ def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[
             )
 
 
-def home(staged: StagedModel, name: str) -> int:
+def default_item(staged: StagedModel, name: str) -> int:
     """Return the item to assign an unused parameter or buffer to, since other batches may use it."""
     return next((k for k, block in enumerate(staged.names) if name.startswith(f"{block}.")), 0)

@@ -17,18 +17,18 @@ from weft.comm.channel import Channel, close_all, fail_together
 from weft.comm.link import Link
 from weft.errors import CommError, PeerLost
 from weft.patterns.facts import PipelineFacts
-from weft.patterns.model_parallel.pipeline.backward import input_gradient, passed, whole_backward
+from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
 from weft.patterns.model_parallel.pipeline.schedule.channels import channel_order
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Action, Input
-from weft.patterns.model_parallel.pipeline.schedule_choice import Chosen, channel_name
+from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline, channel_name
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore, rebuilt, tensors_of
+from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore, rebuild_output, tensors_of
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
-from weft.patterns.training.activation_memory import own
+from weft.patterns.training.activation_memory import local_tensor
 from weft.patterns.training.batches import check_loss
-from weft.patterns.training.exchanged_parameters import exchange
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
-from weft.patterns.training.running_buffers import aside, places
+from weft.patterns.training.parameter_replacement import replace_parameters
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.patterns.training.running_buffers import buffer_slots, discard_writes
 from weft.task import Task
 
 
@@ -39,13 +39,15 @@ class ForwardResult(NamedTuple):
     made: list[Tensor]
 
 
-def move_away(model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: Chosen, place: int) -> None:
+def drop_unused_parameters(
+    model: nn.Module, uses: Mapping[str, Sequence[int]], chosen: ChosenPipeline, place: int
+) -> None:
     """Move the parameters that none of this worker's stages use to the meta device."""
     away = [n for n, items in uses.items() if place not in {chosen.worker_of(item) for item in items}]
-    exchange(model, meta_parameters(model, away))
+    replace_parameters(model, meta_parameters(model, away))
 
 
-class PipelineWork:
+class PipelineExecutor:
     """The executor of this worker's pipeline stages.
 
     Args:
@@ -59,7 +61,7 @@ class PipelineWork:
         self,
         task: Task,
         model: nn.Module,
-        chosen: Chosen,
+        chosen: ChosenPipeline,
         place: int,
         facts: PipelineFacts,
         groups: Mapping[str, Link],
@@ -77,7 +79,9 @@ class PipelineWork:
         self.before_forward: Callable[[], None] = lambda: (
             None
         )  # called before each micro-batch, to check for side effects of the task's code
-        self.staged.running = [(at, max(facts.uses[n])) for n, each in places(model, running).items() for at in each]
+        self.staged.running = [
+            (at, max(facts.uses[n])) for n, each in buffer_slots(model, running).items() for at in each
+        ]
         orders = channel_order(self.program)
         self.rank = row[place]
         self.out: dict[int, Channel] = {}  # by the peer's pipeline rank
@@ -112,7 +116,7 @@ class PipelineWork:
         ``shares`` holds the weight of each loss in the mean over the global batch. The losses are 0 on workers that do
         not hold the last stage.
         """
-        run = Step(self, batches, shares, seed, precision)
+        run = PipelineStep(self, batches, shares, seed, precision)
         for at, channel in self.into.items():
             channel.expect(self.coming[at])
         with self._seeded(run.seed_item):
@@ -130,7 +134,7 @@ class PipelineWork:
         """
         self.staged.on_item = seed_item
         try:
-            with host_state_kept(), torch.random.fork_rng(devices=[]):
+            with preserve_host_rng(), torch.random.fork_rng(devices=[]):
                 yield
         finally:
             self.staged.on_item = ignore
@@ -152,14 +156,14 @@ class PipelineWork:
                 if before != self.place:
                     self.into[before].expect(1)
                 tensors = kept.pop(stage) if before == self.place else self.into[before].take(("evaluate", stage))
-                given = rebuilt(self.made_of[items.start - 1], tensors)
+                given = rebuild_output(self.made_of[items.start - 1], tensors)
             made = self.staged.run(code, items.start, items.stop, given)
             if stage == self.last:
                 result = made
             elif (after := self.program.placement[stage + 1]) == self.place:
                 kept[stage + 1] = tensors_of(made)
             else:
-                self.out[after].send(("evaluate", stage + 1), [own(t) for t in tensors_of(made)])
+                self.out[after].send(("evaluate", stage + 1), [local_tensor(t) for t in tensors_of(made)])
         for channel in self.out.values():
             channel.flush()
         return result
@@ -170,12 +174,12 @@ class PipelineWork:
         close_all(self.channels, error if isinstance(error, CommError) else left)
 
 
-class Step:
+class PipelineStep:
     """The state that the actions of one training step pass to each other."""
 
     def __init__(
         self,
-        work: PipelineWork,
+        work: PipelineExecutor,
         batches: Sequence[Any],
         shares: Sequence[float],
         seed: int,
@@ -207,10 +211,10 @@ class Step:
             pairs = [(t, grad) for t, grad in zip(ran.made, given, strict=True) if t.requires_grad]
             outputs, grads = [t for t, _ in pairs], [grad for _, grad in pairs]
             if action.kind == "B":
-                made = whole_backward(outputs, grads, ran.given)
+                made = full_backward(outputs, grads, ran.given)
             else:
                 made, self.later[key] = input_gradient(outputs, grads, ran.given, self.work.weights[action.stage])
-        gives = self.work.program.gives(action)
+        gives = self.work.program.produces(action)
         if gives is not None:
             channel = self.work.program.sends(action)
             if channel is None:
@@ -229,7 +233,7 @@ class Step:
         work, items = self.work, self.work.stages[stage]
         work.before_forward()
         microbatch, chunk = divmod(piece, work.program.chunks)
-        given = passed(rebuilt(work.made_of[items.start - 1], received)) if received else None
+        given = as_received(rebuild_output(work.made_of[items.start - 1], received)) if received else None
         self.piece = piece
 
         def loss() -> Tensor:
@@ -238,19 +242,19 @@ class Step:
         # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [place for place, _ in work.staged.running]
         if work.program.chunks > 1:
-            with aside(written), self.precision():
+            with discard_writes(written), self.precision():
                 tensors = self._wave(stage, microbatch).forward(chunk, given, loss)
             if stage == work.last and tensors:
                 self._note_loss(tensors[0], microbatch)
-            return [own(t).detach() for t in tensors]
-        with aside(written), self.precision():
+            return [local_tensor(t).detach() for t in tensors]
+        with discard_writes(written), self.precision():
             made = work.staged.run(loss, items.start, items.stop, given)
         if stage == work.last:
             self._note_loss(made, microbatch)
         tensors = tensors_of(made)
         leaves = [t for t in tensors_of(given) if t.requires_grad]
         self.ran[stage, microbatch] = ForwardResult(leaves, [t for t in tensors if t.is_floating_point()])
-        return [own(t).detach() for t in tensors]
+        return [local_tensor(t).detach() for t in tensors]
 
     def seed_item(self, item: int) -> None:
         """Seed the generators from the micro-batch, the item, and the time chunk if the item is chunked.

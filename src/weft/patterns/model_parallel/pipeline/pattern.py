@@ -19,8 +19,8 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import (
     PER_WORKER,
     SCHEDULE,
     TRIAL,
-    Pipelined,
-    check_pipelined,
+    PipelineOptions,
+    check_pipeline_options,
 )
 
 
@@ -77,15 +77,15 @@ class Pipeline(SplitPattern):
         super().__post_init__()
         if self.stages is not None:
             self._at_least_one("stages", "no pipeline")
-        check_pipelined(self.pipelined, self.accumulate)
+        check_pipeline_options(self.pipelined, self.accumulate)
 
     @property
     def trial_mode(self) -> Trials:
         return self.trial
 
     @property
-    def pipelined(self) -> Pipelined:
-        return Pipelined(self.schedule, self.microbatches, self.stages_per_worker, self.chunks)
+    def pipelined(self) -> PipelineOptions:
+        return PipelineOptions(self.schedule, self.microbatches, self.stages_per_worker, self.chunks)
 
     def layout(self, workers: int) -> Layout:
         if self.stages not in (None, workers):

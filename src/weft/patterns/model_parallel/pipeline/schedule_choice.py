@@ -12,17 +12,23 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from weft.codecs.selection import format_size
-from weft.config import Settled
+from weft.config import PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.errors import ConfigError
 from weft.patterns.facts import Facts, ItemFact, PipelineFacts
 from weft.patterns.model_parallel.pipeline.schedule.channels import Channel, channel_order
-from weft.patterns.model_parallel.pipeline.schedule.choose import Ranked, best, in_words, rank_schedules, why
+from weft.patterns.model_parallel.pipeline.schedule.choose import (
+    RankedSchedule,
+    best,
+    describe_schedule,
+    rank_schedules,
+    why,
+)
 from weft.patterns.model_parallel.pipeline.schedule.costs import Cost, by_chunk, by_stage
 from weft.patterns.model_parallel.pipeline.schedule.lower_bound import sequential_s
 from weft.patterns.model_parallel.pipeline.schedule.schedules import Program, find, names, program
 from weft.patterns.model_parallel.pipeline.schedule.simulate import Simulation, peak_activations, simulate
-from weft.patterns.model_parallel.scaled_facts import activation_bytes, assumed_speed, compute_s, slowest_in_words
+from weft.patterns.model_parallel.scaled_facts import activation_bytes, assumed_speed, compute_s, describe_slowest_link
 
 AUTO = "auto"
 CHANNEL = "stage "  # prefix of the names of channel groups
@@ -30,8 +36,8 @@ CHANNEL = "stage "  # prefix of the names of channel groups
 IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
 #: A trial times at most MOST schedules, each predicted to be at most WITHIN slower than the best. Predictions can be
 #: off by that much on a slow link.
-MOST, WITHIN = 6, 0.30
-WORTH = 0.05  # links are measured only if that could save more than this fraction of a step
+MAX_CANDIDATES, MAX_SLOWDOWN = 6, 0.30
+MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
 MICROBATCHES_PER_WORKER = 4  # the default, which keeps the bubble below 20%
 
@@ -56,7 +62,7 @@ CHUNKS: dict[str, Any] = {
 }
 
 
-class Pipelined(NamedTuple):
+class PipelineOptions(NamedTuple):
     """The options of a pipeline, as the user set them."""
 
     schedule: str = AUTO
@@ -66,7 +72,7 @@ class Pipelined(NamedTuple):
     tensor: int = 1  # tensor-parallel degree within a stage
 
 
-class Chosen(NamedTuple):
+class ChosenPipeline(NamedTuple):
     """The schedule and stages chosen for a run."""
 
     program: Program
@@ -92,7 +98,7 @@ def channel_name(sender: int, receiver: int) -> str:
     return f"{CHANNEL}{sender}>{receiver}"
 
 
-def sent_bytes(chosen: Chosen, facts: PipelineFacts) -> list[int]:
+def sent_bytes(chosen: ChosenPipeline, facts: PipelineFacts) -> list[int]:
     """Return the bytes that each pipeline rank sends per step."""
     result, shares = [0.0] * chosen.program.ranks, facts.shares
     for (sender, _), actions in channel_order(chosen.program).items():
@@ -103,7 +109,7 @@ def sent_bytes(chosen: Chosen, facts: PipelineFacts) -> list[int]:
     return [round(nbytes) for nbytes in result]
 
 
-def at_least_s(facts: PipelineFacts) -> float:
+def min_step_s(facts: PipelineFacts) -> float:
     """Return the minimum compute time of a step on any number of workers, or 0 if the model is not recurrent."""
     costs = by_chunk([cost_of(item) for item in facts.items], facts.shares)
     return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
@@ -122,7 +128,7 @@ def cost_of(item: ItemFact, state_bytes: float = 0.0, computed: float = 1.0, kep
     )
 
 
-def check_pipelined(asked: Pipelined, accumulate: int) -> None:
+def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
     if asked.schedule != AUTO:
         find(asked.schedule).stages_per_rank(asked.per_worker)
     for option, value in (("microbatches", asked.microbatches), ("stages_per_worker", asked.per_worker)):
@@ -137,7 +143,7 @@ def check_pipelined(asked: Pipelined, accumulate: int) -> None:
         )
 
 
-def num_microbatches(asked: Pipelined, workers: int, share: int, least: int = 1) -> int:
+def num_microbatches(asked: PipelineOptions, workers: int, share: int, least: int = 1) -> int:
     """Return the number of micro-batches for a local batch of ``share`` examples.
 
     Unless the user set the number, each micro-batch gets at least ``least`` examples.
@@ -150,50 +156,50 @@ def num_microbatches(asked: Pipelined, workers: int, share: int, least: int = 1)
     return asked.microbatches or min(-(-MICROBATCHES_PER_WORKER * workers // asked.chunks), max(1, share // least))
 
 
-def choose(facts: Facts, asked: Pipelined, workers: int) -> Chosen:
+def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
     """Return the pipeline recorded in ``facts``, or else the best predicted one for ``workers``.
 
     Raise ConfigError if no schedule is possible.
     """
     assert facts.pipeline is not None
-    known = Known(facts, asked)
+    known = ScheduleInputs(facts, asked)
     if (kept := facts.pipeline.settled) is not None:
         schedule = find(kept.schedule)
         lists = program(schedule, workers, facts.pipeline.microbatches, kept.stages_per_worker, asked.chunks)
         ends = itertools.accumulate(kept.items, initial=0)
         stages = tuple(itertools.starmap(range, itertools.pairwise(ends)))
         held = peak_activations(lists, known.costs_of(stages))
-        return Chosen(lists, stages, in_words(schedule, kept.stages_per_worker), held, kept.why)
+        return ChosenPipeline(lists, stages, describe_schedule(schedule, kept.stages_per_worker), held, kept.why)
     ranked = _rank(known, asked, workers)
     one = _best(ranked)
     stages = one.partition.stages
     held = peak_activations(one.predicted.program, known.costs_of(stages))
-    why = "; ".join([_why(ranked), slowest_in_words(known.measured.values(), known.speed)])
-    return Chosen(one.predicted.program, stages, one.words, held, why)
+    why = "; ".join([_why(ranked), describe_slowest_link(known.measured.values(), known.speed)])
+    return ChosenPipeline(one.predicted.program, stages, one.words, held, why)
 
 
-def contenders(facts: Facts, asked: Pipelined, workers: int, of: str) -> list[Settled]:
+def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> list[PipelineChoice]:
     """Return the pipelines to time in a trial, or an empty list if none fits in memory.
 
     The predicted choice comes first, followed by the fastest others. The simplest close candidate is always included,
-    because predictions underrate it. ``of`` is stored in each ``Settled``.
+    because predictions underrate it. ``of`` is stored in each ``PipelineChoice``.
     """
-    known = Known(facts, asked)
+    known = ScheduleInputs(facts, asked)
     ranked = _rank(known, asked, workers)
     chosen = _best(ranked)
     if not chosen.fits:
         return []
-    near = [one for one in ranked if one.fits and one.step_s <= (1 + WITHIN) * chosen.step_s]
-    unlike: dict[Any, Ranked] = {}
+    near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
+    unlike: dict[Any, RankedSchedule] = {}
     for one in (chosen, *near):
         unlike.setdefault((one.predicted.program.actions, one.partition.stages), one)
     near = list(unlike.values())
-    simplest, among = min(near, key=lambda one: one.simplicity), near[:MOST]
+    simplest, among = min(near, key=lambda one: one.simplicity), near[:MAX_CANDIDATES]
     if all(one is not simplest for one in among):
         among[-1] = simplest
-    speed = slowest_in_words(known.measured.values(), known.speed)
+    speed = describe_slowest_link(known.measured.values(), known.speed)
     return [
-        Settled(
+        PipelineChoice(
             of=of,
             schedule=one.schedule.name,
             stages_per_worker=one.stages_per_rank,
@@ -204,7 +210,7 @@ def contenders(facts: Facts, asked: Pipelined, workers: int, of: str) -> list[Se
     ]
 
 
-def _best(ranked: Sequence[Ranked]) -> Ranked:
+def _best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
     """Return the best schedule that fits in memory, or else the one that needs the least.
 
     A mere prediction is no reason to reject the run.
@@ -212,7 +218,7 @@ def _best(ranked: Sequence[Ranked]) -> Ranked:
     return best(ranked) if any(one.fits for one in ranked) else min(ranked, key=lambda one: max(one.memory_bytes))
 
 
-def _why(ranked: Sequence[Ranked]) -> str:
+def _why(ranked: Sequence[RankedSchedule]) -> str:
     one = _best(ranked)
     if one.fits:
         return why(ranked).removeprefix(f"{one.words}: ")
@@ -221,19 +227,19 @@ def _why(ranked: Sequence[Ranked]) -> str:
     )
 
 
-def goes_by_link(facts: Facts, asked: Pipelined, workers: int, far: bool) -> bool:
+def goes_by_link(facts: Facts, asked: PipelineOptions, workers: int, far: bool) -> bool:
     """Return whether the best schedule depends on the link speed.
 
-    It does if the best one at the assumed speed loses more than ``WORTH`` at another plausible speed. ``far`` means
+    It does if the best one at the assumed speed loses more than ``MIN_GAIN`` at another plausible speed. ``far`` means
     that links may be slower than those within a host.
     """
-    known = Known(facts, asked)
-    assumed = _best(_rank(Known(facts, asked, known.speed), asked, workers))
+    known = ScheduleInputs(facts, asked)
+    assumed = _best(_rank(ScheduleInputs(facts, asked, known.speed), asked, workers))
     for speed in ANYWHERE if far else IN_HOST:
-        ranked = _rank(Known(facts, asked, speed), asked, workers)
+        ranked = _rank(ScheduleInputs(facts, asked, speed), asked, workers)
         same = (assumed.schedule, assumed.stages_per_rank)
         as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
-        if as_assumed.step_s > (1 + WORTH) * _best(ranked).step_s:
+        if as_assumed.step_s > (1 + MIN_GAIN) * _best(ranked).step_s:
             return True
     return False
 
@@ -247,14 +253,14 @@ def pair_name(a: int, b: int) -> str:
     return f"{min(a, b)}-{max(a, b)}"
 
 
-class Known:
+class ScheduleInputs:
     """The inputs of the schedule choice, hashable so that rankings can be cached.
 
     If ``speed`` is given, it replaces the measured speed of every link. Items are profiled without tensor parallelism,
     so each item is assumed to shrink by the same factor as the entire step.
     """
 
-    def __init__(self, facts: Facts, asked: Pipelined, speed: LinkSpeed | None = None) -> None:
+    def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:
         assert facts.pipeline is not None
         self.pipeline: PipelineFacts = facts.pipeline
         self.measured = {} if speed else facts.pipeline.speeds
@@ -308,7 +314,7 @@ class Known:
         return hash(self._key)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Known) and self._key == other._key
+        return isinstance(other, ScheduleInputs) and self._key == other._key
 
 
 def _part(of_one: float, whole: float) -> float:
@@ -316,7 +322,7 @@ def _part(of_one: float, whole: float) -> float:
 
 
 @functools.lru_cache(maxsize=16)
-def _rank(known: Known, asked: Pipelined, workers: int) -> list[Ranked]:
+def _rank(known: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
     among: tuple[str, ...] = () if asked.schedule == AUTO else (asked.schedule,)
     if known.pipeline.unsplit:
         whole = tuple(name for name in names() if not find(name).splits_backward)
@@ -339,7 +345,7 @@ def _rank(known: Known, asked: Pipelined, workers: int) -> list[Ranked]:
     )
 
 
-def predicted(facts: Facts, asked: Pipelined, chosen: Chosen) -> Simulation:
-    known, workers = Known(facts, asked), chosen.program.ranks
+def predicted(facts: Facts, asked: PipelineOptions, chosen: ChosenPipeline) -> Simulation:
+    known, workers = ScheduleInputs(facts, asked), chosen.program.ranks
     costs = known.costs_of(chosen.stages)
     return simulate(chosen.program, costs, known.links(workers), cores=known.cores_of(workers))

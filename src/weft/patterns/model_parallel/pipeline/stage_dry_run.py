@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
 from weft.patterns.training.evaluation import evaluating
-from weft.patterns.training.exchanged_parameters import exchanged
-from weft.patterns.training.rng_state import host_state_kept, seed_everything
-from weft.patterns.training.running_buffers import places
+from weft.patterns.training.parameter_replacement import replaced_parameters
+from weft.patterns.training.rng_state import preserve_host_rng, seed_everything
+from weft.patterns.training.running_buffers import buffer_slots
 
 #: The tolerance between staged and unsplit results. It exceeds float32 rounding from a different summation order.
-SAME = 1e-3
+TOLERANCE = 1e-3
 
 
 def meta_parameters(model: nn.Module, names: Collection[str]) -> dict[int, nn.Parameter]:
@@ -45,7 +45,7 @@ def check_stages(
     """
     task, model = staged.task, staged.model
     before = {n: b.clone() for n, b in model.named_buffers()}
-    staged.running = [(at, max(uses[n])) for n, each in places(model, written).items() for at in each]
+    staged.running = [(at, max(uses[n])) for n, each in buffer_slots(model, written).items() for at in each]
     try:
         check_same(staged, uses, "loss", lambda: task.loss(model, batch))
         with evaluating(model):
@@ -61,31 +61,31 @@ def check_stages(
 def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> None:
     who = type(staged.task).__name__
     buffers = {n: b.clone() for n, b in staged.model.named_buffers()}
-    with torch.no_grad(), host_state_kept(), torch.random.fork_rng(devices=[]):
+    with torch.no_grad(), preserve_host_rng(), torch.random.fork_rng(devices=[]):
         staged.on_item = seed_everything  # as in training, random numbers must not depend on stage boundaries
         try:
             whole = values_of(staged.run(code, 0, len(staged.blocks) + 1, None))
             for n, b in staged.model.named_buffers():
                 b.copy_(buffers[n])
-            parts = values_of(in_stages(staged, uses, method, code))
+            parts = values_of(run_in_stages(staged, uses, method, code))
         finally:
             staged.on_item = ignore
     for one, other in zip(whole, parts, strict=True):
-        if not torch.allclose(one, other, rtol=SAME, atol=SAME, equal_nan=True):
+        if not torch.allclose(one, other, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
             raise Incompatible(
-                f"{who}.{method} returns {shown(one)} with the full model but {shown(other)} in stages. Either data "
+                f"{who}.{method} returns {format_value(one)} with the full model but {format_value(other)} in stages. Either data "
                 "passes between blocks other than through their outputs (in a module attribute or a list, for "
                 "example), or it changes between calls. Return that data from the blocks, or use --pattern sharded."
             )
 
 
-def in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
+def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
     """Run each item as a stage, and return the result of the last one."""
     made = None
     for item in range(len(staged.blocks) + 1):
         elsewhere = [n for n, items in uses.items() if item not in items]
         try:
-            with exchanged(staged.model, meta_parameters(staged.model, elsewhere)):
+            with replaced_parameters(staged.model, meta_parameters(staged.model, elsewhere)):
                 made = staged.run(code, item, item + 1, made)
         except WeftError:
             raise
@@ -105,5 +105,5 @@ def values_of(made: Any) -> list[Tensor]:
     return [torch.as_tensor(value, dtype=torch.float64).detach() for value in values]
 
 
-def shown(tensor: Tensor) -> str:
+def format_value(tensor: Tensor) -> str:
     return f"{tensor.item():.6g}" if tensor.numel() == 1 else "a tensor of values"

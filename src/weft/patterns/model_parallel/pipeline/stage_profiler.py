@@ -12,12 +12,12 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import Incompatible
-from weft.machine.child_processes import company
-from weft.machine.resource_usage import keep_what_is_freed
+from weft.machine.child_processes import background_load
+from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.facts import ItemFact, PipelineFacts
 from weft.patterns.model_parallel.blocks import find_blocks
-from weft.patterns.model_parallel.pipeline.backward import input_gradient, passed, whole_backward
-from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, follow_data
+from weft.patterns.model_parallel.pipeline.backward import as_received, full_backward, input_gradient
+from weft.patterns.model_parallel.pipeline.data_flow import buffers_restored, trace_data_flow
 from weft.patterns.model_parallel.pipeline.stage_dry_run import check_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import (
     REST,
@@ -26,7 +26,7 @@ from weft.patterns.model_parallel.pipeline.stage_runner import (
     call_directly,
     tensors_of,
 )
-from weft.patterns.training.activation_memory import own
+from weft.patterns.training.activation_memory import local_tensor
 from weft.task import Task
 
 MIN_PASSES, MAX_PASSES, PASSES_S = 2, 10, 10.0  # minimum and maximum profiling passes, and the time budget
@@ -57,11 +57,11 @@ def learn(
     staged = StagedModel(task, model, blocks_in_order(task, model, batch, parted))
     gradients = {n: p.grad for n, p in model.named_parameters()}
     try:
-        flow = follow_data(staged, batch, held_out)
+        flow = trace_data_flow(staged, batch, held_out)
         check_stages(staged, flow.uses, flow.written, batch, held_out, flow.loss_aside)
         trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
         weights = [[p for n, p in trained.items() if k in flow.uses[n]] for k in range(len(staged.blocks) + 1)]
-        with company(beside, lambda: pass_on(task, model, staged, batch)):
+        with background_load(beside, lambda: background_forward(task, model, staged, batch)):
             items, unsplit = profile(task, model, staged, batch, weights, split)
     finally:
         staged.undo()
@@ -92,11 +92,11 @@ def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection
     if type(task).blocks is not Task.blocks:
         return blocks
     with buffers_restored(model):
-        return as_they_run(task, model, batch, blocks)
+        return execution_order(task, model, batch, blocks)
 
 
 @torch.no_grad()
-def as_they_run(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) -> list[str]:
+def execution_order(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) -> list[str]:
     """Sort the block ``names`` into execution order. Blocks that do not run come last."""
     modules, begun = dict(model.named_modules()), dict[str, None]()
     handles = [modules[n].register_forward_pre_hook(lambda *_, n=n: begun.setdefault(n)) for n in names]
@@ -109,7 +109,7 @@ def as_they_run(task: Task, model: nn.Module, batch: Any, names: Sequence[str]) 
 
 
 @torch.no_grad()
-def pass_on(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
+def background_forward(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
     """Run a forward pass in a forked process, to simulate the load of another worker."""
     torch.set_num_threads(1)  # only the forking thread survives a fork
     staged.compute = call_directly
@@ -129,17 +129,17 @@ def profile(
     The reason is "" if it can be split. Memory is measured in a warm-up pass, and time in the passes after it. If the
     backward pass is not timed in halves, its time is divided equally between input and weight gradients.
     """
-    keep_what_is_freed()  # as workers do
-    whole: list[Pass] = []
-    halves: list[Pass] = []
+    retain_freed_memory()  # as workers do
+    whole: list[TimedPass] = []
+    halves: list[TimedPass] = []
     unsplit, begin = "", time.monotonic()
     while len(whole) < MAX_PASSES and (len(whole) < MIN_PASSES or time.monotonic() - begin < PASSES_S):
         if split and not unsplit:
             try:
-                halves.append(Pass(task, model, staged, batch, weights, split=True))
-            except Unsplit as error:
+                halves.append(TimedPass(task, model, staged, batch, weights, split=True))
+            except CannotSplitBackward as error:
                 unsplit, halves = str(error), []
-        whole.append(Pass(task, model, staged, batch, weights, split=False, count=not whole))
+        whole.append(TimedPass(task, model, staged, batch, weights, split=False, count=not whole))
     counted = whole.pop(0)
     del halves[:1]
     num = len(staged.blocks) + 1
@@ -149,7 +149,7 @@ def profile(
     usual_s = sum(statistics.median(of.forward_s[k] + of.backward_s[k] for of in whole) for k in range(num))
     longer = statistics.fmean(sum(of.forward_s) + sum(of.backward_s) for of in whole) / usual_s
 
-    def seconds(passes: Sequence[Pass], what: str, k: int) -> float:
+    def seconds(passes: Sequence[TimedPass], what: str, k: int) -> float:
         value: float = statistics.median(getattr(of, what)[k] for of in passes)
         return longer * value
 
@@ -172,11 +172,11 @@ def profile(
     return items, unsplit
 
 
-class Unsplit(Exception):
+class CannotSplitBackward(Exception):
     """Raised when PyTorch cannot compute a block's input gradients separately from its weight gradients."""
 
 
-class Pass:
+class TimedPass:
     """One forward and backward pass, timed per item.
 
     Each item receives its input as an autograd leaf, so its backward pass ends there. With ``count``, the pass also
@@ -199,7 +199,7 @@ class Pass:
         self.made: list[list[Tensor]] = []
         self.forward_s, self.saved = [0.0] * num, [0] * num
         self.input_gradient_s, self.weight_gradient_s, self.backward_s = [0.0] * num, [0.0] * num, [0.0] * num
-        self._seen = {own(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
+        self._seen = {local_tensor(t).untyped_storage().data_ptr() for t in (*model.parameters(), *model.buffers())}
         staged.compute = self._compute
         self._begun = time.perf_counter()
         with torch.autograd.graph.saved_tensors_hooks(self._save, lambda t: t) if count else nullcontext():
@@ -231,14 +231,14 @@ class Pass:
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         made = forward(*args, **kwargs)
         self.forward_s[k] = time.perf_counter() - self._begun
-        given = passed(made)
+        given = as_received(made)
         self.made.append(tensors_of(made))
         self.given.append([t for t in tensors_of(given) if t.requires_grad])
         self._begun = time.perf_counter()
         return given
 
     def _save(self, tensor: Tensor) -> Tensor:
-        mine = own(tensor)
+        mine = local_tensor(tensor)
         if mine.layout == torch.strided and (key := mine.untyped_storage().data_ptr()) not in self._seen:
             self._seen.add(key)
             self.saved[self.staged.reached] += mine.untyped_storage().nbytes()
@@ -250,7 +250,7 @@ class Pass:
         made, grads = [t for t, _ in pairs], [grad for _, grad in pairs]
         begin = time.perf_counter()
         if not made or not self.split:
-            back = whole_backward(made, grads, given)
+            back = full_backward(made, grads, given)
             self.backward_s[k] = self.input_gradient_s[k] = time.perf_counter() - begin
             return back
         back, later = self._try(k, lambda: input_gradient(made, grads, given, weights))
@@ -263,4 +263,4 @@ class Pass:
             return half()
         except RuntimeError as error:
             name = self.staged.names[k] if k < len(self.staged.names) else REST
-            raise Unsplit(f"in {name}: {''.join(str(error).strip().splitlines()[:1])}") from error
+            raise CannotSplitBackward(f"in {name}: {''.join(str(error).strip().splitlines()[:1])}") from error

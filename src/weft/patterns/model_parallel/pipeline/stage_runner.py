@@ -23,8 +23,8 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten, tree_map
 
 from weft.errors import TaskError
-from weft.patterns.training.activation_memory import own
-from weft.patterns.training.running_buffers import Place, aside
+from weft.patterns.training.activation_memory import local_tensor
+from weft.patterns.training.running_buffers import BufferSlot, discard_writes
 from weft.task import Task
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class StagedModel:
         #: Called at the start of every item, including those of other stages.
         self.on_item: Callable[[int], None] = ignore
         #: The buffers that a training step writes to, each with the last item that uses it.
-        self.running: list[tuple[Place, int]] = []
+        self.running: list[tuple[BufferSlot, int]] = []
         self._block_results: dict[Any, Any] = {}  # meta outputs of blocks, cached by input shapes
         self.meta_results: dict[Any, Any] = {}  # the same cache for individual operations
         self.calls: list[Callable[..., Any]] = [block._call_impl for block in self.blocks]
@@ -109,7 +109,7 @@ class StagedModel:
         if key not in self._block_results:
             with torch.no_grad():
                 self._block_results[key] = tree_map(
-                    lambda t: own(t) if isinstance(t, Tensor) else t, call(*args, **kwargs)
+                    lambda t: local_tensor(t) if isinstance(t, Tensor) else t, call(*args, **kwargs)
                 )
         return tree_map(lambda t: torch.empty_like(t) if isinstance(t, Tensor) else t, self._block_results[key])
 
@@ -125,7 +125,7 @@ class StagedModel:
                 made = code()
             else:
                 # Protect the buffers of earlier items, which another stage on this worker may already have updated.
-                with aside([place for place, last in self.running if last < begin]), BeforeStage(self):
+                with discard_writes([place for place, last in self.running if last < begin]), BeforeStage(self):
                     made = code()
         except StageEnded as ended:
             made = tree_map(lambda t: t.full_tensor() if isinstance(t, DTensor) else t, ended.made)
@@ -151,8 +151,8 @@ class BeforeStage(TorchFunctionMode):
         if any_meta(args) or (kwargs and any_meta(kwargs.values())):
             if func == DEVICE:
                 return self.staged.device  # report the device that the real tensor would be on
-            if func in GOES_BY_SHAPE:
-                args = [self._stand_in(t) if k == GOES_BY_SHAPE[func] else t for k, t in enumerate(args)]
+            if func in SHAPE_ONLY_ARGUMENT:
+                args = [self._stand_in(t) if k == SHAPE_ONLY_ARGUMENT[func] else t for k, t in enumerate(args)]
                 if not any_meta([*args, *kwargs.values()]):
                     return func(*args, **kwargs)
             if self.staged.reached >= self.staged.begin and func not in READS_METADATA:
@@ -172,7 +172,7 @@ class BeforeStage(TorchFunctionMode):
         name, known = getattr(func, "__name__", ""), self.staged.meta_results
         # in-place operations cannot be cached
         lasts = all_plain(leaves) and not (name.endswith("_") or "out" in kwargs)
-        key = (func, spec, *(laid_out(t) if isinstance(t, Tensor) else repr(t) for t in leaves)) if lasts else None
+        key = (func, spec, *(layout_of(t) if isinstance(t, Tensor) else repr(t) for t in leaves)) if lasts else None
         if key in known:
             return tree_map(lambda t: t() if isinstance(t, MetaTensor) else t, known[key])
         args, kwargs = tree_map(lambda t: to_meta(t) if isinstance(t, Tensor) else t, (args, kwargs))
@@ -184,11 +184,11 @@ class BeforeStage(TorchFunctionMode):
             raise TaskError(reads_too_early(self.staged, self.staged.begin, func)) from error
         if (
             lasts
-            and len(known) < MOST_SHAPES
+            and len(known) < MAX_CACHED_SHAPES
             and type(made) in (Tensor, tuple, list)
             and all_plain(tree_flatten(made)[0])
         ):
-            known[key] = tree_map(lambda t: MetaTensor(*laid_out(t)) if isinstance(t, Tensor) else t, made)
+            known[key] = tree_map(lambda t: MetaTensor(*layout_of(t)) if isinstance(t, Tensor) else t, made)
         return made
 
 
@@ -212,11 +212,11 @@ class MetaTensor:
         return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="meta")
 
 
-def laid_out(tensor: Tensor) -> tuple[torch.Size, tuple[int, ...], torch.dtype]:
+def layout_of(tensor: Tensor) -> tuple[torch.Size, tuple[int, ...], torch.dtype]:
     return tensor.shape, tensor.stride(), tensor.dtype
 
 
-MOST_SHAPES = 10_000
+MAX_CACHED_SHAPES = 10_000
 
 
 def all_plain(leaves: Iterable[Any]) -> bool:
@@ -252,7 +252,7 @@ def moved(func: Any, args: Sequence[Any], kwargs: Any) -> Tensor:
 
 DEVICE = Tensor.device.__get__
 #: Operations that use only the shape, dtype and device of one argument, mapped to the position of that argument.
-GOES_BY_SHAPE: dict[Any, int] = {
+SHAPE_ONLY_ARGUMENT: dict[Any, int] = {
     **dict.fromkeys((torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like), 0),
     **dict.fromkeys((torch.rand_like, torch.randn_like, torch.randint_like), 0),
     **dict.fromkeys((Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor), 0),
@@ -314,7 +314,7 @@ def out_of_order(task: Task, names: Sequence[str], now: int, reached: int) -> st
     )
 
 
-def least_examples(model: nn.Module) -> int:
+def min_microbatch_size(model: nn.Module) -> int:
     """Return the minimum micro-batch size, which is 2 if the model uses BatchNorm."""
     return 2 if any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()) else 1
 
@@ -326,7 +326,7 @@ def tensors_of(made: Any) -> list[Tensor]:
     return [t for t in tree_flatten(made)[0] if isinstance(t, Tensor)]
 
 
-def rebuilt(made_of: Any, tensors: Sequence[Tensor]) -> Any:
+def rebuild_output(made_of: Any, tensors: Sequence[Tensor]) -> Any:
     """Rebuild a block's output from its ``tensors`` and the structure that ``made_of`` returned."""
     left = iter(tensors)
 
@@ -354,7 +354,7 @@ def made_of(made: Any) -> Any:
     return None if None in parts else parts
 
 
-def kind_of(made: Any) -> str:
+def describe_output(made: Any) -> str:
     """Describe a block's output for an error message, such as "tensor" or "tuple of 2 (Tensor, tuple)"."""
     if isinstance(made, tuple | list):
         return f"{type(made).__name__} of {len(made)} ({', '.join(type(each).__name__ for each in made)})"

@@ -21,14 +21,14 @@ from torch.utils._pytree import tree_map
 
 from weft.errors import Incompatible, TaskError
 from weft.patterns.facts import PipelineFacts
-from weft.patterns.model_parallel.pipeline.backward import take_grad, whole_backward
+from weft.patterns.model_parallel.pipeline.backward import full_backward, take_grad
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, tensors_of
 from weft.task import Task
 
 #: The tolerance between chunked and unchunked results, relative to the largest value. It exceeds float32 rounding from
 #: a different summation order.
-SAME = 1e-3
-CURE = "Use -o chunks=1"
+TOLERANCE = 1e-3
+REMEDY = "Use -o chunks=1"
 
 
 def time_dim(block: nn.Module) -> int | None:
@@ -110,7 +110,7 @@ class Wave:
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if k not in self.inside or time_dim(self.staged.blocks[k]) is None:
             return forward(*args, **kwargs)
-        x, state = taken(*args, **kwargs)
+        x, state = input_and_state(*args, **kwargs)
         if k == self.inside.start:
             if self.now == 0:
                 state = self._open(x, state)
@@ -135,7 +135,7 @@ class Wave:
         """Split the input of the first recurrent block into chunks, and return its initial state as leaves."""
         dim = time_dim(self.staged.blocks[self.inside.start])
         assert dim is not None
-        self.parts = [leaves_of(part) for part in x.split(even(x.shape[dim], self.chunks, self.staged), dim)]
+        self.parts = [leaves_of(part) for part in x.split(chunk_lengths(x.shape[dim], self.chunks, self.staged), dim)]
         self.whole.append((x, self.parts))
         first = leaves_of(state)
         self.whole += [(t, [leaf]) for t, leaf in zip(tensors_of(state), tensors_of(first), strict=True)]
@@ -151,12 +151,12 @@ class Wave:
         """Backpropagate ``grads``, the gradients of what ``forward`` returned, and return the input gradients."""
         made, grads = self.made[chunk], list(grads)
         if self.finishes and made:  # the code after the recurrent blocks has its own graph, so it goes first
-            run_back(zip(made, grads, strict=True))
+            backpropagate(zip(made, grads, strict=True))
             made, grads = [], []
         seams = self.seams[chunk]
-        run_back([*zip(made, grads, strict=True), *((t, take_grad(leaf)) for t, leaf in seams if t.requires_grad)])
+        backpropagate([*zip(made, grads, strict=True), *((t, take_grad(leaf)) for t, leaf in seams if t.requires_grad)])
         if chunk == 0:
-            run_back(self._grads_of_whole())
+            backpropagate(self._grads_of_whole())
         back = [take_grad(t) for t in self.given[chunk]]
         self.made[chunk], self.seams[chunk], self.given[chunk] = [], [], []
         return back
@@ -169,22 +169,22 @@ class Wave:
                 yield t, torch.cat(found, dim or 0) if len(found) > 1 else found[0]
 
 
-def run_back(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+def backpropagate(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
     able = [(t, grad) for t, grad in pairs if t.requires_grad]
-    whole_backward([t for t, _ in able], [grad for _, grad in able], [])
+    full_backward([t for t, _ in able], [grad for _, grad in able], [])
 
 
 def leaves_of(made: Any) -> Any:
     return tree_map(lambda t: t.detach().requires_grad_(t.requires_grad) if isinstance(t, Tensor) else t, made)
 
 
-def taken(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
+def input_and_state(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
     """Return ``(x, state)`` from the arguments of a block call, with None for any that are missing."""
     x, state, *_ = [*args, *kwargs.values(), None, None]
     return x, state
 
 
-def even(length: int, chunks: int, staged: StagedModel) -> list[int]:
+def chunk_lengths(length: int, chunks: int, staged: StagedModel) -> list[int]:
     """Return the number of time steps in each chunk. The first chunks may have one more than the others."""
     if length < chunks:
         raise TaskError(
@@ -214,7 +214,7 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
     who = f"{type(staged.task).__name__}'s model"
     if not carrying:
         raise Incompatible(
-            f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {CURE}, or "
+            f"chunks={chunks} needs a recurrent model, but no block of {who} carries state through time. {REMEDY}, or "
             "have the task's blocks(model) return nn.RNN, nn.GRU or nn.LSTM modules, or modules with time_dim and "
             "forward(x, state) -> (y, state)."
         )
@@ -222,7 +222,7 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
         if getattr(block, "bidirectional", False):
             raise Incompatible(
                 f"chunks={chunks}: block {name!r} of {who} is bidirectional, so it needs the full sequence before it "
-                f"can compute any chunk. {CURE}, or make the block unidirectional."
+                f"can compute any chunk. {REMEDY}, or make the block unidirectional."
             )
 
 
@@ -245,14 +245,14 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
 
     def note(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if k == inside.start:
-            x, dim = taken(*args, **kwargs)[0], time_dim(staged.blocks[k])
+            x, dim = input_and_state(*args, **kwargs)[0], time_dim(staged.blocks[k])
             if not isinstance(x, Tensor) or dim is None or x.dim() < 3:
                 what = f"a tensor of {x.dim()} dimensions" if isinstance(x, Tensor) else f"a {type(x).__name__}"
                 raise Incompatible(
                     f"chunks={chunks}: block {first!r} of {who} receives {what}, but time chunks need a 3D tensor "
-                    f"(batch, time, width). {CURE}, or pad the sequences to the same length."
+                    f"(batch, time, width). {REMEDY}, or pad the sequences to the same length."
                 )
-            lengths.extend(even(x.shape[dim], chunks, staged))
+            lengths.extend(chunk_lengths(x.shape[dim], chunks, staged))
         return forward(*args, **kwargs)
 
     staged.model.eval()
@@ -272,14 +272,14 @@ def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: in
             except (RuntimeError, ValueError, TypeError, IndexError) as error:
                 raise TaskError(
                     f"chunks={chunks}: {who} cannot run in time chunks from block {first!r} to {last!r}: {error}. The "
-                    f"code between these blocks must accept a partial sequence. {CURE}."
+                    f"code between these blocks must accept a partial sequence. {REMEDY}."
                 ) from error
     finally:
         staged.model.train(training)
-    if not off <= SAME:
+    if not off <= TOLERANCE:
         raise TaskError(
             f"chunks={chunks}: {who} computes a different result in time chunks than on the full sequence (the output "
             f"of block {last!r} differs by {off:.2g} of its largest value). The code between blocks {first!r} and "
-            f"{last!r} mixes time steps other than through the recurrent state. {CURE}."
+            f"{last!r} mixes time steps other than through the recurrent state. {REMEDY}."
         )
     return lengths

@@ -53,7 +53,7 @@ class RecordedOp(NamedTuple):
 class DeferredInit(TorchDispatchMode):
     """A dispatch mode that creates large tensors on the meta device and records how to compute them.
 
-    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialise``.
+    Build the model inside ``with DeferredInit() as deferred``, then call ``deferred.materialize``.
     """
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class DeferredInit(TorchDispatchMode):
     def _spec_of(self, t: Tensor) -> TensorSpec:
         return TensorSpec(self._key(t), t.dtype, tuple(t.shape), tuple(t.stride()), int(t.storage_offset()))
 
-    def materialise(self, tensors: Iterable[Tensor]) -> None:
+    def materialize(self, tensors: Iterable[Tensor]) -> None:
         """Materialize meta tensors one at a time and in place, so that references to them stay valid."""
         with torch.no_grad():
             for tensor in {id(t): t for t in tensors if t.is_meta}.values():
@@ -196,7 +196,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
             return "the model has different tensors each time it is built"
         for name, tensor in names.items():
             waited = tensor.is_meta
-            deferred.materialise([tensor])
+            deferred.materialize([tensor])
             equal = tensor.dtype == mine[name].dtype and same(tensor, mine[name])
             if waited:
                 tensor.untyped_storage().resize_(0)  # free each tensor before materializing the next

@@ -17,7 +17,7 @@ def local(tensor: Tensor) -> Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-def whole(tensor: Any) -> Any:
+def full_tensor(tensor: Any) -> Any:
     """Gather a DTensor into a full tensor, or return any other value unchanged.
 
     All ranks of its mesh must call this.
@@ -67,7 +67,7 @@ def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
     return placed_like(part.contiguous(), like)
 
 
-class ReadWholeValues(TorchFunctionMode):
+class ReadFullValues(TorchFunctionMode):
     """A torch function mode in which reading a DTensor's value, such as a norm, uses the full tensor.
 
     By default, PyTorch would read only the local shard.
@@ -75,7 +75,7 @@ class ReadWholeValues(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func in READS_VALUES and isinstance(args[0], DTensor):
-            args = (whole(args[0]), *args[1:])
+            args = (full_tensor(args[0]), *args[1:])
         # Scalar keyword arguments such as alpha= are read in C++, where this mode cannot intercept them.
         rest = {key: value if key == "out" else summed(value) for key, value in (kwargs or {}).items()}
         return func(*args[:1], *map(summed, args[1:]), **rest)

@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from weft.comm.link import all_gather_object
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.device_mesh import DATA, PIPELINE, SHARDED, TENSOR
-from weft.patterns.model_parallel.replica.dtensors import local, placed_like, whole
+from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_hooks import SAME_BLOCKS, explain_mismatch
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
@@ -42,7 +42,7 @@ class SplitMean(GradientAllReduce):
     def _make_buffers(self) -> FlatBuffers:
         replica = self.replica
         held = {n: local(p.detach()) for n, p in replica.params.items()} if self.copies.world > 1 else {}
-        uncompressed = replica.split.held_by_several
+        uncompressed = replica.split.duplicated_params
         steps = replica.ctx.total_steps
         return make_buffers(
             cast(Any, held), self.copies, self.compress, seed=replica.seed, steps=steps, whole=uncompressed
@@ -61,7 +61,7 @@ class SplitMean(GradientAllReduce):
         """
         replica, position = self.replica, self.replica.mesh_position
         is_first = position.place[TENSOR] == 0
-        own = {n for n in replica.running if is_first and position.holders(n)[0] == position.stage_worker}
+        own = {n for n in replica.running if is_first and position.holders(n)[0] == position.pipeline_rank}
         return RunningBuffers(replica, self.link, replica.running.keys() - own, only)
 
     def _fill_buffers(self, update: Update) -> None:
@@ -115,9 +115,9 @@ class SplitMean(GradientAllReduce):
             if name not in known[holder]:
                 continue
             tensor = torch.empty(facts[name].shape, dtype=getattr(torch, facts[name].dtype))
-            if holder == position.stage_worker:
+            if holder == position.pipeline_rank:
                 part = own[name]
-                tensor = whole(part if isinstance(part, DTensor) else placed_like(part, replica.params[name]))
+                tensor = full_tensor(part if isinstance(part, DTensor) else placed_like(part, replica.params[name]))
             if row.world > 1:
                 row.broadcast([tensor], holder)
             if self.link.rank == 0:
@@ -134,7 +134,7 @@ class SplitMean(GradientAllReduce):
         return {STATE: {"state": self.flat.state(), "own": self.flat.own_state()}}
 
     def load(self, resume: Resume) -> None:
-        if isinstance(self.flat, CompressedBuffers) and STATE in resume.parts[FIRST_PART]["exchange"]:
+        if isinstance(self.flat, CompressedBuffers) and STATE in resume.parts[COMMON_PART]["exchange"]:
             kept = resume.parts[part_of(self.link.rank)][STATE]
             self.flat.restore(kept["state"], kept["own"])
 

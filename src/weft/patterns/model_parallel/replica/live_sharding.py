@@ -18,9 +18,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.blocks import outermost, with_own_parameters
-from weft.patterns.model_parallel.replica.dtensors import local, whole
+from weft.patterns.model_parallel.replica.dtensors import full_tensor, local
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
-from weft.patterns.training.exchanged_parameters import keeping_attributes
+from weft.patterns.training.parameter_replacement import keeping_attributes
 
 
 class ReplacedParameter(nn.Parameter):
@@ -35,7 +35,7 @@ class ReplacedParameter(nn.Parameter):
         )
 
 
-class WeighingLog(GatherLog):
+class WeightedGatherLog(GatherLog):
     """A ``GatherLog`` that also scales this worker's gradients by ``weight`` before they are summed.
 
     A script's own backward pass does not apply that weight.
@@ -55,7 +55,7 @@ class WeighingLog(GatherLog):
         reduce(*unused)
 
 
-def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: WeighingLog) -> WeakIdKeyDictionary:
+def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: WeightedGatherLog) -> WeakIdKeyDictionary:
     """Shard ``modules`` in place over the default process group, and return a map from old to new parameters."""
     mesh = init_device_mesh("cpu", (world,))
     successors = WeakIdKeyDictionary()
@@ -114,26 +114,26 @@ def check(model: nn.Module) -> None:
 
 
 @contextlib.contextmanager
-def parts_as_wholes() -> Iterator[None]:
+def patch_dtensor_for_scripts() -> Iterator[None]:
     """Patch DTensor so that it is safe in a script written for plain tensors.
 
     By default, PyTorch reads only the local shard in expressions such as ``p.grad.norm().item()``, and silently ignores
     assignments to ``p.data``.
     """
     norm = clip_grad._get_total_norm
-    reading = {name: partialmethod(read_whole, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
+    reading = {name: partialmethod(read_full, name) for name in ("item", "tolist", "__float__", "__int__", "__bool__")}
     with (
-        patch.object(clip_grad, "_get_total_norm", lambda *args, **kwargs: whole(norm(*args, **kwargs))),
-        patch.multiple(DTensor, data=property(cast(Any, Tensor).data.__get__, refuse_assignment), **cast(Any, reading)),
+        patch.object(clip_grad, "_get_total_norm", lambda *args, **kwargs: full_tensor(norm(*args, **kwargs))),
+        patch.multiple(DTensor, data=property(cast(Any, Tensor).data.__get__, reject_assignment), **cast(Any, reading)),
     ):
         yield
 
 
-def read_whole(tensor: DTensor, method: str) -> Any:
-    return getattr(whole(tensor.detach()), method)()
+def read_full(tensor: DTensor, method: str) -> Any:
+    return getattr(full_tensor(tensor.detach()), method)()
 
 
-def refuse_assignment(tensor: DTensor, value: Tensor) -> None:
+def reject_assignment(tensor: DTensor, value: Tensor) -> None:
     if (
         value is not tensor and local(value).data_ptr() != local(tensor).data_ptr()
     ):  # `p.data += x` assigns the tensor to itself

@@ -5,16 +5,16 @@ from __future__ import annotations
 from weft.comm.link import Link, SoloLink
 from weft.patterns.context import Context
 from weft.patterns.model_parallel.device_mesh import PIPELINE, TENSOR, Layout
-from weft.patterns.model_parallel.pipeline.schedule_choice import Chosen
+from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 
 
 class MeshPosition:
     """The position of one worker on the mesh. ``chosen`` is the pipeline, or None if the layout has none."""
 
-    def __init__(self, ctx: Context, layout: Layout, chosen: Chosen | None) -> None:
+    def __init__(self, ctx: Context, layout: Layout, chosen: ChosenPipeline | None) -> None:
         self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
         self.place = layout.place(ctx.rank)  # by axis
-        self.stage_worker = self.place[PIPELINE]
+        self.pipeline_rank = self.place[PIPELINE]
         self.link, self.groups = ctx.link, ctx.groups
         self._uses = ctx.facts.pipeline.uses if ctx.facts.pipeline is not None else {}
 
@@ -22,7 +22,7 @@ class MeshPosition:
     def reports(self) -> bool:
         """Whether this worker reports its local batch's loss and metrics. Tensor rank 0 of the last stage does."""
         return self.place[TENSOR] == 0 and (
-            self.chosen is None or self.stage_worker == self.chosen.program.placement[-1]
+            self.chosen is None or self.pipeline_rank == self.chosen.program.placement[-1]
         )
 
     def link_on(self, axis: str) -> Link:

@@ -23,7 +23,7 @@ from weft.patterns.model_parallel.device_mesh import AXES, SHARDED, TENSOR
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit, all_tensors
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, install_hooks
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
-from weft.patterns.model_parallel.tensor.parallelize import cut, make_whole
+from weft.patterns.model_parallel.tensor.parallelize import parallelize_model, replicate_parameters
 from weft.task import Task
 
 
@@ -67,7 +67,7 @@ class ModelPartitioner:
         With ``reshard``, a block's parameters are freed between its forward and backward passes.
         """
         if tensor is not None:
-            cut(model, tensor, self.mesh[TENSOR], self._initialise)
+            parallelize_model(model, tensor, self.mesh[TENSOR], self._initialise)
         if self.position.layout.sharded == 1:
             self._complete(model, model, tensor)
             return
@@ -84,7 +84,7 @@ class ModelPartitioner:
         """Initialize the tensors of ``module`` that are not distributed yet, identically on all workers."""
         undistributed = [t for _, t in all_tensors(module) if not isinstance(t, DTensor)]
         if self.deferred is not None:
-            self.deferred.materialise(undistributed)
+            self.deferred.materialize(undistributed)
         if not self.resumes:
             self.position.link.broadcast([t.detach() for t in undistributed])
 
@@ -95,4 +95,4 @@ class ModelPartitioner:
             if not (isinstance(p, DTensor) or p.is_contiguous()):  # channels_last, or transposed
                 p.data = p.data.contiguous()
         if tensor is not None:
-            make_whole(model, part, tensor.within, self.first_names, self.mesh[TENSOR])
+            replicate_parameters(model, part, tensor.within, self.first_names, self.mesh[TENSOR])

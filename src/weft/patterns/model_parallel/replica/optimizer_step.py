@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Replicate
 
-from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distributed_like, local, num_copies
+from weft.patterns.model_parallel.replica.dtensors import ReadFullValues, distributed_like, local, num_copies
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
-from weft.patterns.training.exchanged_parameters import exchanged, trained
-from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_large
+from weft.patterns.training.optimizers.elementwise_optimizers import ELEMENTWISE, PER_PARAMETER, is_per_element
+from weft.patterns.training.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.patterns.update import norm
 from weft.task import Task
 
@@ -30,8 +30,8 @@ def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
         for p in model.parameters()
         if p.is_meta
     }
-    with exchanged(model, stand_ins):
-        optimizer = task.optimizer(trained(model))
+    with replaced_parameters(model, stand_ins):
+        optimizer = task.optimizer(optimizer_parameters(model))
     elsewhere = {id(p) for p in stand_ins.values()}
     for group in optimizer.param_groups:
         group["params"] = [p for p in group["params"] if id(p) not in elsewhere]
@@ -40,7 +40,7 @@ def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
     return optimizer
 
 
-class SteppedParts:
+class OptimizerShards:
     """The tensors that the optimizer updates.
 
     An elementwise optimizer gets the local shards as plain tensors, which work with every kernel and avoid DTensor
@@ -52,9 +52,9 @@ class SteppedParts:
         self.are_plain = world > 1 and type(optimizer) in ELEMENTWISE
         self.params = {n: nn.Parameter(local(p.detach())) for n, p in params.items()} if self.are_plain else params
         if self.are_plain:
-            self._hand_over(params)
+            self._rebind_optimizer(params)
 
-    def _hand_over(self, params: Mapping[str, nn.Parameter]) -> None:
+    def _rebind_optimizer(self, params: Mapping[str, nn.Parameter]) -> None:
         """Point the optimizer and its existing state at the plain tensors."""
         names = {id(p): n for n, p in params.items()}
         for group in self.optimizer.param_groups:
@@ -63,7 +63,7 @@ class SteppedParts:
         self.optimizer.state.clear()
         for name, state in states.items():
             self.optimizer.state[self.params[name]] = {
-                key: local(value) if is_large(key, value) else value for key, value in state.items()
+                key: local(value) if is_per_element(key, value) else value for key, value in state.items()
             }
 
     def clear_gradients(self) -> None:
@@ -72,10 +72,10 @@ class SteppedParts:
 
     def reading(self) -> AbstractContextManager[Any]:
         """Return the context for an optimizer step, in which reading a DTensor's value uses the full tensor."""
-        return nullcontext() if self.are_plain else ReadWholeValues()
+        return nullcontext() if self.are_plain else ReadFullValues()
 
 
-def own_part_of_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: Tensor) -> Any:
+def local_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: Tensor) -> Any:
     """Return this worker's part of the optimizer state ``value``, which was saved for the unsharded ``param``."""
     if isinstance(value, Tensor) and value.shape == param.shape and value.dim() > 0:
         return distributed_like(value, param)

@@ -14,7 +14,7 @@ from weft.errors import Incompatible
 
 
 @contextmanager
-def refuse_replaced(model: nn.Module, who: str) -> Iterator[None]:
+def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
     """Raise Incompatible if a new parameter, or a new module with parameters, is assigned to ``model``.
 
     ``who`` is the task's name, for the error message.

@@ -16,24 +16,24 @@ from torch.distributed.tensor import DTensor
 from weft.data.sampler import Draw
 from weft.data.seeding import key_int
 from weft.errors import TaskError
-from weft.machine.resource_usage import keep_what_is_freed, leave_no_gaps
+from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.forecast.plan_notes import why_made_whole
-from weft.patterns.model_parallel.pipeline.executor import PipelineWork, move_away
-from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, Chosen
+from weft.patterns.model_parallel.forecast.plan_notes import why_not_deferred
+from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, drop_unused_parameters
+from weft.patterns.model_parallel.pipeline.schedule_choice import CHANNEL, ChosenPipeline
 from weft.patterns.model_parallel.replica.deferred_init import DeferredInit
-from weft.patterns.model_parallel.replica.dtensors import local, placed_like, whole
+from weft.patterns.model_parallel.replica.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.replica.fsdp_hooks import GatherLog, explain_mismatch
+from weft.patterns.model_parallel.replica.full_state import FullState
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.model_partitioner import ModelPartitioner, device_mesh
-from weft.patterns.model_parallel.replica.optimizer_step import SteppedParts, make_optimizer
-from weft.patterns.model_parallel.replica.replaced_modules import refuse_replaced
-from weft.patterns.model_parallel.replica.whole_state import WholeState
-from weft.patterns.model_parallel.tensor.parallelize import computing
+from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, make_optimizer
+from weft.patterns.model_parallel.replica.replaced_modules import forbid_replacement
+from weft.patterns.model_parallel.tensor.parallelize import tensor_parallel_context
 from weft.patterns.training.batch_placement import place_model
-from weft.patterns.training.evaluation import checked_parts
-from weft.patterns.training.exchanged_parameters import keeping_attributes
+from weft.patterns.training.evaluation import validate_sums
+from weft.patterns.training.parameter_replacement import keeping_attributes
 from weft.patterns.training.replica import Replica, check_inputs, first_names
 from weft.patterns.update import Update
 
@@ -50,29 +50,29 @@ class SplitReplica(Replica):
         self.split = pattern.split(ctx.facts, ctx.world)
         self.layout = self.split.layout
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen)
-        self.whole_state = WholeState(self.mesh_position, ctx.facts.params)
+        self.full_state = FullState(self.mesh_position, ctx.facts.params)
         self.gather_log = GatherLog()
-        self.pipeline: PipelineWork | None = None
+        self.pipeline: PipelineExecutor | None = None
         self.at_end = ExitStack()
         #: A pipeline allocates new gradients for every micro-batch, and the kernel would zero that memory each time.
         #: The allocator is therefore told to keep freed memory, but only after the first step has made the last
         #: long-lived allocations.
         self.keeps_freed_next = self.layout.sharded == self.layout.tensor == 1
-        leave_no_gaps((1 if self.keeps_freed_next else 4) << 20)
+        release_large_blocks((1 if self.keeps_freed_next else 4) << 20)
         with ExitStack() as on_error:
             on_error.callback(self.at_end.close)
             super().__init__(ctx, **settings)
             if self.link.world > 1:
-                self.at_end.enter_context(refuse_replaced(self.model, type(self.task).__name__))
+                self.at_end.enter_context(forbid_replacement(self.model, type(self.task).__name__))
             on_error.pop_all()
-        self.stepped_parts = SteppedParts(self.optimizer, self.params, self.link.world)
+        self.stepped_parts = OptimizerShards(self.optimizer, self.params, self.link.world)
         self.stepped = self.stepped_parts.params
-        self.optimizer_state = lambda: self.whole_state.of_optimizer(self.stepped_parts, self.params)
+        self.optimizer_state = lambda: self.full_state.of_optimizer(self.stepped_parts, self.params)
         self.num_groups = len(self.optimizer.param_groups)
 
     @property
     def names(self) -> Sequence[str]:
-        return self.whole_state.trained
+        return self.full_state.trained
 
     # Model and optimizer
 
@@ -80,7 +80,7 @@ class SplitReplica(Replica):
         if self.link.world == 1:
             return super()._make_model()
         ctx, position = self.ctx, self.mesh_position
-        if why_made_whole(self.split):
+        if why_not_deferred(self.split):
             model, deferred = super()._make_model(), None
         else:
             with DeferredInit() as deferred:
@@ -90,28 +90,28 @@ class SplitReplica(Replica):
         partitioner = ModelPartitioner(position, mesh, deferred, self.first_names, ctx.resume is not None)
         tensor = ctx.facts.tensor if self.layout.tensor > 1 else None
         with keeping_attributes(model):
-            partitioner.partition(self.task, model, tensor, self.split.gathers_twice, self.gather_log)
+            partitioner.partition(self.task, model, tensor, self.split.reshard_after_forward, self.gather_log)
         if position.chosen is not None:
             self._keep_stages(model, position.chosen)
         return model
 
-    def _keep_stages(self, model: nn.Module, chosen: Chosen) -> None:
+    def _keep_stages(self, model: nn.Module, chosen: ChosenPipeline) -> None:
         """Drop the parameters of other workers' stages, and create the pipeline executor."""
-        ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.stage_worker
+        ctx, facts, place = self.ctx, self.ctx.facts.pipeline, self.mesh_position.pipeline_rank
         assert facts is not None
-        move_away(model, facts.uses, chosen, place)
+        drop_unused_parameters(model, facts.uses, chosen, place)
         self.pieces = facts.microbatches
         self.why_buffers_fixed = "the buffers that each stage writes to were determined before training"
         row = next(row for row in self.layout.groups(PIPELINE) if ctx.rank in row)
         running = {b.name for b in ctx.facts.running}
-        self.pipeline = PipelineWork(
+        self.pipeline = PipelineExecutor(
             self.task, model, chosen, place, facts, ctx.groups, row, running, ctx.config.deadline_s
         )
         self.pipeline.before_forward = self._check_frozen
         self.at_end.callback(self.pipeline.close)
-        self.carried_aside = [name for name in ctx.groups if name.startswith(CHANNEL)]
+        self.background_groups = [name for name in ctx.groups if name.startswith(CHANNEL)]
 
-    def _equalise(self) -> None:
+    def _broadcast_model(self) -> None:
         """Do nothing, because partitioning already gave all workers the same values."""
 
     def _make_optimizer(self) -> torch.optim.Optimizer:
@@ -122,10 +122,10 @@ class SplitReplica(Replica):
             super().apply(update)
         if self.keeps_freed_next:
             self.keeps_freed_next = False
-            keep_what_is_freed()
+            retain_freed_memory()
 
-    def follow_task(self) -> None:
-        super().follow_task()
+    def check_task_writes(self) -> None:
+        super().check_task_writes()
         if len(self.optimizer.param_groups) != self.num_groups:
             raise TaskError(
                 f"Step {self.step + 1} adds a parameter group to {type(self.task).__name__}'s optimizer, but a split "
@@ -150,12 +150,12 @@ class SplitReplica(Replica):
         return update
 
     def _seconds_in_links(self) -> float:
-        links = [self.link, *(link for name, link in self.ctx.groups.items() if name not in self.carried_aside)]
+        links = [self.link, *(link for name, link in self.ctx.groups.items() if name not in self.background_groups)]
         return sum(link.traffic.busy_s + link.traffic.wait_s for link in links)
 
     def _tensor_parallel(self) -> AbstractContextManager[Any]:
         """Return the context for the forward and backward passes of a tensor-parallel model."""
-        return computing(self.ctx.facts.tensor) if self.layout.tensor > 1 else nullcontext()
+        return tensor_parallel_context(self.ctx.facts.tensor) if self.layout.tensor > 1 else nullcontext()
 
     def _compute(self, draw: Draw) -> tuple[float, float, float]:
         done = super()._compute(draw) if self.pipeline is None else self._compute_in_stages(self.pipeline, draw)
@@ -165,13 +165,13 @@ class SplitReplica(Replica):
             if isinstance(p.grad, DTensor) and isinstance(p, DTensor) and p.grad.placements != p.placements:
                 p.grad = p.grad.redistribute(placements=p.placements)
             elif isinstance(p.grad, DTensor) and not isinstance(p, DTensor):  # the dry run did not use this parameter
-                p.grad = whole(p.grad)
+                p.grad = full_tensor(p.grad)
         if self.pipeline is not None:
             self._sum_shared_gradients()
         return done
 
     def _loss(self, batch: Any) -> Tensor:
-        loss: Tensor = whole(super()._loss(batch))
+        loss: Tensor = full_tensor(super()._loss(batch))
         if self.layout.sharded > 1 and loss.requires_grad:
             # FSDP finalizes with the backward pass that first registers its callback. That must be the outermost one,
             # not the one of a reentrant checkpoint.
@@ -191,7 +191,7 @@ class SplitReplica(Replica):
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
         return update.entries if self.drawn else ()
 
-    def broken(self) -> list[str]:
+    def non_finite_parameters(self) -> list[str]:
         own = {n for n, p in self.params.items() if not local(p).isfinite().all()}
         flags = torch.tensor([float(n in own) for n in self.names])
         self.link.all_reduce([flags], op="max")
@@ -199,17 +199,17 @@ class SplitReplica(Replica):
 
     # Pipeline
 
-    def _compute_in_stages(self, pipeline: PipelineWork, draw: Draw) -> tuple[float, float, float]:
+    def _compute_in_stages(self, pipeline: PipelineExecutor, draw: Draw) -> tuple[float, float, float]:
         """Run all micro-batches of a local batch through the pipeline, and return the same values as ``_compute``."""
         begin = time.perf_counter()
         pieces = self._pieces(draw)
         batches, weights = list[Any](), list[float]()
         for each in pieces:
-            batch, weight = self.weighed(each)
+            batch, weight = self.load_weighted(each)
             batches.append(batch)
             weights.append(float(weight))
         loaded = time.perf_counter()
-        shares = [n / self.joined for n in weights]
+        shares = [n / self.total_examples for n in weights]
         losses = pipeline.step(batches, shares, key_int(self.seed, "step", self.share, self.step) >> 1, self.precision)
         self._check_frozen()
         for loss, batch in zip(losses, batches, strict=True):
@@ -251,25 +251,25 @@ class SplitReplica(Replica):
             parts = super()._evaluate(batch)
         else:
             parts = self._evaluate_in_stages(self.pipeline, batch)
-        gathered = {n: (whole(total), count) for n, (total, count) in parts.items()}
+        gathered = {n: (full_tensor(total), count) for n, (total, count) in parts.items()}
         return gathered if self.mesh_position.reports else {}  # count each local batch only once
 
-    def _evaluate_in_stages(self, pipeline: PipelineWork, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
+    def _evaluate_in_stages(self, pipeline: PipelineExecutor, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
         """Return the sums and counts of the metrics on the last stage's worker, and an empty dict elsewhere."""
         task, model, facts = self.task, self.model, self.ctx.facts.pipeline
         assert facts is not None
         seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages
         parts = pipeline.evaluate(lambda: task.evaluate(model, batch), seed)
         loss = pipeline.evaluate(lambda: task.loss(model, batch), seed) if facts.loss_aside else None
-        return {} if parts is None else checked_parts(task, batch, parts, lambda: loss)
+        return {} if parts is None else validate_sums(task, batch, parts, lambda: loss)
 
     # Unsharded state
 
     def _model_state(self) -> dict[str, Any]:
-        return self.whole_state.of_model(self.model, self.first_names)
+        return self.full_state.of_model(self.model, self.first_names)
 
     def _load_model(self, state: Mapping[str, Any]) -> None:
-        self.whole_state.load_model(self.model, state)
+        self.full_state.load_model(self.model, state)
 
     def _load_optimizer(self, state: Mapping[str, Any]) -> None:
-        self.whole_state.load_optimizer(self.optimizer, self.params, state)
+        self.full_state.load_optimizer(self.optimizer, self.params, state)

@@ -22,8 +22,8 @@ from weft.errors import CommError, Incompatible
 from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.blocks import find_blocks
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
-from weft.patterns.model_parallel.tensor.dtensor_patches import WritesArrive
-from weft.patterns.model_parallel.tensor.parallelize import columns_of, computing, cut
+from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
+from weft.patterns.model_parallel.tensor.parallelize import columns_of, parallelize_model, tensor_parallel_context
 from weft.patterns.model_parallel.tensor.sequence_parallel import BetweenPairs
 from weft.patterns.training.activation_memory import SavedBytes
 from weft.patterns.training.evaluation import evaluating
@@ -36,7 +36,7 @@ class BufferLost(Exception):
     """Raised when a step updates a copy of a buffer instead of the buffer, as BatchNorm does on sharded channels."""
 
 
-class NoDataAssigned(TorchFunctionMode):
+class ForbidDataAssignment(TorchFunctionMode):
     """A torch function mode that rejects ``a.data = b`` for DTensors, because reading ``a`` could then crash."""
 
     def __init__(self, who: str) -> None:
@@ -74,9 +74,9 @@ def dry_run(
         held_out: A validation batch to evaluate after the step.
     """
     peers = SimulatedPeers(asked.degree, rank)
-    with process_groups(peers), unlogged():
-        trial = CutModel(task, model, asked)
-        peers.forget()
+    with process_groups(peers), silence_op_errors():
+        trial = TensorParallelTrial(task, model, asked)
+        peers.reset_counters()
         activation_bytes = trial.first_step(batch)
         within = trial.incomplete_gradients()
         trial.check_buffers(running)
@@ -100,19 +100,19 @@ def dry_run(
     return replace(found, parted=list(trial.parted))
 
 
-class CutModel:
+class TensorParallelTrial:
     """A copy of ``model`` that is split according to ``facts``."""
 
     def __init__(self, task: Task, model: nn.Module, facts: TensorFacts) -> None:
         self.task, self.facts, self.model = task, facts, copy.deepcopy(model)
         self._buffers = {n: b.clone() for n, b in self.model.named_buffers()}
-        cut(self.model, facts, init_device_mesh("cpu", (facts.degree,), mesh_dim_names=("tensor",)))
+        parallelize_model(self.model, facts, init_device_mesh("cpu", (facts.degree,), mesh_dim_names=("tensor",)))
         self.parameters = [
             n
             for n, p in self.model.named_parameters()
             if isinstance(p, DTensor) and any(at.is_shard() for at in p.placements)
         ]
-        self.parted = note_parted(find_blocks(task, self.model, apart=False))
+        self.parted = track_sharded_outputs(find_blocks(task, self.model, apart=False))
         self._between_pairs: AbstractContextManager[Any] = nullcontext()
         if facts.spread:
             who = type(task).__name__
@@ -121,8 +121,8 @@ class CutModel:
     def first_step(self, batch: Any) -> int:
         """Run a step that rejects unsupported operations, and return the bytes saved for the backward pass."""
         saved = SavedBytes(self.model)
-        assigned = NoDataAssigned(type(self.task).__name__)
-        self._step(batch, self._between_pairs, saved, assigned, WritesArrive())  # type: ignore[no-untyped-call]
+        assigned = ForbidDataAssignment(type(self.task).__name__)
+        self._step(batch, self._between_pairs, saved, assigned, ForbidWritesToCopies())  # type: ignore[no-untyped-call]
         return saved.total
 
     def timed_step(self, batch: Any) -> float:
@@ -133,7 +133,7 @@ class CutModel:
     def _step(self, batch: Any, *watchers: AbstractContextManager[Any]) -> None:
         """Run forward and backward, with ``watchers`` active during the forward pass."""
         self.model.zero_grad(set_to_none=True)
-        with computing(self.facts):
+        with tensor_parallel_context(self.facts):
             with ExitStack() as inside:
                 for each in watchers:
                     inside.enter_context(each)
@@ -144,7 +144,7 @@ class CutModel:
             loss.backward()
 
     def evaluate(self, held_out: Any) -> None:
-        with evaluating(self.model), computing(self.facts), self._between_pairs:
+        with evaluating(self.model), tensor_parallel_context(self.facts), self._between_pairs:
             self.task.evaluate(self.model, held_out)
 
     def incomplete_gradients(self) -> list[str]:
@@ -167,7 +167,7 @@ class CutModel:
 
 
 @contextmanager
-def unlogged() -> Iterator[None]:
+def silence_op_errors() -> Iterator[None]:
     """Silence PyTorch's log of failed operations, which only repeats the exception."""
     log = logging.getLogger("torch._subclasses.fake_tensor")
     before, log.disabled = log.disabled, True
@@ -177,7 +177,7 @@ def unlogged() -> Iterator[None]:
         log.disabled = before
 
 
-def note_parted(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
+def track_sharded_outputs(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
     """Return a dict that collects, as the model runs, the names of the blocks whose output is not replicated."""
     found: dict[str, None] = {}
 

@@ -25,7 +25,7 @@ aten = torch.ops.aten
 HANDLERS: dict[Any, Any] = DTensor._op_dispatcher._custom_op_handlers
 
 
-def _by_head(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run attention (forward or backward) locally on shards of the batch (dim 0) or the heads (dim 1).
 
     A mask may be broadcast along either dimension.
@@ -39,10 +39,10 @@ def _by_head(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not isinstance(value, Tensor):
             return value
         if isinstance(value, DTensor):
-            cut = [p if isinstance(p, Replicate) or of_each(value, p.dim) else Replicate() for p in at]
+            cut = [p if isinstance(p, Replicate) or varies_along(value, p.dim) else Replicate() for p in at]
             return value.redistribute(mesh, cut).to_local()
         for axis, p in enumerate(at):
-            if not isinstance(p, Replicate) and of_each(value, p.dim):
+            if not isinstance(p, Replicate) and varies_along(value, p.dim):
                 value = value.chunk(mesh.size(axis), p.dim)[mesh.get_local_rank(axis)]
         return value
 
@@ -50,7 +50,7 @@ def _by_head(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return tuple(DTensor.from_local(t, mesh, at, run_check=False) for t in made)
 
 
-def of_each(value: Tensor, dim: int) -> bool:
+def varies_along(value: Tensor, dim: int) -> bool:
     """Return whether ``value`` varies along ``dim``. A broadcast mask does not."""
     return value.dim() > 2 and value.shape[dim] > 1
 
@@ -59,10 +59,10 @@ for _attention in (
     aten._scaled_dot_product_flash_attention_for_cpu.default,
     aten._scaled_dot_product_flash_attention_for_cpu_backward.default,
 ):
-    HANDLERS[_attention] = _by_head
+    HANDLERS[_attention] = _local_attention
 
 
-def _drawn_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Sample the full tensor on every worker and keep the local shard, so that generators match a single process."""
     given, mesh = args[0], args[0].device_mesh
     blank = torch.empty(given.shape, dtype=given.dtype, device=given.device)
@@ -97,23 +97,23 @@ for _op in (
     ),
     *(aten.rand_like.default, aten.randn_like.default, aten.randint_like.default, aten.randint_like.low_dtype),
 ):
-    HANDLERS[_op] = _drawn_whole
+    HANDLERS[_op] = _sample_full
 
 
-def _not_in_parts(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _reject_random(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     raise RuntimeError(f"{op} samples random numbers, and PyTorch would sample each shard independently")
 
 
 for _op in (aten.native_dropout.default, aten.rrelu_with_noise.default, aten.rrelu_with_noise_.default):
-    HANDLERS[_op] = _not_in_parts
+    HANDLERS[_op] = _reject_random
 
 
-def _number(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _read_scalar(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Read a scalar from the full tensor instead of the local shard, so that it is the same on every worker."""
     return op(args[0].full_tensor())
 
 
-HANDLERS[aten._local_scalar_dense.default] = _number
+HANDLERS[aten._local_scalar_dense.default] = _read_scalar
 
 
 # Operations that PyTorch silently gets wrong
@@ -128,20 +128,20 @@ def _as_torch(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         HANDLERS[op] = ours
 
 
-def _along(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _cumulative(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Normalize a negative ``dim`` of a cumulative operation, because PyTorch misses that dim -1 is sharded."""
     given, dim, *rest = args
     return _as_torch(op, (given, dim % max(1, given.dim()), *rest), kwargs)
 
 
 for _op in (aten.cumsum.default, aten.cumprod.default, aten.logcumsumexp.default):
-    HANDLERS[_op] = _along
+    HANDLERS[_op] = _cumulative
 
 
 MEAN, SUM = 1, 2  # PyTorch's codes for loss reductions
 
 
-def _of_the_mean(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _mean_loss_backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Compute the gradient of a mean loss with the global element count, where PyTorch uses the local one."""
     known = op._schema.arguments
     args = (*args, *(argument.default_value for argument in known[len(args) :]))
@@ -155,7 +155,7 @@ for _op in (
     *(aten.mse_loss_backward.default, aten.huber_loss_backward.default, aten.smooth_l1_loss_backward.default),
     *(aten.soft_margin_loss_backward.default, aten.binary_cross_entropy_backward.default),
 ):
-    HANDLERS[_op] = _of_the_mean
+    HANDLERS[_op] = _mean_loss_backward
 
 
 def _any(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -182,7 +182,7 @@ def _filled(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 HANDLERS[aten.fill_.Scalar] = _filled
 
 
-def _of_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _on_full_tensors(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run the operation on full tensors on every worker."""
     mesh = next(t for t in args if isinstance(t, DTensor)).device_mesh
     made = op(*tree_map(_whole, args), **tree_map(_whole, kwargs))
@@ -194,23 +194,23 @@ def _of_whole(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 # PyTorch assumes that an image is sharded along its last dimension, and exchanges halos.
 for _op in (aten.convolution.default, aten.convolution_backward.default):
-    HANDLERS[_op] = _of_whole
+    HANDLERS[_op] = _on_full_tensors
 
 
-def _looked_up(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _gather(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Run ``gather``, on full tensors if the index is smaller than the input along another dimension.
 
     If that dimension is sharded, PyTorch would wrongly take the first elements of each shard.
     """
     given, dim, index, *_ = args
     fewer = any(k != dim % given.dim() and index.shape[k] != given.shape[k] for k in range(given.dim()))
-    return (_of_whole if fewer else _as_torch)(op, args, kwargs)
+    return (_on_full_tensors if fewer else _as_torch)(op, args, kwargs)
 
 
-HANDLERS[aten.gather.default] = _looked_up
+HANDLERS[aten.gather.default] = _gather
 
 
-def _joined(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _cat(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Concatenate, skipping tensors of shape (0,), which PyTorch would try to shard like the others.
 
     Such tensors affect only the dtype. The key-value cache of transformers starts with one.
@@ -221,10 +221,10 @@ def _joined(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return made if len(kept) == len(tensors) else made.to(reduce(torch.promote_types, (t.dtype for t in tensors)))
 
 
-HANDLERS[aten.cat.default] = _joined
+HANDLERS[aten.cat.default] = _cat
 
 
-class WritesArrive(TorchDispatchMode):
+class ForbidWritesToCopies(TorchDispatchMode):
     """A dispatch mode that raises RuntimeError on a write to a view that DTensor had to implement as a copy."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -241,7 +241,7 @@ class WritesArrive(TorchDispatchMode):
 JOINED = "_weft_joined"
 
 
-def _of_both(handler: Any) -> Any:
+def _mark_fused(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         made = handler(op, args, kwargs)
         setattr(made, JOINED, True)
@@ -250,7 +250,7 @@ def _of_both(handler: Any) -> Any:
     return backward
 
 
-def _made_already(handler: Any) -> Any:
+def _require_fused(handler: Any) -> Any:
     def backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not getattr(args[0], JOINED, False):
             raise RuntimeError(
@@ -262,9 +262,9 @@ def _made_already(handler: Any) -> Any:
 
 
 for _op in (aten.nll_loss_backward.default, aten.nll_loss2d_backward.default):
-    customized_loss_ops[_op] = _of_both(customized_loss_ops[_op])
+    customized_loss_ops[_op] = _mark_fused(customized_loss_ops[_op])
 _op = aten._log_softmax_backward_data.default
-customized_loss_ops[_op] = _made_already(customized_loss_ops[_op])
+customized_loss_ops[_op] = _require_fused(customized_loss_ops[_op])
 
 
 @contextmanager

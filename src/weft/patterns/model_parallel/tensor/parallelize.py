@@ -24,7 +24,7 @@ from torch.distributed.tensor.parallel import (
 
 from weft.patterns.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # noqa: F401  (importing it patches DTensor)
-from weft.patterns.model_parallel.tensor.sequence_parallel import keep_in_parts
+from weft.patterns.model_parallel.tensor.sequence_parallel import install_sequence_hooks
 
 COLUMN: Final = "column"
 ROW: Final = "row"
@@ -33,7 +33,7 @@ HEAD: Final = "head"
 KINDS: dict[str, type[nn.Module]] = {COLUMN: nn.Linear, ROW: nn.Linear, EMBEDDING: nn.Embedding, HEAD: nn.Linear}
 
 
-def cut(
+def parallelize_model(
     model: nn.Module, facts: TensorFacts, mesh: DeviceMesh, before: Callable[[nn.Module], None] | None = None
 ) -> None:
     """Replace the parameters of the modules in ``facts.styles`` with sharded DTensors, preserving tied weights.
@@ -53,13 +53,13 @@ def cut(
         parallelize_module(modules[name], mesh, style_of(style, name in facts.spread), src_data_rank=None)
         modules[name]._buffers.update(buffers)  # PyTorch converts buffers to DTensors, which links cannot send
     if facts.spread:
-        keep_in_parts(model, columns_of(facts), facts.entered, facts.joined, mesh)
+        install_sequence_hooks(model, columns_of(facts), facts.entered, facts.joined, mesh)
     for (first, first_name), *others in shared:
         for module, name in others:
             setattr(module, name, getattr(first, first_name))
 
 
-def make_whole(
+def replicate_parameters(
     model: nn.Module, part: nn.Module, names: Collection[str], first: Mapping[str, str], mesh: DeviceMesh
 ) -> None:
     """Replace the parameters of ``part`` listed in ``names`` with replicated DTensors.
@@ -93,7 +93,7 @@ def style_of(style: str, spread: bool = False) -> ParallelStyle:
 
 
 @contextmanager
-def computing(facts: TensorFacts | None) -> Iterator[None]:
+def tensor_parallel_context(facts: TensorFacts | None) -> Iterator[None]:
     """Set up a tensor-parallel forward or backward pass, in which plain tensors count as replicated."""
     with ExitStack() as inside:
         inside.enter_context(implicit_replication())

@@ -32,10 +32,10 @@ from weft.patterns.model_parallel.tensor.linear_pairs import (
 from weft.patterns.model_parallel.tensor.parallelize import KINDS, ROW
 from weft.task import Task
 
-CURE = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
+REMEDY = "Use another degree, change the model, or list the layers to split in the task's tensor_plan(model)."
 
 
-class BySequence(NamedTuple):
+class SequenceParallelRequest(NamedTuple):
     """A request for sequence parallelism.
 
     Attributes:
@@ -49,7 +49,9 @@ class BySequence(NamedTuple):
     held_out: Any
 
 
-def learn(task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: BySequence | None = None) -> TensorFacts:
+def learn(
+    task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: SequenceParallelRequest | None = None
+) -> TensorFacts:
     """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
 
     Raise Incompatible if no layer can be split.
@@ -58,13 +60,13 @@ def learn(task: Task, model: nn.Module, batch: Any, degree: int, by_sequence: By
     calls = observe_calls(task, model, batch)
     running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
     if asked := task.tensor_plan(model):
-        facts = as_planned(task, model, batch, asked, degree, running)
+        facts = plan_from_task(task, model, batch, asked, degree, running)
     else:
-        facts = as_found(task, model, batch, calls, degree, running)
+        facts = find_plan(task, model, batch, calls, degree, running)
     return facts if by_sequence is None else with_sequence_parallelism(task, model, batch, facts, by_sequence, running)
 
 
-def to_try(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | None = None) -> TensorFacts:
+def unmeasured_plan(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | None = None) -> TensorFacts:
     """Return an unmeasured plan for a dry run. ``left`` maps large modules that stay replicated to the reason."""
     return TensorFacts(
         styles=dict(styles),
@@ -80,12 +82,12 @@ def to_try(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | Non
 # The task's own plan
 
 
-def as_planned(
+def plan_from_task(
     task: Task, model: nn.Module, batch: Any, asked: Mapping[str, str], degree: int, running: Sequence[str]
 ) -> TensorFacts:
     styles = check_plan(task, model, asked, degree)
     try:
-        return dry_run(task, model, batch, to_try(styles, degree), timed=True, running=running)
+        return dry_run(task, model, batch, unmeasured_plan(styles, degree), timed=True, running=running)
     except BufferLost as lost:
         raise Incompatible(
             f"{type(task).__name__}.tensor_plan splits the computation that updates buffer {lost}, so the buffer "
@@ -131,7 +133,7 @@ def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: i
 # Automatic plans
 
 
-class Uncuttable(Exception):
+class CannotSplitPair(Exception):
     """Raised when a pair cannot be split. ``hint`` describes likely causes."""
 
     def __init__(self, why: str, hint: str = "") -> None:
@@ -157,8 +159,8 @@ class PairTrials:
         if kind not in self._tried:
             try:
                 self._tried[kind] = self._why_not(pair)
-            except Uncuttable as error:
-                refusal = Incompatible(f"tensor={self.degree} cannot split {pair}: {error}. {error.hint}{CURE}")
+            except CannotSplitPair as error:
+                refusal = Incompatible(f"tensor={self.degree} cannot split {pair}: {error}. {error.hint}{REMEDY}")
                 self.refused.append((pair, refusal, within_block))
                 self._tried[kind] = str(error)
         if why := self._tried[kind]:
@@ -168,14 +170,14 @@ class PairTrials:
     def _why_not(self, pair: Pair) -> str:
         """Explain why splitting only this pair is not worthwhile, or return "" if it is.
 
-        Raise ``Uncuttable`` if PyTorch cannot run it.
+        Raise ``CannotSplitPair`` if PyTorch cannot run it.
         """
         for name, style in pair.styles.items():
             if why := indivisible(self.modules[name], style, self.degree):
-                raise Uncuttable(f"for {name}, {why}")
+                raise CannotSplitPair(f"for {name}, {why}")
         forwards: list[str] = []  # activation checkpointing reruns the row layer, and its all-reduce, during backward
         counting = self.modules[pair.row].register_forward_pre_hook(lambda *_: forwards.append(pair.row))
-        asked = to_try(pair.styles, self.degree)
+        asked = unmeasured_plan(pair.styles, self.degree)
         try:
             exchanges = dry_run(self.task, self.model, self.batch, asked, running=self.running).exchanges
         except BufferLost as lost:
@@ -183,7 +185,7 @@ class PairTrials:
         except WeftError:
             raise
         except Exception as error:  # DTensor can raise any exception type
-            raise Uncuttable(
+            raise CannotSplitPair(
                 f"PyTorch fails to run them when split ({one_line(error)})",
                 f"In attention, the number of heads must be divisible by {self.degree}, and each head's features must "
                 "be contiguous, as in .view(..., heads, 3, width) and not (..., 3, heads, width). The loss must not "
@@ -199,7 +201,7 @@ class PairTrials:
         return ""
 
 
-def as_found(
+def find_plan(
     task: Task, model: nn.Module, batch: Any, calls: Sequence[Call], degree: int, running: Sequence[str]
 ) -> TensorFacts:
     trials = PairTrials(task, model, batch, degree, running)
@@ -222,19 +224,19 @@ def as_found(
         )
     if ends:
         try:
-            return dry_run(task, model, batch, to_try(styles | ends, degree, left), timed=True)
+            return dry_run(task, model, batch, unmeasured_plan(styles | ends, degree, left), timed=True)
         except WeftError:
             raise
         except Exception as error:  # DTensor can raise any exception type
             left |= {name: f"the loss fails when it is split: {one_line(error)}" for name in ends}
     try:
-        return dry_run(task, model, batch, to_try(styles, degree, left), timed=True)
+        return dry_run(task, model, batch, unmeasured_plan(styles, degree, left), timed=True)
     except WeftError:
         raise
     except Exception as error:  # each pair worked on its own
         raise Incompatible(
             f"tensor={degree}: PyTorch fails to run {type(task).__name__}'s model with {', '.join(styles)} all split "
-            f"at once ({one_line(error)}). {CURE}"
+            f"at once ({one_line(error)}). {REMEDY}"
         ) from error
 
 
@@ -247,7 +249,7 @@ def repeated_name(name: str) -> str:
 
 
 def with_sequence_parallelism(
-    task: Task, model: nn.Module, batch: Any, facts: TensorFacts, asked: BySequence, running: Sequence[str]
+    task: Task, model: nn.Module, batch: Any, facts: TensorFacts, asked: SequenceParallelRequest, running: Sequence[str]
 ) -> TensorFacts:
     """Extend the plan ``facts`` with sequence parallelism, or raise Incompatible if the model does not support it."""
     who, inside = f"{type(task).__name__}'s model", tuple(f"{block}." for block in asked.blocks)

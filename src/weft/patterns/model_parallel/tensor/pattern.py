@@ -54,7 +54,7 @@ class Tensor(SplitPattern):
             self._at_least_one("degree", "no tensor parallelism")
 
     @property
-    def spreads(self) -> bool:
+    def sequence_parallel(self) -> bool:
         return self.sequence
 
     def layout(self, workers: int) -> Layout:

@@ -23,7 +23,7 @@ from weft.errors import Incompatible
 aten = torch.ops.aten
 
 
-def keep_in_parts(
+def install_sequence_hooks(
     model: nn.Module, columns: Iterable[str], blocks: Iterable[str], ends: Iterable[str], mesh: DeviceMesh
 ) -> None:
     """Install the hooks for sequence parallelism.
@@ -38,31 +38,34 @@ def keep_in_parts(
         modules[name].register_forward_pre_hook(gathered, prepend=True)
     for name in blocks:
         modules[name].register_forward_pre_hook(
-            lambda module, args, kwargs: (entered(args, mesh), {k: entered(v, mesh) for k, v in kwargs.items()}),
+            lambda module, args, kwargs: (
+                as_replicated(args, mesh),
+                {k: as_replicated(v, mesh) for k, v in kwargs.items()},
+            ),
             with_kwargs=True,
         )
     for name in ends:
-        modules[name].register_forward_hook(lambda module, args, made: tree_map(joined, made))
+        modules[name].register_forward_hook(lambda module, args, made: tree_map(gather_to_plain, made))
 
 
-def entered(value: Any, mesh: DeviceMesh) -> Any:
+def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
     """Wrap full tensors as replicated DTensors, so that the workers' partial gradients are combined.
 
     Lists and dicts are left unchanged, because the caller may read them afterward.
     """
     if type(value) is tuple:
-        return tuple(entered(each, mesh) for each in value)
+        return tuple(as_replicated(each, mesh) for each in value)
     if not isinstance(value, Tensor) or isinstance(value, DTensor) or not value.is_floating_point():
         return value
     return DTensor.from_local(value, mesh, [Replicate()], run_check=False)
 
 
-def joined(value: Any) -> Any:
+def gather_to_plain(value: Any) -> Any:
     """Gather a DTensor into a plain tensor on every worker. Return any other value unchanged."""
-    return everywhere(value).to_local() if isinstance(value, DTensor) else value
+    return replicate(value).to_local() if isinstance(value, DTensor) else value
 
 
-def everywhere(tensor: DTensor) -> DTensor:
+def replicate(tensor: DTensor) -> DTensor:
     return tensor.redistribute(placements=[Replicate()] * tensor.device_mesh.ndim)
 
 
@@ -78,10 +81,10 @@ class GatherInput:
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...] | None:
         given = args[0]
-        if not isinstance(given, DTensor) or not in_parts(given):
+        if not isinstance(given, DTensor) or not is_sharded(given):
             return None
         if self._given() is not given or (whole := self._whole()) is None:
-            whole = everywhere(given)
+            whole = replicate(given)
             self._given, self._whole = weakref.ref(given), weakref.ref(whole)
         return whole, *args[1:]
 
@@ -121,8 +124,8 @@ class BetweenPairs(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if self.on and any(isinstance(t, DTensor) and in_parts(t) for t in tree_flatten((args, kwargs))[0]):
-            if not (torch.Tag.pointwise in func.tags or func in PER_POSITION or is_over_wholes(func, args)):
+        if self.on and any(isinstance(t, DTensor) and is_sharded(t) for t in tree_flatten((args, kwargs))[0]):
+            if not (torch.Tag.pointwise in func.tags or func in PER_POSITION or is_over_unsharded_dims(func, args)):
                 with self:  # in inference mode, composite operations arrive undecomposed
                     made = func.decompose(*args, **kwargs)
                 if made is not NotImplemented:
@@ -135,11 +138,11 @@ class BetweenPairs(TorchDispatchMode):
         return func(*args, **kwargs)
 
 
-def in_parts(tensor: DTensor) -> bool:
+def is_sharded(tensor: DTensor) -> bool:
     return not all(at.is_replicate() for at in tensor.placements)
 
 
-def is_over_wholes(func: Any, args: tuple[Any, ...]) -> bool:
+def is_over_unsharded_dims(func: Any, args: tuple[Any, ...]) -> bool:
     """Return whether ``func`` is a norm, reduction or expansion over dimensions that are not sharded."""
     given = args[0]
     if func in NORMS:

@@ -34,7 +34,7 @@ class BatchClosing:
     def __init__(self, version: int, shards: int, in_order: bool, wait: bool) -> None:
         self.version = version  # the last update that was announced to the servers
         self.shards, self.in_order, self.wait = shards, in_order, wait
-        self.is_joining = False  # an update is being aggregated and has not been applied
+        self.is_aggregating = False  # an update is being aggregated and has not been applied
         self._done: dict[Share, m.Done] = {}
         self._complete: dict[int, list[int]] = {}  # the local batches of each completed global batch
         self._squares: dict[int, float] = {}  # the squared norm of the pending update, by shard
@@ -50,7 +50,7 @@ class BatchClosing:
     def next(self) -> ClosedBatch | None:
         """Return the next batch to apply, or None if it is incomplete or another update is in progress."""
         batch = self.version if self.in_order else next(iter(self._complete), -1)
-        if self.is_joining or batch not in self._complete:
+        if self.is_aggregating or batch not in self._complete:
             return None
         shares = self._complete.pop(batch)
         done = [self._done.pop(Share(batch, share)) for share in shares]
@@ -62,17 +62,17 @@ class BatchClosing:
                 f"num_examples summed to {weight} over all workers at step {batch + 1}. It must be positive."
             )
         self.version += 1
-        self.is_joining = self.wait
+        self.is_aggregating = self.wait
         return ClosedBatch(self.version, batch, shares, done)
 
     def joined(self, server: int, joined: m.Joined) -> float | None:
         """Record that all replicas of a shard have the update. After the last shard, return the update's total norm."""
-        if not self.is_joining or joined.version != self.version:
+        if not self.is_aggregating or joined.version != self.version:
             raise CommError(f"server {server} reported update {joined.version} out of order", (server,))
         self._squares[joined.shard] = joined.square
         if len(self._squares) < self.shards:
             return None
         norm = math.sqrt(math.fsum(self._squares.values()))
         self._squares.clear()
-        self.is_joining = False
+        self.is_aggregating = False
         return norm

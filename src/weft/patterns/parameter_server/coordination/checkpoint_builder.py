@@ -8,26 +8,26 @@ from typing import Any
 
 import torch
 
-from weft.config import FIRST_PART
+from weft.config import COMMON_PART
 from weft.data.seeding import key_int
 from weft.patterns.context import Context
-from weft.patterns.parameter_server.shard import Built, whole_state
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.shard import FullModel, merge_shard_states
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 from weft.patterns.training.data_feed import make_feed
-from weft.patterns.training.rng_state import host_state, seed_everything
+from weft.patterns.training.rng_state import host_rng_state, seed_everything
 
 
 class CheckpointBuilder:
     """A builder that merges the shard states and tracks the data position for checkpoints."""
 
-    def __init__(self, ctx: Context, built: Built, flats: Sequence[Flat]) -> None:
+    def __init__(self, ctx: Context, built: FullModel, flats: Sequence[ShardLayout]) -> None:
         self.built, self.flats = built, flats
         self.workers, self.seed = ctx.world, ctx.config.seed
         self.feed = make_feed(built.train, dataclasses.replace(ctx, rank=0))
         self.position = built.version  # the index of the feed's next batch
         if ctx.resume is not None:
             self.feed.load_state_dict(ctx.resume.meta["sampler"])
-            self.feed.load_stream_state(ctx.resume.parts[FIRST_PART].get("stream"))
+            self.feed.load_stream_state(ctx.resume.parts[COMMON_PART].get("stream"))
 
     def follow(self, version: int) -> None:
         """Advance the data feed to its position after ``version`` updates."""
@@ -40,14 +40,14 @@ class CheckpointBuilder:
 
     def parts(self, states: Sequence[dict[str, Any]], version: int) -> dict[str, Any]:
         """Return the checkpoint after ``version`` updates. ``states`` holds the state of each shard, in order."""
-        whole = whole_state(self.built, states, self.flats)
+        whole = merge_shard_states(self.built, states, self.flats)
         own = {
             "host_random": self._random_states(version),
             "chain": [],
             "stream": self.feed.stream_state(),
             "exchange": {},
         }
-        return {FIRST_PART: whole | own}
+        return {COMMON_PART: whole | own}
 
     def _random_states(self, version: int) -> list[torch.Tensor]:
         """Create per-rank RNG states, for resuming with a pattern that needs them.
@@ -57,5 +57,5 @@ class CheckpointBuilder:
         states = []
         for rank in range(self.workers):
             seed_everything(key_int(self.seed, "worker", rank, version))
-            states.append(host_state())
+            states.append(host_rng_state())
         return states

@@ -11,7 +11,7 @@ import msgspec
 
 from weft.comm.endpoint import Lost, Silent
 from weft.errors import Incompatible, PeerLost
-from weft.patterns.context import Deposed, SafePoint, StepReport
+from weft.patterns.context import LeadershipLost, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.batch_closing import BatchClosing
 from weft.patterns.parameter_server.coordination.checkpoint_builder import CheckpointBuilder
@@ -49,9 +49,9 @@ class Coordinator:
         self.untrained = [bytes_of(t) for t in untrained(server.built.model, ctx.facts)]
         self.checkpoint = CheckpointBuilder(ctx, server.built, server.flats)
         self.handlers: Handlers = {m.Ask: self.on_ask, m.Joined: self.on_joined, m.State: self.on_state}
-        self.take_up()
+        self.reset_queue()
 
-    def take_up(self) -> None:
+    def reset_queue(self) -> None:
         """Reset the work queue to the server's current version, with no work in progress."""
         pattern, shares = self.pattern, self.pattern.workload.num_local_batches(self.ctx.world)
         self.queue = WorkQueue(
@@ -104,17 +104,17 @@ class Coordinator:
                 self.queue.limit = min(self.ctx.total_steps, max(begun, self.queue.closed + 1))
             else:
                 self.queue.pause(self.next_pause(self.server.version))
-            self.hand_out()
+            self.assign_work()
 
     def at_pause(self, version: int, report: StepReport) -> Iterator[SafePoint]:
         epoch = self.server.epoch
-        self.tell_busy(True)
+        self.broadcast_busy(True)
         yield self.safe_point(version, report)
         if self.leads and self.server.epoch == epoch:  # otherwise the new coordinator repeats this pause
             self.announced = version
-        self.tell_busy(False)
+        self.broadcast_busy(False)
 
-    def tell_busy(self, busy: bool) -> None:
+    def broadcast_busy(self, busy: bool) -> None:
         """Announce that this server starts or stops being unresponsive, so that a pause does not cause a failover."""
         if self.pattern.replicas > 1:
             for member in self.endpoint.peers:
@@ -171,7 +171,7 @@ class Coordinator:
             self.on_done(peer, ask.done)
         if ask.part is not None:
             self.evaluation.add(ask.number, ask.part, payload)
-        self.hand_out()
+        self.assign_work()
 
     def refusal(self, message: m.Any, sender: int) -> str:
         """Return the reason to reject a message of the current epoch, or "" if it is valid."""
@@ -179,7 +179,7 @@ class Coordinator:
             return f"process {sender} sent a request for the coordinator to another server"
         return self.server.validator.problem_of_done(message, sender, self.closing.version)
 
-    def hand_out(self) -> None:
+    def assign_work(self) -> None:
         """Assign work to idle workers while any is available."""
         if not self.leads or (self.presence.are_too_few and not self.stopping):
             return
@@ -266,30 +266,30 @@ class Coordinator:
 
     def on_silent_worker(self, silent: Silent) -> None:
         text = f"Worker {silent.peer} sent no heartbeat for {silent.seconds:.0f} s. Its work is reassigned."
-        self.ctx.tell("warning", text=text)
+        self.ctx.emit("warning", text=text)
         self.free(silent.peer)
 
     def free(self, worker: int) -> None:
         """Reassign the worker's unfinished work."""
         self.queue.lost(worker)
         self.evaluation.free(worker)
-        self.hand_out()
+        self.assign_work()
 
     # -- evaluation and checkpoints
 
     def evaluate(self) -> dict[str, float]:
         """Distribute the validation set among the workers, and return the metrics."""
         self.evaluation.begin(self.pattern.workload.num_local_batches(self.ctx.world))
-        self.hand_out()
+        self.assign_work()
         while not self.evaluation.is_done:
-            self.turn_as_lead()
+            self.serve_as_coordinator()
         return self.evaluation.metrics()
 
-    def turn_as_lead(self) -> None:
+    def serve_as_coordinator(self) -> None:
         epoch = self.server.epoch
         self.turn()
         if not self.leads or self.server.epoch != epoch:
-            raise Deposed(f"Server {self.rank} is no longer the coordinator, or the epoch has changed.")
+            raise LeadershipLost(f"Server {self.rank} is no longer the coordinator, or the epoch has changed.")
 
     def collect(self) -> list[dict[str, Any]]:
         """Gather the states of all shards, in order."""
@@ -300,7 +300,7 @@ class Coordinator:
                 for shard, chain in enumerate(self.voter.view.chains):
                     if shard not in self.states:
                         self.outbox.send(chain[0], m.Collect(self.server.epoch, shard, self.server.version))
-            self.turn_as_lead()
+            self.serve_as_coordinator()
         return [self.states[shard] for shard in sorted(self.states)]
 
     def on_state(self, peer: int, state: m.State, payload: Sequence[memoryview]) -> None:

@@ -15,13 +15,13 @@ from typing import Any, Protocol
 
 from weft.errors import PeerLost
 from weft.patterns.parameter_server import messages as m
-from weft.patterns.parameter_server.membership import Told, View, decide, majority
+from weft.patterns.parameter_server.membership import ServerStatus, View, decide, majority
 from weft.patterns.parameter_server.serving.server import Handlers, Server
 
 STAGGER_S = 0.15  # the delay between candidates, so that usually only the first one proposes
-AGAIN_S = 0.1  # the retry interval after a denial, since the voter may have learned of the failure by then
-ALL_S = 0.25  # how long to wait for the remaining servers once there is a majority
-AWAY_S = 1.0  # a longer gap between checks means that this server was itself stalled
+RETRY_S = 0.1  # the retry interval after a denial, since the voter may have learned of the failure by then
+WAIT_FOR_ALL_S = 0.25  # how long to wait for the remaining servers once there is a majority
+STALL_S = 1.0  # a longer gap between checks means that this server was itself stalled
 
 
 @dataclass
@@ -31,7 +31,7 @@ class Election:
     epoch: int
     begun: float
     asked: float
-    grants: dict[int, tuple[View, Told | None]] = field(default_factory=dict)
+    grants: dict[int, tuple[View, ServerStatus | None]] = field(default_factory=dict)
     denied: set[int] = field(default_factory=set)
     is_split: bool = False  # a voter has promised this epoch, or a later one, to another candidate
 
@@ -47,7 +47,7 @@ class Candidate(Protocol):
     def announce(self) -> None: ...
 
 
-class Succession:
+class ElectionManager:
     """A server's failure detection and its part in elections."""
 
     def __init__(self, server: Server, candidate: Candidate, members: int) -> None:
@@ -77,7 +77,7 @@ class Succession:
 
     # -- failure detection
 
-    def is_there(self, member: int) -> bool:
+    def is_reachable(self, member: int) -> bool:
         return member == self.server.rank or (member in self.endpoint.peers and member not in self.endpoint.silent)
 
     @property
@@ -95,12 +95,12 @@ class Succession:
         """Whether all servers in the view are reachable and no election is in progress."""
         return self.election is None and not (self.gone_since.keys() & self.voter.view.servers) and self.voter.is_free
 
-    def come_back(self) -> None:
+    def rejoin(self) -> None:
         """Start as the replacement of a failed server. Delay proposals so that a coordinator can announce itself."""
         self.voter.replaced.add(self.server.rank)
         self.not_before = time.monotonic() + 2 * STAGGER_S
 
-    def on_come(self, peer: int) -> None:
+    def on_connect(self, peer: int) -> None:
         """Handle a newly connected process. A replacement server has none of its predecessor's shards."""
         self.busy.discard(peer)
         if peer in self.server.servers and not self.candidate.is_blank:  # if we just restarted, the peer may not be new
@@ -119,11 +119,11 @@ class Succession:
         """Update the failure detection and advance any election. Call this periodically and after every event."""
         now = time.monotonic()
         # time during which this server was stalled does not count toward the timeout
-        if (away := now - self.tended) > AWAY_S:
+        if (away := now - self.tended) > STALL_S:
             self.unsettled_since += away
         self.tended = now
         for server in self.server.servers:
-            if self.is_there(server) and server not in self.voter.replaced:
+            if self.is_reachable(server) and server not in self.voter.replaced:
                 self.gone_since.pop(server, None)
             else:
                 self.gone_since.setdefault(server, now)
@@ -132,15 +132,15 @@ class Succession:
             raise PeerLost(
                 "No replica of the parameters is left. All servers that held one are gone.", tuple(sorted(others))
             )
-        self.give_up_in_time(now)
+        self.check_timeout(now)
         if self.election is not None:
             self.go_on(self.election, now)
         elif now >= self.not_before and self.must_propose(now):
             self.propose(now)
         elif now >= self.not_told_before:
-            self.tell_lead(now)
+            self.report_unreachable(now)
 
-    def give_up_in_time(self, now: float) -> None:
+    def check_timeout(self, now: float) -> None:
         """Raise PeerLost if this server has had no stable view for longer than the timeout."""
         is_inactive = self.voter.view.lead == self.server.rank and not self.candidate.is_active
         if self.is_settled and not self.is_behind and not self.awaited and not is_inactive:
@@ -166,18 +166,18 @@ class Succession:
     def must_propose(self, now: float) -> bool:
         view, rank = self.voter.view, self.server.rank
         if view.lead == rank and not self.is_behind:
-            back = [s for s in self.server.servers if s not in self.took_part and self.is_there(s)]
+            back = [s for s in self.server.servers if s not in self.took_part and self.is_reachable(s)]
             gone = (self.gone_since.keys() | self.missed) & (view.servers | self.awaited)
             return bool(gone) or not self.voter.is_free or bool(back and now >= self.not_back_before)
         if view.lead == rank or view.lead not in self.gone_since:
             return False
         servers = list(self.server.servers)
         first = servers.index(view.lead)
-        order = [s for s in servers[first + 1 :] + servers[:first] if self.is_there(s)]
+        order = [s for s in servers[first + 1 :] + servers[:first] if self.is_reachable(s)]
         return now - self.gone_since[view.lead] >= order.index(rank) * STAGGER_S
 
     @property
-    def missed_by_us(self) -> set[int]:
+    def unreachable_replicas(self) -> set[int]:
         """The unreachable servers that hold a shard with this one, to be reported to the coordinator.
 
         Never includes the coordinator, and is empty on the coordinator itself.
@@ -186,9 +186,9 @@ class Succession:
         near = {member for chain in view.chains if self.server.rank in chain for member in chain}
         return (near & self.gone_since.keys()) - {view.lead} if view.lead != self.server.rank else set()
 
-    def tell_lead(self, now: float) -> None:
-        self.not_told_before = now + AGAIN_S
-        for member in self.missed_by_us:
+    def report_unreachable(self, now: float) -> None:
+        self.not_told_before = now + RETRY_S
+        for member in self.unreachable_replicas:
             self.server.outbox.send(self.voter.view.lead, m.Misses(self.voter.view.epoch, member))
 
     def on_misses(self, peer: int, misses: m.Misses, _: Any = None) -> None:
@@ -211,23 +211,23 @@ class Succession:
                 self.server.outbox.send(member, m.Propose(self.election.epoch, self.voter.view))
 
     def go_on(self, election: Election, now: float) -> None:
-        rest = {s for s in self.server.servers if self.is_there(s)} - election.grants.keys() - election.denied
-        if len(election.grants) >= self.needed and (not rest - self.missed or now - election.begun > ALL_S):
+        rest = {s for s in self.server.servers if self.is_reachable(s)} - election.grants.keys() - election.denied
+        if len(election.grants) >= self.needed and (not rest - self.missed or now - election.begun > WAIT_FOR_ALL_S):
             self.conclude(election, now)
         elif self.is_behind or election.is_split:
-            self.step_back(now)
-        elif now - election.asked > AGAIN_S:
+            self.back_off(now)
+        elif now - election.asked > RETRY_S:
             election.asked = now
             self.ask(set(election.denied))
 
-    def step_back(self, now: float) -> None:
+    def back_off(self, now: float) -> None:
         """Abandon the election after a conflict. Lower ranks retry first, with a later epoch."""
         self.election = None
         self.not_before = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
 
     def on_propose(self, peer: int, propose: m.Propose, _: Any = None) -> None:
         self.newest = max(self.newest, propose.view.epoch)
-        if self.voter.grants(propose.epoch, peer, propose.view, self.is_there):
+        if self.voter.grants(propose.epoch, peer, propose.view, self.is_reachable):
             self.server.outbox.send(peer, m.Grant(propose.epoch, self.voter.view, self.server.told()))
         else:
             self.server.outbox.send(peer, m.Deny(self.voter.promised, self.voter.view.epoch))
@@ -258,8 +258,8 @@ class Succession:
             if not (set(error.ranks) - told.keys()) & self.within_reach:
                 raise
             if election.is_split:  # it may have promised another candidate, and then only grants a later epoch
-                self.step_back(now)
-            elif now - election.asked > AGAIN_S:
+                self.back_off(now)
+            elif now - election.asked > RETRY_S:
                 election.asked = now
                 self.ask(set(error.ranks))
             return
@@ -273,7 +273,7 @@ class Succession:
         self.not_back_before = time.monotonic() + self.server.pattern.detect_s
         lost = sorted(base.servers - told.keys())
         chains = [list(chain) for chain in made.view.chains]
-        self.server.ctx.tell("view", epoch=election.epoch, lead=self.server.rank, chains=chains, gone=lost)
+        self.server.ctx.emit("view", epoch=election.epoch, lead=self.server.rank, chains=chains, gone=lost)
         for server in told:
             self.server.outbox.send(server, install)
 

@@ -9,13 +9,13 @@ from weft.errors import CommError
 from weft.patterns.context import StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.coordination.coordinator import Coordinator
-from weft.patterns.parameter_server.coordination.election import Succession
+from weft.patterns.parameter_server.coordination.election import ElectionManager
 from weft.patterns.parameter_server.serving.served_shard import ServedShard
 from weft.patterns.parameter_server.serving.server import Handlers, Server
 from weft.patterns.parameter_server.serving.state_transfer import decode_state
 from weft.patterns.parameter_server.shard import ShardCopy
 
-SAID_BETWEEN_EPOCHS = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready, m.Join, m.Leave)
+EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready, m.Join, m.Leave)
 
 
 class Replication:
@@ -25,19 +25,19 @@ class Replication:
         self.server, self.coordinator, self.take = server, coordinator, take
         self.ctx = ctx = server.ctx
         self.rank, self.voter, self.endpoint, self.outbox = server.rank, server.voter, server.endpoint, server.outbox
-        self.voter.be(ctx.elastic.remembered or b"")
+        self.voter.restore_from(ctx.elastic.remembered or b"")
         self.kept = (-1, -1)  # the promised epoch and the view's epoch that were last persisted
-        self.outbox.before_sending = self.keep_promise
+        self.outbox.before_sending = self.persist_promise
         self.expected: set[int] = set()  # shards whose state we are waiting to receive
         self.is_blank = ctx.elastic.remembered is not None  # it replaces a killed server and has no shards yet
         self.early: list[tuple[int, m.State, Sequence[memoryview]]] = []  # shard states that arrived before their view
         self.is_active = not self.is_blank  # all servers are ready for the view, and a majority has adopted it
         self.adopted: set[int] = set()  # processes known to have the view; empty until all servers are ready
-        self.succession = Succession(server, self, ctx.world + len(server.flats))
+        self.succession = ElectionManager(server, self, ctx.world + len(server.flats))
         self.handlers: Handlers = {m.Ask: self.on_ask, m.State: self.on_state, **self.succession.handlers}
-        self.expect_signs()
+        self.set_heartbeat_timeouts()
 
-    def expect_signs(self) -> None:
+    def set_heartbeat_timeouts(self) -> None:
         for server in self.server.servers:
             if server != self.rank:
                 self.endpoint.patience[server] = self.server.pattern.detect_s
@@ -47,17 +47,17 @@ class Replication:
         """Whether this server's view is the newest one and a majority has adopted it."""
         return self.is_active and self.voter.is_free and not self.succession.is_behind
 
-    def come_back(self) -> None:
+    def rejoin(self) -> None:
         """Reconnect as the replacement of a failed server, whose promises still apply."""
-        self.succession.come_back()
+        self.succession.rejoin()
         self.coordinator.presence.workers -= self.endpoint.reach(range(self.ctx.world))  # busy workers respond later
         there = set(self.server.servers) - self.endpoint.reach(self.server.servers)
         self.succession.busy = self.endpoint.reach(there, self.server.pattern.detect_s)
-        self.ctx.tell("back")
+        self.ctx.emit("back")
 
     # -- messages
 
-    def keep_promise(self) -> None:
+    def persist_promise(self) -> None:
         """Persist the current promise before any message reveals it, so that a replacement server honors it."""
         if self.kept != (now := (self.voter.promised, self.server.epoch)):
             self.kept = now
@@ -65,11 +65,11 @@ class Replication:
 
     def is_current(self, message: m.Any) -> bool:
         """Return True if the message belongs to an epoch in which this server may still take part."""
-        if isinstance(message, SAID_BETWEEN_EPOCHS):
+        if isinstance(message, EPOCH_INDEPENDENT):
             return True
         return self.server.is_current(message) and self.voter.is_free and not self.is_blank
 
-    def puts_aside(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> bool:
+    def defer_if_early(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> bool:
         """Defer a shard state that arrives before its view, and return True in that case.
 
         If another server sends a message from an outdated epoch, reply with ``Deny``.
@@ -94,11 +94,11 @@ class Replication:
         """Switch to a new view. Bring all local shards to its version, and discard all other pending work."""
         server, coordinator = self.server, self.coordinator
         view, fresh = install.view, {(shard, member) for shard, member in install.fresh}
-        self.is_active, coordinator.closing.is_joining, self.is_blank = False, False, False
+        self.is_active, coordinator.closing.is_aggregating, self.is_blank = False, False, False
         self.adopted, coordinator.presence.idle, server.chains.early = set(), [], []
         coordinator.evaluation.drop()
         coordinator.states = {}
-        self.expect_signs()
+        self.set_heartbeat_timeouts()
         was = server.version
         coordinator.applied.clear()
         server.take_scores(install.scores)  # the scores may belong to a shard's current version
@@ -122,7 +122,7 @@ class Replication:
         for peer, state, payload in early:
             if state.epoch >= view.epoch:
                 self.take(peer, state, payload)
-        self.tell_ready()
+        self.send_ready()
 
     def bring(self, shard: ServedShard, install: m.Install) -> None:
         """Bring a shard to the new view's version, applying its pending update if necessary."""
@@ -143,12 +143,12 @@ class Replication:
             return
         server = self.server
         shard = ServedShard(state.shard, ShardCopy(server.built, server.flats[state.shard], server.pattern))
-        shard.holding.become(decode_state(peer, state, payload), state.version)
+        shard.holding.load_state(decode_state(peer, state, payload), state.version)
         server.shards[state.shard] = shard
         self.expected.remove(state.shard)
-        self.tell_ready()
+        self.send_ready()
 
-    def tell_ready(self) -> None:
+    def send_ready(self) -> None:
         if not self.expected:
             self.outbox.send(self.voter.view.lead, m.Ready(self.server.epoch))
 
@@ -167,7 +167,7 @@ class Replication:
         voters = sum(member < self.succession.members for member in self.adopted)
         if voters >= self.succession.needed and not self.is_active:
             idle, self.is_active = self.coordinator.presence.idle, True
-            self.coordinator.take_up()
+            self.coordinator.reset_queue()
             self.coordinator.presence.idle = idle
             # Other workers may be partitioned off with the lost server, so only wait for those that ask for work.
             self.coordinator.presence.awaited = set(idle)
@@ -186,7 +186,7 @@ class Replication:
     def on_lost_server(self, lost: Lost) -> None:
         self.succession.reasons[lost.peer] = reason = lost.reason if lost.error is None else str(lost.error)
         if lost.error is not None or not lost.left:
-            self.ctx.tell("warning", text=f"Server {lost.peer} is gone: {reason}")
+            self.ctx.emit("warning", text=f"Server {lost.peer} is gone: {reason}")
 
     def on_silent_server(self, silent: Silent) -> None:
-        self.ctx.tell("warning", text=f"Server {silent.peer} sent no heartbeat for {silent.seconds:.1f} s.")
+        self.ctx.emit("warning", text=f"Server {silent.peer} sent no heartbeat for {silent.seconds:.1f} s.")

@@ -20,7 +20,7 @@ class ChainReplication:
         #: Updates that arrived before the coordinator's order to apply the previous one.
         self.early: list[tuple[int, m.Copy, Bytes, Bytes]] = []
 
-    def pass_on(self, shard: ServedShard) -> None:
+    def forward_update(self, shard: ServedShard) -> None:
         """Forward the shard's pending update to the next replica, or notify the coordinator at the end of the chain."""
         holding, view = shard.holding, self.voter.view
         assert shard.joined is not None
@@ -53,5 +53,5 @@ class ChainReplication:
         holding.take(memory, frozenset(copy.absent), rows_in(row_memory, shard.flat.tables, copy.rows))
         holding.square = copy.square
         shard.joined = Step(copy.version, copy.batch)
-        self.pass_on(shard)
+        self.forward_update(shard)
         return shard.joined

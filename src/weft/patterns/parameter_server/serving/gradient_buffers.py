@@ -11,13 +11,13 @@ from weft.comm.framing import Head
 from weft.comm.send_buffers import Bytes
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import ShardCompressor
-from weft.patterns.parameter_server.tensor_layout import Flat
+from weft.patterns.parameter_server.tensor_layout import ShardLayout
 
 
 class GradientBuffers:
     """A pool of receive buffers, which are reused once their gradients have been applied."""
 
-    def __init__(self, flats: Sequence[Flat], compressors: Sequence[ShardCompressor]) -> None:
+    def __init__(self, flats: Sequence[ShardLayout], compressors: Sequence[ShardCompressor]) -> None:
         """Take each shard's layout and compressor. ``compressors`` is empty if pushes are uncompressed."""
         self.flats, self.compressors = flats, compressors
         self.spare: list[list[Bytes]] = [[] for _ in flats]  # by shard

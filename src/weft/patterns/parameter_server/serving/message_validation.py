@@ -12,7 +12,7 @@ from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import View
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.state_transfer import dtype_named
-from weft.patterns.parameter_server.tensor_layout import PLACE, Flat, rows_bytes
+from weft.patterns.parameter_server.tensor_layout import INDEX_BYTES, ShardLayout, rows_bytes
 from weft.patterns.training.evaluation import Totals
 
 # These are tuples, because an inline union would be rebuilt on every isinstance() call.
@@ -23,9 +23,9 @@ FROM_SERVERS = (
 )
 FROM_COORDINATOR = (m.Close, m.Apply, m.Scored, m.Collect)
 GRADIENTS = (m.Push, m.Copy)
-OF_A_SHARD = (m.Pull, m.Look, m.Push)
+SHARD_REQUESTS = (m.Pull, m.Look, m.Push)
 VIEWS = (m.Propose, m.Grant, m.Install)
-TELL_OF_DONE = (m.Ask, m.Push)
+DONE_CARRIERS = (m.Ask, m.Push)
 
 Description = Sequence[tuple[str, list[int], str]]  # name, shape and dtype of each parameter and buffer
 
@@ -33,7 +33,7 @@ Description = Sequence[tuple[str, list[int], str]]  # name, shape and dtype of e
 class MessageValidator:
     """A validator for incoming messages. Each ``problem*`` method returns a description, or "" if there is none."""
 
-    def __init__(self, ctx: Context, flats: Sequence[Flat], pushes: Sequence[ShardCompressor]) -> None:
+    def __init__(self, ctx: Context, flats: Sequence[ShardLayout], pushes: Sequence[ShardCompressor]) -> None:
         """Take each shard's layout and gradient compressor. ``pushes`` is empty without compression."""
         self.flats, self.pushes = flats, pushes
         self.servers = range(ctx.world, ctx.world + len(flats))
@@ -53,7 +53,7 @@ class MessageValidator:
             return f"server {sender} sent a message that only workers may send"
         if not 0 <= (shard := getattr(message, "shard", 0)) < len(self.flats):
             return f"process {sender} referred to shard {shard}, but there are {len(self.flats)} shards"
-        if isinstance(message, VIEWS) and not message.view.is_of(self.servers, len(self.flats)):
+        if isinstance(message, VIEWS) and not message.view.is_valid_for(self.servers, len(self.flats)):
             return f"process {sender} sent an invalid view"
         if isinstance(message, m.Push) and not 0 <= message.batch < self.total_steps:
             return f"worker {sender} pushed local batch {message.share} of batch {message.batch}, which does not exist"
@@ -72,7 +72,7 @@ class MessageValidator:
     def payload_bytes(self, message: m.Any) -> int:
         """Return the expected size of the message's payload."""
         if isinstance(message, m.Look):
-            return message.count * PLACE
+            return message.count * INDEX_BYTES
         if isinstance(message, GRADIENTS):
             flat = self.flats[message.shard]
             counts = message.rows if len(message.rows) == len(flat.tables) else [0] * len(flat.tables)
@@ -89,7 +89,7 @@ class MessageValidator:
         """Check a message to ``server`` against the roles in the current ``view``."""
         if isinstance(message, FROM_COORDINATOR) and sender != view.lead:
             return f"process {sender} sent a message that only the coordinator may send"
-        if isinstance(message, OF_A_SHARD) and view.chains[message.shard][0] != server:
+        if isinstance(message, SHARD_REQUESTS) and view.chains[message.shard][0] != server:
             return f"worker {sender} requested shard {message.shard}, which another server serves"
         if isinstance(message, m.Copy) and server not in view.behind(message.shard, sender):
             return f"server {sender} forwarded shard {message.shard}, but does not precede this server in its chain"
@@ -108,7 +108,7 @@ class MessageValidator:
 
     def problem_of_done(self, message: m.Any, worker: int, newest: int) -> str:
         """Check a worker's report of a finished local batch. ``newest`` is the latest version."""
-        if not isinstance(message, TELL_OF_DONE) or (done := message.done) is None:
+        if not isinstance(message, DONE_CARRIERS) or (done := message.done) is None:
             return ""
         if isinstance(message, m.Push) and (
             len(self.flats) > 1 or (done.batch, done.share) != (message.batch, message.share)

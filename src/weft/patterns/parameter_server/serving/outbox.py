@@ -39,7 +39,7 @@ class Outbox:
 
     def refuse(self, peer: int, why: str) -> None:
         """Reject a worker's message because of its payload, and warn the user."""
-        self.ctx.tell("warning", text=f"Rejected a message: {why}.")
+        self.ctx.emit("warning", text=f"Rejected a message: {why}.")
         self.send(peer, m.Refused(why))
 
     def count_into(self, report: StepReport) -> None:

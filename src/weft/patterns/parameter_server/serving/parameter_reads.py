@@ -14,7 +14,7 @@ from weft.patterns.parameter_server.compression import ShardCompressor
 from weft.patterns.parameter_server.membership import Voter
 from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.served_shard import ServedShard
-from weft.patterns.parameter_server.tensor_layout import are_places, bytes_of
+from weft.patterns.parameter_server.tensor_layout import are_valid_indices, bytes_of
 
 
 class ParameterReads:
@@ -65,7 +65,7 @@ class ParameterReads:
     def _send_rows(self, peer: int, look: m.Look, payload: Sequence[Any], shard: ServedShard) -> None:
         places = torch.from_numpy(np.frombuffer(payload[0], np.int64).copy()) if payload else torch.empty(0).long()
         table = shard.holding.tables[look.table]
-        if not are_places(places, len(table)):
+        if not are_valid_indices(places, len(table)):
             self.outbox.refuse(
                 peer, f"worker {peer} requested a row outside the {len(table)} rows of table {look.table}"
             )

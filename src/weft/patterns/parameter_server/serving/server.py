@@ -12,7 +12,7 @@ from weft.errors import CommError
 from weft.patterns.context import Context, SafePoint, StepReport
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.compression import shard_compressors
-from weft.patterns.parameter_server.membership import Told, Voter, first_view
+from weft.patterns.parameter_server.membership import ServerStatus, Voter, first_view
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.serving.chain_replication import ChainReplication
 from weft.patterns.parameter_server.serving.gradient_buffers import GradientBuffers
@@ -21,10 +21,10 @@ from weft.patterns.parameter_server.serving.outbox import Outbox
 from weft.patterns.parameter_server.serving.parameter_reads import ParameterReads
 from weft.patterns.parameter_server.serving.served_shard import ServedShard, Step
 from weft.patterns.parameter_server.serving.state_transfer import encode_state
-from weft.patterns.parameter_server.shard import Built, Pushed, ShardCopy, check_finite
-from weft.patterns.parameter_server.tensor_layout import Flat, are_places, rows_in
+from weft.patterns.parameter_server.shard import FullModel, Pushed, ShardCopy, check_finite
+from weft.patterns.parameter_server.tensor_layout import ShardLayout, are_valid_indices, rows_in
 from weft.patterns.parameter_server.work_queue import Share
-from weft.patterns.training.optimizers.metric_schedule import follow_scores
+from weft.patterns.training.optimizers.metric_schedule import step_on_scores
 from weft.patterns.update import EPSILON
 from weft.resilience.scoreboard import Scores
 
@@ -34,7 +34,7 @@ Handlers = dict[type, Callable[..., None]]
 class Server:
     """The message handlers that every server has. Pushes go to ``hold``, and other messages to ``handlers``."""
 
-    def __init__(self, ctx: Context, all_flats: Sequence[Flat]) -> None:
+    def __init__(self, ctx: Context, all_flats: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
         self.ctx, self.endpoint, self.pattern = ctx, ctx.elastic.endpoint, cast(ParameterServer, ctx.pattern)
         self.rank, self.flats = ctx.rank, all_flats
@@ -44,7 +44,7 @@ class Server:
         pushes = shard_compressors(self.pattern.compress, all_flats, shapes, total, seed)
         reads = shard_compressors(self.pattern.compress_values, all_flats, shapes, total, seed)
         self.voter = Voter(first_view(self.servers, self.pattern.replicas))
-        self.built = Built(ctx)
+        self.built = FullModel(ctx)
         own = self.voter.view.held_by(self.rank) if ctx.elastic.remembered is None else []
         self.shards = {n: ServedShard(n, ShardCopy(self.built, self.flats[n], self.pattern)) for n in own}
         self.built.loaded = None
@@ -75,7 +75,7 @@ class Server:
         """Return a safe point for a server that is not the coordinator."""
         report, self.report = self.report, StepReport()
         self.outbox.count_into(report)
-        return SafePoint(self.version, False, False, report, dict, False, dict, dict, follows=True)
+        return SafePoint(self.version, False, False, report, dict, False, dict, dict, is_follower=True)
 
     def is_current(self, message: m.Any) -> bool:
         return getattr(message, "epoch", None) in (None, self.epoch)
@@ -106,7 +106,7 @@ class Server:
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.flat.tables, push.rows)
         for some, table in zip(rows, shard.holding.tables, strict=True):
-            if not are_places(some.places, len(table)):
+            if not are_valid_indices(some.places, len(table)):
                 self.gradients.give_back(push.shard, memory)
                 self.outbox.refuse(peer, f"worker {peer} pushed a row outside the {len(table)} rows of a table")
                 return False
@@ -148,7 +148,7 @@ class Server:
         shard.joined = Step(close.version, close.batch)
         if close.wait:
             shard.holding.measure()
-            self.chains.pass_on(shard)
+            self.chains.forward_update(shard)
 
     def on_copy(self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes) -> None:
         joined = self.chains.take(peer, copy, memory, row_memory, self.shards.get(copy.shard), self.version)
@@ -191,10 +191,10 @@ class Server:
             self.closed.remove(self.open_from)
             self.open_from += 1
 
-    def told(self) -> Told:
+    def told(self) -> ServerStatus:
         """Return this server's status, for a candidate that forms a view."""
         copies = [shard.state() for shard in self.shards.values()]
-        return Told(
+        return ServerStatus(
             self.epoch, self.version, copies, self.open_from, sorted(self.closed), self.norm, self.ctx.scoreboard.scores
         )
 
@@ -211,7 +211,7 @@ class Server:
         self.ctx.scoreboard.scores = scores
         for shard in self.shards.values():
             if shard.holding.version == scores.step:
-                follow_scores(shard.holding.schedule, scores)
+                step_on_scores(shard.holding.schedule, scores)
 
     def on_collect(self, peer: int, collect: m.Collect, _: Any) -> None:
         self.send_state(peer, self.shards[collect.shard])
@@ -228,6 +228,6 @@ class Server:
         self.gradients.forget(lost.peer)
         if lost.peer not in self.servers:
             if not lost.left:
-                self.ctx.tell("warning", text=f"Worker {lost.peer} is gone: {lost.reason}")
+                self.ctx.emit("warning", text=f"Worker {lost.peer} is gone: {lost.reason}")
             for shard in self.shards.values():
                 shard.forget_worker(lost.peer)

@@ -27,10 +27,10 @@ from weft.patterns.training.attributes.object_parts import (
     CONTAINERS,
     MAPPINGS,
     SEQUENCES,
+    children_of,
     hooks_of,
-    parts_of,
-    put,
-    remove,
+    remove_child,
+    set_child,
 )
 from weft.patterns.training.optimizers.optimizer_state import inner_optimizers
 from weft.patterns.training.rng_state import GENERATORS, generator_state, set_generator_state
@@ -41,34 +41,34 @@ from weft.task import Task
 PLAIN = (type(None), bool, int, float, str)
 ARRAYS = (np.ndarray, np.generic)
 #: The only standard-library types that are searched for a task's state.
-LOOKED_THROUGH = (*CONTAINERS.values(), *GENERATORS, defaultdict, partial, FunctionType, MethodType, SimpleNamespace)
-MOST_ITEMS = 1000  # a longer container is treated as data and skipped, unless it holds plain values
-MOST_OBJECTS, DEPTH = 100_000, 60
+SEARCHED_TYPES = (*CONTAINERS.values(), *GENERATORS, defaultdict, partial, FunctionType, MethodType, SimpleNamespace)
+MAX_ITEMS = 1000  # a longer container is treated as data and skipped, unless it holds plain values
+MAX_OBJECTS, DEPTH = 100_000, 60
 #: Tensors and arrays above LARGE bytes are checksummed from SAMPLES elements, because a task's data may fill the memory
 #: or be memory-mapped.
 LARGE, SAMPLES = 1 << 24, 4096
 FROZEN = "frozen parameters"
 
-# Special values of ``Mark``'s kind
+# Special values of ``Snapshot``'s kind
 SAVED, NO_STATE, UNSEEN, STATE_DICT = "saved", "no state", "not looked through", "state_dict"
 
 
-class Mark(NamedTuple):
+class Snapshot(NamedTuple):
     """A snapshot of a value. Two snapshots are equal if the value did not change between them."""
 
     kind: Any
     content: Hashable = None
-    parts: Mapping[Any, Mark] | None = None
+    parts: Mapping[Any, Snapshot] | None = None
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     path: str
-    holder: Any  # the object whose ``parts_of`` contains the value
+    holder: Any  # the object whose ``children_of`` contains the value
     key: Any
 
     @property
     def value(self) -> Any:
-        return parts_of(self.holder).get(self.key)
+        return children_of(self.holder).get(self.key)
 
 
 class NotSaved(Exception):
@@ -100,26 +100,30 @@ class AttributeState:
         hooked: list[Any] = [*optimizers, *model.modules(), *model.parameters()]
         hooks = [hook for each in hooked for hook in hooks_of(each) if not has_no_state(hook)]
         self.roots |= {f"hook {k} ({getattr(h, '__name__', type(h).__name__)})": h for k, h in enumerate(hooks)}
-        self.begun = self._marks()
+        self.baseline = self._snapshots()
 
-    def _marks(self) -> dict[str, Mark]:
-        look = Look(self)
+    def _snapshots(self) -> dict[str, Snapshot]:
+        look = SnapshotWalker(self)
         marks = {name: look.at_root(thing) for name, thing in self.roots.items()}
         frozen = tuple(n for n, p in self.params.items() if not p.requires_grad)
-        return marks | {FROZEN: Mark(tuple, frozen)}
+        return marks | {FROZEN: Snapshot(tuple, frozen)}
 
     def changed(self) -> list[str]:
         """Return the paths of the attributes that have changed."""
         return [each.path for each in self.places()]
 
-    def places(self) -> list[Place]:
+    def places(self) -> list[Location]:
         """Return the locations of the values that have changed since construction."""
-        own = {name: Place(name, self.roots, name) for name in self.begun}
-        return [each for name, now in self._marks().items() for each in differing(self.begun[name], now, own[name])]
+        own = {name: Location(name, self.roots, name) for name in self.baseline}
+        return [
+            each
+            for name, now in self._snapshots().items()
+            for each in changed_locations(self.baseline[name], now, own[name])
+        ]
 
-    def beside_step(self) -> list[str]:
+    def optimizer_tensors(self) -> list[str]:
         """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""
-        marks = self._marks()
+        marks = self._snapshots()
         roots = (
             n for n, each in self.roots.items() if isinstance(each, torch.optim.Optimizer) or n.startswith("hook ")
         )
@@ -131,22 +135,22 @@ class AttributeState:
         """Return the changes in the format of ``load``, and the names of the values that cannot be saved."""
         found: dict[str, Any] = {}
         lost: list[str] = []
-        for name, now in self._marks().items():
-            was = self.begun[name]
+        for name, now in self._snapshots().items():
+            was = self.baseline[name]
             if was == now:
                 continue
             if name == FROZEN:
                 found[name] = list(cast(tuple[str, ...], now.content))
                 continue
             root = self.roots[name]
-            parts, before, marks = parts_of(root), was.parts or {}, now.parts or {}
+            parts, before, marks = children_of(root), was.parts or {}, now.parts or {}
             if now.kind == STATE_DICT:  # its state_dict is saved as a whole
                 parts, before, marks = {None: root}, {None: was}, {None: now}
             changes = []
             for key, mark in marks.items():
                 path = name if key is None else f"{name}.{key}"
                 try:
-                    change = self._change(parts[key], before.get(key), mark, path)
+                    change = self._encode_change(parts[key], before.get(key), mark, path)
                     encode(path, change)  # find unsupported values now, before they can fail the save
                 except CheckpointError as error:
                     lost.append(error.message)
@@ -158,8 +162,8 @@ class AttributeState:
                 found[name] = changes
         return found, lost
 
-    def _change(self, value: Any, was: Mark | None, now: Mark, path: str) -> Any:
-        """Encode the change from ``was`` to ``now`` for ``_changed``. Return None if there is nothing to save."""
+    def _encode_change(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
+        """Encode the change from ``was`` to ``now`` for ``_apply_change``. Return None if there is nothing to save."""
         if was == now or now.kind == NO_STATE:
             return None
         if now.kind == UNSEEN:
@@ -182,22 +186,24 @@ class AttributeState:
         exists = was is not None and was.kind == now.kind
         if not exists and type(value) not in CONTAINERS.values():
             raise NotSaved(
-                f"{path} (an instance of {type(value).__name__} created during training)" if holds_numbers(now) else ""
+                f"{path} (an instance of {type(value).__name__} created during training)"
+                if has_numeric_state(now)
+                else ""
             )
         if isinstance(value, GENERATORS):
             return ["random", generator_state(value)]
         if now.kind == STATE_DICT:
             return ["state_dict", value.state_dict()]
         before = was.parts or {} if was is not None and exists and not isinstance(value, set | frozenset) else {}
-        parts, changes = parts_of(value), []
+        parts, changes = children_of(value), []
         for key, mark in (now.parts or {}).items():
-            named = self._named(key, path)
-            if (change := self._change(parts[key], before.get(key), mark, f"{path}.{named[1]}")) is not None:
+            named = self._encode_key(key, path)
+            if (change := self._encode_change(parts[key], before.get(key), mark, f"{path}.{named[1]}")) is not None:
                 changes.append([named, change])
-        gone = [self._named(key, path) for key in before if key not in (now.parts or {})]
+        gone = [self._encode_key(key, path) for key in before if key not in (now.parts or {})]
         return ["parts", type(value).__name__, changes, gone]
 
-    def _named(self, key: Any, path: str) -> list[Any]:
+    def _encode_key(self, key: Any, path: str) -> list[Any]:
         """Encode a dict key. Parameters and their ids differ between processes, so they are stored by name."""
         if id(key) in self.own:
             return ["own", self.own[id(key)]]
@@ -217,36 +223,36 @@ class AttributeState:
         for name, changes in saved.items():
             if (root := self.roots.get(name)) is not None:
                 for key, change in changes:
-                    self._changed(root, change) if key is None else self._put(root, key, change)
+                    self._apply_change(root, change) if key is None else self._put(root, key, change)
 
     def _put(self, holder: Any, key: Any, change: Any) -> None:
-        before = parts_of(holder).get(key)
-        if (value := self._changed(before, change)) is not before or value is None:
-            put(holder, key, value)
+        before = children_of(holder).get(key)
+        if (value := self._apply_change(before, change)) is not before or value is None:
+            set_child(holder, key, value)
 
-    def _changed(self, value: Any, change: Any) -> Any:
+    def _apply_change(self, value: Any, change: Any) -> Any:
         """Return ``value`` with ``change`` applied, in place if possible, because other objects may reference it."""
-        kind, told, *more = change
+        kind, saved, *more = change
         if kind == "own":
-            return self.tensors[told]
+            return self.tensors[saved]
         if kind == "tensor":
-            if isinstance(value, Tensor) and (value.shape, value.dtype) == (told.shape, told.dtype):
-                return value.copy_(told)
-            return told.to(self.device) if more[0] else told
+            if isinstance(value, Tensor) and (value.shape, value.dtype) == (saved.shape, saved.dtype):
+                return value.copy_(saved)
+            return saved.to(self.device) if more[0] else saved
         if kind == "array":
-            return told.numpy()[()] if more[0] else told.numpy()
+            return saved.numpy()[()] if more[0] else saved.numpy()
         if kind == "enum":
-            return type(value)[told] if isinstance(value, Enum) else value
+            return type(value)[saved] if isinstance(value, Enum) else value
         if kind == "parts":
-            return self._with_parts(value, told, *more)
+            return self._with_parts(value, saved, *more)
         if kind == "random":
             if isinstance(value, GENERATORS):
-                set_generator_state(value, told)
+                set_generator_state(value, saved)
         elif kind == "state_dict":
             if has_state_dict(value):
-                value.load_state_dict(told)
+                value.load_state_dict(saved)
         else:
-            return told
+            return saved
         return value
 
     def _with_parts(self, value: Any, kind: str, changes: Any, gone: Any) -> Any:
@@ -256,13 +262,13 @@ class AttributeState:
             value = CONTAINERS[kind]()
         if not isinstance(value, SEQUENCES):
             for named in gone:
-                remove(value, self._key(named))
+                remove_child(value, self._key(named))
             for named, change in changes:
                 self._put(value, self._key(named), change)
             return value
-        items = {} if isinstance(value, set | frozenset) else dict(parts_of(value))
+        items = {} if isinstance(value, set | frozenset) else dict(children_of(value))
         for (_, number), change in changes:
-            items[number] = self._changed(items.get(number), change)
+            items[number] = self._apply_change(items.get(number), change)
         for _, number in gone:
             items.pop(number, None)
         if isinstance(value, tuple):
@@ -279,124 +285,124 @@ class AttributeState:
         return key if kind == "plain" else self.tensors[key] if kind == "own" else id(self.tensors[key])
 
 
-def about_lost(names: Sequence[str]) -> str:
+def unsavable_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
     return (
-        f"Training changes {some_of(names)}, which cannot be saved in a checkpoint, so a resumed run resets it. "
+        f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets it. "
         "Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
     )
 
 
-def about_left_out(names: Sequence[str], pattern: str) -> str:
+def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
     """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
-        f"Training changes {some_of(names)}, which pattern {pattern!r} does not save, so a resumed run resets it. "
+        f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run resets it. "
         "Keep per-parameter state in optimizer.state[parameter] and model state in a buffer (register_buffer). Or "
         "use --pattern allreduce, which saves it."
     )
 
 
-def about_begun_anew(names: Sequence[str]) -> str:
+def reset_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that is missing from the checkpoint of another pattern or an older version."""
     return (
-        f"Training changes {some_of(names)}, which was reset because the checkpoint that this run resumed from does "
+        f"Training changes {abbreviate_names(names)}, which was reset because the checkpoint that this run resumed from does "
         "not contain it."
     )
 
 
-def some_of(names: Sequence[str]) -> str:
+def abbreviate_names(names: Sequence[str]) -> str:
     return ", ".join(names[:3]) + f" and {len(names) - 3} more" * (len(names) > 3)
 
 
-class Look:
+class SnapshotWalker:
     """A traversal that takes a snapshot of everything reachable from the roots, and visits each object once."""
 
     def __init__(self, state: AttributeState) -> None:
         self.state = state
         self.seen = {id(thing): thing for thing in (*state.roots.values(), state.schedule)}
 
-    def at_root(self, thing: Any) -> Mark:
+    def at_root(self, thing: Any) -> Snapshot:
         """Take a snapshot of a root object.
 
         The state_dict of a module or optimizer is saved separately and not read.
         """
         is_asked = has_state_dict(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
-        return self._asked(thing) if is_asked else Mark(type(thing), None, self._parts(thing, 0))
+        return self._from_state_dict(thing) if is_asked else Snapshot(type(thing), None, self._parts(thing, 0))
 
-    def at(self, value: Any, depth: int) -> Mark:
+    def at(self, value: Any, depth: int) -> Snapshot:
         kind = type(value)
         if isinstance(value, Enum):
-            return Mark(kind, value.name)
+            return Snapshot(kind, value.name)
         if isinstance(value, PLAIN):
-            return Mark(kind, repr(value) if kind is float else value)
+            return Snapshot(kind, repr(value) if kind is float else value)
         if isinstance(value, Tensor):
             if id(value) in self.state.own:
-                return Mark(SAVED, self.state.own[id(value)])
+                return Snapshot(SAVED, self.state.own[id(value)])
             # A tensor in an autograd graph belongs to a single step.
             passes = value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized
-            return Mark(NO_STATE) if passes else Mark(Tensor, fingerprint(value))
+            return Snapshot(NO_STATE) if passes else Snapshot(Tensor, fingerprint(value))
         if isinstance(value, ARRAYS):
             if value.dtype.kind not in "biufc":
-                return Mark(NO_STATE)
-            return Mark(kind, (value.shape, value.dtype.str, zlib.crc32(np.ascontiguousarray(sampled(value)).data)))
+                return Snapshot(NO_STATE)
+            return Snapshot(kind, (value.shape, value.dtype.str, zlib.crc32(np.ascontiguousarray(sampled(value)).data)))
         try:
             return self._at_object(value, depth)
         except Exception:  # third-party objects may raise when they are inspected
-            return Mark(UNSEEN)
+            return Snapshot(UNSEEN)
 
-    def _at_object(self, value: Any, depth: int) -> Mark:
+    def _at_object(self, value: Any, depth: int) -> Snapshot:
         kind = type(value)
         if id(value) in self.seen or has_no_state(value):
-            return Mark(NO_STATE)
-        if len(self.seen) > MOST_OBJECTS or depth > DEPTH or holds_data(value):
-            return Mark(UNSEEN)
+            return Snapshot(NO_STATE)
+        if len(self.seen) > MAX_OBJECTS or depth > DEPTH or holds_data(value):
+            return Snapshot(UNSEEN)
         self.seen[id(value)] = value
         if isinstance(value, GENERATORS):
-            return Mark(kind, generator_state(value))
+            return Snapshot(kind, generator_state(value))
         # A module's state_dict omits its plain attributes.
         if has_state_dict(value) and not isinstance(value, nn.Module):
-            return self._asked(value)
-        return Mark(kind, None, self._parts(value, depth))
+            return self._from_state_dict(value)
+        return Snapshot(kind, None, self._parts(value, depth))
 
-    def _parts(self, value: Any, depth: int) -> dict[Any, Mark]:
-        parts = parts_of(value)
+    def _parts(self, value: Any, depth: int) -> dict[Any, Snapshot]:
+        parts = children_of(value)
         if value is self.state.optimizer:
             parts = {key: part for key, part in parts.items() if key != "param_groups"}
         return {key: self.at(part, depth + 1) for key, part in parts.items()}
 
-    def _asked(self, value: Any) -> Mark:
-        return Mark(STATE_DICT, (type(value).__name__, repr(marked(value.state_dict()))))
+    def _from_state_dict(self, value: Any) -> Snapshot:
+        return Snapshot(STATE_DICT, (type(value).__name__, repr(fingerprint_state(value.state_dict()))))
 
 
-def marked(state: Any) -> Any:
+def fingerprint_state(state: Any) -> Any:
     """Return ``state`` with each tensor replaced by its fingerprint."""
     if isinstance(state, Tensor):
         return fingerprint(state)
     if isinstance(state, Mapping):
-        return [(key, marked(value)) for key, value in state.items()]
-    return [marked(value) for value in state] if isinstance(state, list | tuple) else state
+        return [(key, fingerprint_state(value)) for key, value in state.items()]
+    return [fingerprint_state(value) for value in state] if isinstance(state, list | tuple) else state
 
 
-def differing(was: Mark | None, now: Mark, at: Place) -> Iterator[Place]:
+def changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
     """Yield the innermost locations under ``at`` whose values have changed."""
     if was == now or now.kind == NO_STATE:
         return
     if now.parts and (was is None or was.parts is not None):
         before, holder = (was.parts if was is not None else None) or {}, at.value
         for key, mark in now.parts.items():
-            yield from differing(before.get(key), mark, Place(within(at.path, key), holder, key))
+            yield from changed_locations(before.get(key), mark, Location(child_path(at.path, key), holder, key))
     else:
         yield at
 
 
-def tensors_in(mark: Mark, path: str) -> Iterator[str]:
+def tensors_in(mark: Snapshot, path: str) -> Iterator[str]:
     if mark.kind is Tensor:
         yield path
     for key, part in (mark.parts or {}).items():
-        yield from tensors_in(part, within(path, key))
+        yield from tensors_in(part, child_path(path, key))
 
 
-def within(path: str, key: Any) -> str:
+def child_path(path: str, key: Any) -> str:
     return f"{path}.{key if isinstance(key, PLAIN) else '...'}"
 
 
@@ -413,18 +419,18 @@ def has_no_state(value: Any) -> bool:
         return True
     if home.startswith("torch.") and not (isinstance(value, GENERATORS) or has_state_dict(value)):
         return True
-    return not isinstance(value, LOOKED_THROUGH) and home.partition(".")[0] in sys.stdlib_module_names
+    return not isinstance(value, SEARCHED_TYPES) and home.partition(".")[0] in sys.stdlib_module_names
 
 
 def holds_data(value: Any) -> bool:
-    if not isinstance(value, (*SEQUENCES, *MAPPINGS)) or len(parts := parts_of(value)) <= MOST_ITEMS:
+    if not isinstance(value, (*SEQUENCES, *MAPPINGS)) or len(parts := children_of(value)) <= MAX_ITEMS:
         return False
-    return len(parts) > MOST_OBJECTS or not isinstance(next(iter(parts.values())), PLAIN)
+    return len(parts) > MAX_OBJECTS or not isinstance(next(iter(parts.values())), PLAIN)
 
 
-def holds_numbers(mark: Mark) -> bool:
+def has_numeric_state(mark: Snapshot) -> bool:
     return mark.kind in (Tensor, int, float, STATE_DICT, *GENERATORS) or any(
-        map(holds_numbers, (mark.parts or {}).values())
+        map(has_numeric_state, (mark.parts or {}).values())
     )
 
 

@@ -16,12 +16,12 @@ MAPPINGS: tuple[type, ...] = (dict, OrderedDict, Counter)
 #: The container types that can be rebuilt, by name.
 CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (*SEQUENCES, *MAPPINGS)}
 #: The optimizer attributes to skip: they are saved separately, or are internal to torch.
-OF_OPTIMIZERS = frozenset(
+SKIPPED_OPTIMIZER_ATTRIBUTES = frozenset(
     {"state", "defaults", "_opt_called", "_warned_capturable_if_run_uncaptured", "_need_device_dtype_check_for_fused"}
 )
 
 
-def parts_of(thing: Any) -> Mapping[Any, Any]:
+def children_of(thing: Any) -> Mapping[Any, Any]:
     if isinstance(thing, MAPPINGS):
         return cast(Mapping[Any, Any], thing)
     if isinstance(thing, SEQUENCES):
@@ -36,13 +36,13 @@ def parts_of(thing: Any) -> Mapping[Any, Any]:
     own = dict(getattr(thing, "__dict__", {}))
     own |= {name: getattr(thing, name) for name in _slots_of(thing) if hasattr(thing, name)}
     if isinstance(thing, torch.optim.Optimizer):
-        own = {key: part for key, part in own.items() if key not in OF_OPTIMIZERS}
+        own = {key: part for key, part in own.items() if key not in SKIPPED_OPTIMIZER_ATTRIBUTES}
     if isinstance(thing, nn.Module | torch.optim.Optimizer):  # hook IDs come from a process-wide counter
         own = {key: part for key, part in own.items() if "_hooks" not in key}
     return own
 
 
-def put(holder: Any, key: Any, part: Any) -> None:
+def set_child(holder: Any, key: Any, part: Any) -> None:
     if isinstance(holder, dict):
         holder[key] = part
     elif isinstance(holder, FunctionType) and key in holder.__code__.co_freevars:
@@ -53,7 +53,7 @@ def put(holder: Any, key: Any, part: Any) -> None:
         object.__setattr__(holder, key, part)
 
 
-def remove(holder: Any, key: Any) -> None:
+def remove_child(holder: Any, key: Any) -> None:
     own = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
     own.pop(key, None)
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from weft.config import FIRST_PART, part_of
+from weft.config import COMMON_PART, part_of
 from weft.patterns.context import Context, Resume
-from weft.patterns.training.attributes.attribute_state import AttributeState, about_begun_anew, about_lost
+from weft.patterns.training.attributes.attribute_state import (
+    AttributeState,
+    reset_state_warning,
+    unsavable_state_warning,
+)
 
 ATTRIBUTES = "attributes"  # the checkpoint key
 
@@ -14,22 +18,22 @@ ATTRIBUTES = "attributes"  # the checkpoint key
 class SavedAttributes:
     def __init__(self, ctx: Context, attributes: AttributeState) -> None:
         self.ctx, self.attributes = ctx, attributes
-        self.told = set[str]()  # unsavable attributes that were already reported
-        self.begins_anew = False  # the checkpoint being resumed has no attributes
+        self.warned = set[str]()  # unsavable attributes that were already reported
+        self.was_reset = False  # the checkpoint being resumed has no attributes
 
     def load(self, resume: Resume) -> None:
         """Load this worker's attributes if it saved its own, and otherwise those of rank 0."""
         own = resume.parts.get(part_of(self.ctx.pattern.recovery.writer_for(self.ctx.rank)), {})
-        saved = own.get(ATTRIBUTES, resume.parts[FIRST_PART].get(ATTRIBUTES))
-        self.begins_anew = saved is None
+        saved = own.get(ATTRIBUTES, resume.parts[COMMON_PART].get(ATTRIBUTES))
+        self.was_reset = saved is None
         self.attributes.load(saved or {})
 
     def state(self) -> dict[str, Any]:
         state, lost = self.attributes.state()
-        if self.ctx.rank == 0 and self.begins_anew and state:
-            self.ctx.tell("warning", text=about_begun_anew(self.attributes.changed()))
-        self.begins_anew = False
-        if self.ctx.rank == 0 and (new := sorted({*lost} - self.told)):
-            self.told.update(new)
-            self.ctx.tell("warning", text=about_lost(new))
+        if self.ctx.rank == 0 and self.was_reset and state:
+            self.ctx.emit("warning", text=reset_state_warning(self.attributes.changed()))
+        self.was_reset = False
+        if self.ctx.rank == 0 and (new := sorted({*lost} - self.warned)):
+            self.warned.update(new)
+            self.ctx.emit("warning", text=unsavable_state_warning(new))
         return state

@@ -22,7 +22,7 @@ ELEMENTWISE: tuple[type[optim.Optimizer], ...] = (
 PER_PARAMETER = frozenset({"step", "mu_product", "mu", "eta"})
 
 
-def is_large(key: str, value: Any) -> bool:
+def is_per_element(key: str, value: Any) -> bool:
     """Return True if the optimizer state under ``key`` has the parameter's shape."""
     return isinstance(value, Tensor) and key not in PER_PARAMETER
 
@@ -33,7 +33,7 @@ def has_hooks(optimizer: optim.Optimizer) -> bool:
     return replaced or bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
 
 
-def plain_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
+def unwrapped_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
     """Return the optimizer's ``step``, which must be called under no_grad.
 
     For a built-in optimizer that has no hooks yet, this bypasses torch's wrappers (a profiler label and a dynamo graph

@@ -49,7 +49,7 @@ def make_schedule(task: Task, optimizer: torch.optim.Optimizer, total_steps: int
     return MetricSchedule(schedule, metric) if isinstance(schedule, ReduceLROnPlateau) else schedule
 
 
-def follow_scores(schedule: Any, scores: Scores) -> None:
+def step_on_scores(schedule: Any, scores: Scores) -> None:
     """Pass the latest evaluation to a scheduler that monitors a metric."""
     if isinstance(schedule, MetricSchedule) and scores.step > schedule.evaluated_at:
         value = scores.metrics.get(schedule.metric)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from weft.errors import CheckpointError, Incompatible
-from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_large
+from weft.patterns.training.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
 from weft.resilience.checkpoint.state import encode
 
 
@@ -27,7 +27,7 @@ def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[st
         {k: v for k, v in g.items() if k != "params"} | {"params": [order[i] for i in g["params"]]}
         for g in state["param_groups"]
     ]
-    return told_beside(state)[0] | {"state": states, "param_groups": groups}
+    return custom_entries(state)[0] | {"state": states, "param_groups": groups}
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
@@ -35,7 +35,7 @@ def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
     return [{k: v for k, v in group.items() if k != "params"} for group in optimizer.param_groups]
 
 
-def told_beside(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def custom_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return an optimizer state_dict's custom entries that can be saved, and an error message for each that cannot."""
     saved, lost = {}, []
     for key in state.keys() - {"state", "param_groups"}:
@@ -141,9 +141,9 @@ def _load_inner(
 LARGE = "as large as the parameter"
 
 
-def described(state: Mapping[str, Any]) -> dict[str, Any]:
+def describe_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``state`` as plain data, with a placeholder for each tensor that has the parameter's shape."""
-    return {key: LARGE if is_large(key, value) else plain(value) for key, value in state.items()}
+    return {key: LARGE if is_per_element(key, value) else plain(value) for key, value in state.items()}
 
 
 def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -161,14 +161,14 @@ def dtype_name(tensor: torch.Tensor) -> str:
 
 
 #: The types of optimizer state that can be sent to other workers.
-TOLD = torch.Tensor | int | float | str | None
+SENDABLE = torch.Tensor | int | float | str | None
 
 
 def check_state(optimizer: torch.optim.Optimizer) -> None:
     """Raise Incompatible if the optimizer's state contains anything but tensors and plain values."""
     for state in optimizer.state.values():
         for key, value in state.items():
-            if not isinstance(value, TOLD):
+            if not isinstance(value, SENDABLE):
                 raise Incompatible(
                     f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} for each parameter, but "
                     "patterns that split the model can save only tensors and plain values (numbers, strings, None). "
@@ -177,7 +177,7 @@ def check_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def plain(value: Any) -> Any:
-    if not isinstance(value, TOLD):  # it was added after the first step, which ``check_state`` inspected
+    if not isinstance(value, SENDABLE):  # it was added after the first step, which ``check_state`` inspected
         raise Incompatible(
             f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
             "save only tensors and plain values."

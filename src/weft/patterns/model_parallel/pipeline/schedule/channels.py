@@ -40,7 +40,7 @@ def validate(program: Program) -> None:
     """
     _check_counts(program)
     run = _Run(program)
-    run.go_on()
+    run.advance()
     if not run.ended:
         waiting = "; ".join(f"rank {rank} {what}" for rank, what in run.waits())
         raise ConfigError(
@@ -89,14 +89,14 @@ class _Run:
     def __init__(self, program: Program) -> None:
         self.program = program
         self.position = [0] * program.ranks
-        self.there: set[Input] = set()
+        self.available: set[Input] = set()
         self._waiting: dict[Input, int] = {}  # the rank that is blocked on each input
 
     @property
     def ended(self) -> bool:
         return all(at == len(row) for at, row in zip(self.position, self.program.actions))
 
-    def go_on(self, but: int | None = None) -> list[Action]:
+    def advance(self, but: int | None = None) -> list[Action]:
         """Advance all ranks except ``but`` until they block or finish, and return the actions that ran."""
         done: list[Action] = []
         ready = [rank for rank in range(self.program.ranks) if rank != but]
@@ -104,7 +104,7 @@ class _Run:
             rank = ready.pop()
             while (action := self.next_of(rank)) is not None:
                 needed = self.program.needs(action)
-                if needed is not None and needed not in self.there:
+                if needed is not None and needed not in self.available:
                     self._waiting[needed] = rank
                     break
                 given = self.step(rank)
@@ -115,10 +115,10 @@ class _Run:
 
     def step(self, rank: int) -> Input | None:
         """Run the rank's next action, whose input must be available, and return the input that it produces."""
-        given = self.program.gives(self.program.actions[rank][self.position[rank]])
+        given = self.program.produces(self.program.actions[rank][self.position[rank]])
         self.position[rank] += 1
         if given is not None:
-            self.there.add(given)
+            self.available.add(given)
         return given
 
     def next_of(self, rank: int) -> Action | None:
@@ -178,7 +178,7 @@ def _most_held(program: Program, receiver: int) -> Counter[Channel]:
     now: Counter[Channel] = Counter()
     most: Counter[Channel] = Counter()
     while True:
-        for action in run.go_on(but=receiver):
+        for action in run.advance(but=receiver):
             channel = program.sends(action)
             if channel is not None and channel[1] == receiver:
                 now[channel] += 1
@@ -188,7 +188,7 @@ def _most_held(program: Program, receiver: int) -> Counter[Channel]:
             return most
         needed = program.needs(taken)
         if needed is not None:
-            assert needed in run.there, "validate the program first"
+            assert needed in run.available, "validate the program first"
             source = program.placement[needed.stage - 1 if needed.forward else needed.stage + 1]
             if source != receiver:
                 now[source, receiver] -= 1
@@ -199,13 +199,13 @@ def _most_overtaken(program: Program, channel: Channel, sent: list[Action]) -> i
     arriving = iter(sent)
     kept: set[Input] = set()
     most = 0
-    coming = {program.gives(action) for action in sent}
+    coming = {program.produces(action) for action in sent}
     for action in program.actions[channel[1]]:
         needed = program.needs(action)
         if needed is None or needed not in coming:
             continue
         while needed not in kept:
-            given = program.gives(next(arriving))
+            given = program.produces(next(arriving))
             assert given is not None
             kept.add(given)
         kept.remove(needed)

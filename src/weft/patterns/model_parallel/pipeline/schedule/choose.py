@@ -28,7 +28,7 @@ TIE = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)
-class Ranked:
+class RankedSchedule:
     schedule: Schedule
     partition: Partition
     predicted: Simulation
@@ -50,7 +50,7 @@ class Ranked:
     @property
     def words(self) -> str:
         """The schedule's name, with the number of stages per rank if the schedule does not fix it."""
-        return in_words(self.schedule, self.stages_per_rank)
+        return describe_schedule(self.schedule, self.stages_per_rank)
 
     @property
     def simplicity(self) -> tuple[bool, int, int]:
@@ -58,7 +58,7 @@ class Ranked:
         return self.schedule.splits_backward, self.stages_per_rank, SCHEDULES.index(self.schedule)
 
 
-def in_words(schedule: Schedule, stages_per_rank: int) -> str:
+def describe_schedule(schedule: Schedule, stages_per_rank: int) -> str:
     if schedule.most_stages == schedule.least_stages:
         return schedule.name
     return f"{schedule.name} with {stages_per_rank} stage{'s' * (stages_per_rank != 1)} per rank"
@@ -78,7 +78,7 @@ def rank_schedules(
     cores: float = math.inf,
     sending: Sending = "aside",
     shares: Sequence[Sequence[float]] = (),
-) -> list[Ranked]:
+) -> list[RankedSchedule]:
     """Partition and simulate each schedule, and sort them by step time, with those that fit in memory first.
 
     Arguments not listed here are passed to ``simulate``.
@@ -97,7 +97,7 @@ def rank_schedules(
     wanted = [(schedule, v) for schedule in among for v in sorted(set(stages_per_rank)) if schedule.takes(v)]
     if not wanted:
         raise ConfigError(
-            f"{among[0].name} needs {among[0].stages_in_words}, but "
+            f"{among[0].name} needs {among[0].stage_count_text}, but "
             f"{', '.join(map(str, stages_per_rank)) or 'nothing'} was requested."
         )
     possible = [(schedule, v) for schedule, v in wanted if ranks * v <= len(blocks)]
@@ -112,7 +112,7 @@ def rank_schedules(
         costs = cuts.costs(cut)
         predicted = simulate(lists, costs, link, sizes=sizes, action_s=action_s, cores=cores, sending=sending)
         found.append(
-            Ranked(
+            RankedSchedule(
                 schedule=schedule,
                 partition=cut,
                 predicted=predicted,
@@ -123,7 +123,7 @@ def rank_schedules(
     return sorted(found, key=lambda one: (not one.fits, one.step_s, one.simplicity))
 
 
-def best(ranked: Sequence[Ranked]) -> Ranked:
+def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
     """Return the fastest schedule that fits in memory, preferring the simplest among ties.
 
     Raise ConfigError if none fits.
@@ -140,7 +140,7 @@ def best(ranked: Sequence[Ranked]) -> Ranked:
     return min((one for one in able if one.step_s <= quickest * (1 + TIE)), key=lambda one: one.simplicity)
 
 
-def why(ranked: Sequence[Ranked]) -> str:
+def why(ranked: Sequence[RankedSchedule]) -> str:
     """Explain the choice of ``best`` in one line, comparing its step time and bubble with the alternatives."""
     choice = best(ranked)
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
@@ -209,11 +209,11 @@ def _memory(lists: Program, costs: Sequence[Sequence[Cost]], sizes: Sequence[flo
     return tuple(memory)
 
 
-def _seconds_and_bubble(one: Ranked) -> str:
+def _seconds_and_bubble(one: RankedSchedule) -> str:
     return f"{format_time(one.step_s)}, bubble {100 * one.predicted.bubble:.2g} %"
 
 
-def _messages(one: Ranked, choice: Ranked) -> str:
+def _messages(one: RankedSchedule, choice: RankedSchedule) -> str:
     if not choice.predicted.messages or one.predicted.messages == choice.predicted.messages:
         return ""
     return f", {one.predicted.messages / choice.predicted.messages:.2g}x the messages"

@@ -28,7 +28,7 @@ from weft.patterns.model_parallel.pipeline.schedule.schedules import place
 
 #: Upper bounds on the slowest stage, as multiples of its minimum possible time.
 SLOWEST = (1.0, 1.1, 1.25, 1.5, 2.0, math.inf)
-SAME = 1 + 1e-9  # tolerance for floating-point sums in a different order
+TOLERANCE = 1 + 1e-9  # tolerance for floating-point sums in a different order
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -220,7 +220,7 @@ def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cu
 
     def price(stage: int, begin: int, end: int) -> Price | None:
         memory = table.memory(stage, begin, end)
-        if table.seconds(begin, end) > slowest[stage] * SAME or memory > allowed:
+        if table.seconds(begin, end) > slowest[stage] * TOLERANCE or memory > allowed:
             return None
         return table.cut_bytes(stage, begin), memory
 
@@ -247,7 +247,7 @@ def _bounds(table: _Table) -> list[float]:
     """Return the upper bounds to try for the slowest stage, in seconds."""
     evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
     assert evenest is not None
-    return [table.slowest_stage(evenest) * times * SAME for times in SLOWEST]
+    return [table.slowest_stage(evenest) * times * TOLERANCE for times in SLOWEST]
 
 
 def _looped(table: _Table) -> Cuts:
@@ -321,7 +321,7 @@ def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Side
     Prices are compared as in ``_best_cuts``. No rank may exceed ``rank_s`` and no stage ``stage_s``. Such cuts must
     exist.
     """
-    rank_s, stage_s = rank_s * SAME, stage_s * SAME
+    rank_s, stage_s = rank_s * TOLERANCE, stage_s * TOLERANCE
     found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
         (0, table.num_blocks): ((0.0, 0.0), (0,), (table.num_blocks,))
     }

@@ -96,7 +96,7 @@ class Program:
         last = action.stage == self.stages - 1
         return None if action.kind == "W" or last else Input(action.stage, False, action.microbatch)
 
-    def gives(self, action: Action) -> Input | None:
+    def produces(self, action: Action) -> Input | None:
         """Return the input that ``action`` produces for another stage, on any rank, or None."""
         if action.kind == "F":
             return Input(action.stage + 1, True, action.microbatch) if action.stage < self.stages - 1 else None
@@ -104,7 +104,7 @@ class Program:
 
     def sends(self, action: Action) -> tuple[int, int] | None:
         """Return the channel ``(from rank, to rank)`` for the result of ``action``, or None if nothing is sent."""
-        given = self.gives(action)
+        given = self.produces(action)
         if given is None or self.placement[given.stage] == self.placement[action.stage]:
             return None
         return self.placement[action.stage], self.placement[given.stage]
@@ -346,18 +346,18 @@ class Schedule:
         if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
             remedy = f"Use that number, or choose {_or(others)}" if others else f"Use at least {self.least_stages}"
-            raise ConfigError(f"Schedule {self.name} needs {self.stages_in_words}, not {per_rank}. {remedy}.")
+            raise ConfigError(f"Schedule {self.name} needs {self.stage_count_text}, not {per_rank}. {remedy}.")
         return per_rank
 
     def takes(self, per_rank: int) -> bool:
         return per_rank >= self.least_stages and (not self.most_stages or per_rank <= self.most_stages)
 
-    def fills_from(self, ranks: int) -> int:
+    def min_microbatches(self, ranks: int) -> int:
         """Return the fewest micro-batches that keep all ranks busy in the steady state. Fewer enlarge the bubble."""
         return max(ranks, self.whole(ranks, 1))
 
     @cached_property
-    def stages_in_words(self) -> str:
+    def stage_count_text(self) -> str:
         if self.least_stages == self.most_stages:
             return f"{self.least_stages} stage{'s' if self.least_stages > 1 else ''} per rank"
         return f"{self.least_stages} or more stages per rank"

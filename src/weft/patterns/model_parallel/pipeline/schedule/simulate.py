@@ -85,7 +85,7 @@ def simulate(
     """
     sizes = sizes or (1.0,) * program.microbatches
     _check(program, costs, link, sizes, cores, action_s, sending)
-    run = _Simulator(program, of_chunks(program, costs), link, sizes, action_s, cores, blocks=sending == "blocks")
+    run = _Simulator(program, costs_by_chunk(program, costs), link, sizes, action_s, cores, blocks=sending == "blocks")
     run.go()
     sent = [(action, run.bytes_of(action)) for row in program.actions for action in row if program.sends(action)]
     return Simulation(
@@ -99,7 +99,7 @@ def simulate(
     )
 
 
-def of_chunks(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
+def costs_by_chunk(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
     """Return the costs, indexed by time chunk and then by stage."""
     if costs and isinstance(costs[0], Cost):
         stages = cast(Sequence[Cost], costs)
@@ -112,7 +112,7 @@ def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()
 
     Messages that were received but not yet used are not included (see ``channels.arrivals``).
     """
-    peaks, chunked = [], of_chunks(program, costs)
+    peaks, chunked = [], costs_by_chunk(program, costs)
     for row in program.actions:
         now = most = 0.0
         for stage, kind, piece in row:
@@ -148,23 +148,23 @@ class _Simulator:
         self.position = [0] * program.ranks
         self.started_s = [0.0] * program.ranks
         self.idle = [True] * program.ranks
-        self.there: set[Input] = set()
+        self.available: set[Input] = set()
         self.channel_free_s: defaultdict[Channel, float] = defaultdict(float)
         self.jobs: list[tuple[float, int, bool]] = []  # (virtual end time, rank, whether it copies a message)
-        self.flying: list[tuple[float, int, Input]] = []  # (arrival time, receiving rank, input)
+        self.in_transit: list[tuple[float, int, Input]] = []  # (arrival time, receiving rank, input)
 
     def go(self) -> None:
         for rank in range(self.program.ranks):
             self.begin(rank)
-        while self.jobs or self.flying:
+        while self.jobs or self.in_transit:
             speed = min(1.0, self.cores / len(self.jobs)) if self.jobs else 0.0
             job_ends = self.now + (self.jobs[0][0] - self.worked) / speed if self.jobs else math.inf
-            if self.flying and self.flying[0][0] <= job_ends:
-                arrives, rank, what = heapq.heappop(self.flying)
+            if self.in_transit and self.in_transit[0][0] <= job_ends:
+                arrives, rank, what = heapq.heappop(self.in_transit)
                 if self.jobs:
                     self.worked = min(self.worked + (arrives - self.now) * speed, self.jobs[0][0])
                 self.now = arrives
-                self.there.add(what)
+                self.available.add(what)
                 self.begin(rank)
             else:
                 self.now = job_ends
@@ -176,14 +176,14 @@ class _Simulator:
         if self.idle[rank] and self.position[rank] < len(self.program.actions[rank]):
             action = self.program.actions[rank][self.position[rank]]
             needed = self.program.needs(action)
-            if needed is None or needed in self.there:
+            if needed is None or needed in self.available:
                 self.idle[rank] = False
                 self.started_s[rank] = self.now
                 heapq.heappush(self.jobs, (self.worked + self.seconds_of(action), rank, False))
 
     def finish(self, rank: int, copied: bool) -> None:
         action = self.program.actions[rank][self.position[rank]]
-        given, channel = self.program.gives(action), self.program.sends(action)
+        given, channel = self.program.produces(action), self.program.sends(action)
         if not copied:
             self.timeline[rank].append(Span(self.started_s[rank], self.now, action))
         if channel is not None and given is not None:
@@ -195,9 +195,9 @@ class _Simulator:
             if not self.blocks:
                 self.channel_free_s[channel] = max(self.channel_free_s[channel], self.now) + takes_s
             left_s = self.now if self.blocks else self.channel_free_s[channel]
-            heapq.heappush(self.flying, (left_s + speed.latency_s, channel[1], given))
+            heapq.heappush(self.in_transit, (left_s + speed.latency_s, channel[1], given))
         elif given is not None:
-            self.there.add(given)
+            self.available.add(given)
         self.position[rank] += 1
         self.idle[rank] = True
         self.begin(rank)
@@ -233,7 +233,7 @@ def _check(
     sending: str,
 ) -> None:
     validate(program)
-    chunked = of_chunks(program, costs)
+    chunked = costs_by_chunk(program, costs)
     if len(chunked) != program.chunks:
         raise ConfigError(
             f"Got costs for {len(chunked)} time chunks instead of {program.chunks}. Pass costs for each chunk."

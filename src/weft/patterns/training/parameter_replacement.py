@@ -14,7 +14,7 @@ from weft.task import Parameters, Task
 Replaced = list[tuple[dict[str, nn.Parameter | None], str, nn.Parameter]]
 
 
-def exchange(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
+def replace_parameters(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
     """Replace parameters under all their names. ``others`` maps the id of each old parameter to its replacement."""
     replaced: Replaced = []
     for module in model.modules():
@@ -23,11 +23,11 @@ def exchange(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
                 replaced.append((module._parameters, name, p))
     for parameters, name, p in replaced:
         parameters[name] = others[id(p)]
-        inherit(others[id(p)], vars(p))
+        copy_attributes(others[id(p)], vars(p))
     return replaced
 
 
-def inherit(parameter: nn.Parameter, attributes: Mapping[str, object]) -> None:
+def copy_attributes(parameter: nn.Parameter, attributes: Mapping[str, object]) -> None:
     """Copy custom ``attributes`` to ``parameter``.
 
     Tasks use them to build groups, as in ``p.no_weight_decay = True``.
@@ -42,12 +42,12 @@ def keeping_attributes(model: nn.Module) -> Iterator[None]:
     before = {name: dict(vars(p)) for name, p in model.named_parameters(remove_duplicate=False)}
     yield
     for name, p in model.named_parameters():
-        inherit(p, before.get(name, {}))
+        copy_attributes(p, before.get(name, {}))
 
 
 @contextmanager
-def exchanged(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Iterator[None]:
-    replaced = exchange(model, others)
+def replaced_parameters(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Iterator[None]:
+    replaced = replace_parameters(model, others)
     try:
         yield
     finally:
@@ -55,23 +55,23 @@ def exchanged(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Iterator[
             parameters[name] = p
 
 
-def trained(model: nn.Module) -> Parameters:
+def optimizer_parameters(model: nn.Module) -> Parameters:
     """Return the trainable parameters to pass to ``Task.optimizer``."""
     return Parameters({n: p for n, p in model.named_parameters() if p.requires_grad})
 
 
-def check_follows(task: Task, model: nn.Module) -> None:
+def check_optimizer_uses_params(task: Task, model: nn.Module) -> None:
     """Raise TaskError if ``Task.optimizer`` uses stored parameters, which become stale when the model is split."""
     others = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
-    with exchanged(model, others):
-        params = trained(model)
+    with replaced_parameters(model, others):
+        params = optimizer_parameters(model)
         optimizer = task.optimizer(params)
     given = {id(p) for p in params}
-    if strange := sum(id(p) not in given for group in optimizer.param_groups for p in group["params"]):
-        raise TaskError(not_given(type(task).__name__, strange))
+    if foreign := sum(id(p) not in given for group in optimizer.param_groups for p in group["params"]):
+        raise TaskError(foreign_parameters_message(type(task).__name__, foreign))
 
 
-def not_given(name: str, number: int) -> str:
+def foreign_parameters_message(name: str, number: int) -> str:
     return (
         f"{name}.optimizer holds {number} tensor(s) that are not among the given params. Use only those. To group "
         "them by name, iterate over params.named_parameters(), which yields (name, parameter) pairs."

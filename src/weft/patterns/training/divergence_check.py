@@ -13,18 +13,18 @@ from weft.patterns.training.optimizers.optimizer_state import options_of
 from weft.patterns.training.replica import Replica
 
 SAMPLES = 64  # elements sampled from each parameter
-EARLY = 2  # divergence within this many updates is an error, because stopping loses little work
-ROUNDINGS = 100  # the tolerance in machine epsilons, since processors round differently
+EARLY_UPDATES = 2  # divergence within this many updates is an error, because stopping loses little work
+TOLERANCE_EPS = 100  # the tolerance in machine epsilons, since processors round differently
 
 
-class EqualCopies:
+class DivergenceCheck:
     """A comparison of the workers' parameters and hyperparameters by checksum, after 1, 2, 4, 8, ... updates."""
 
     def __init__(self, replica: Replica, has_copy: bool = True) -> None:
         """Set ``has_copy`` to False if parameters are sharded or shared. Then only hyperparameters are compared."""
         self.replica, self.has_copy, self.begun = replica, has_copy, replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
-        self.was_told = False
+        self.has_warned = False
 
     def is_due(self) -> bool:
         updates = self.replica.step - self.begun
@@ -35,7 +35,7 @@ class EqualCopies:
         """Return the sum of the hyperparameters and sampled parameter values, or 0 if no check is due."""
         if not self.is_due():
             return 0.0
-        options = [float(value) for each in options_of(self.replica.optimizer) for value in numbers_in(each)]
+        options = [float(value) for each in options_of(self.replica.optimizer) for value in numeric_options(each)]
         params = self.replica.params.values() if self.has_copy else ()
         some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)].double().cpu() for p in params]
         numbers = torch.cat([torch.tensor(options, dtype=torch.float64), *some])
@@ -46,7 +46,12 @@ class EqualCopies:
         """Compare the ranks' checksums. A mismatch raises TaskError in the first updates, and warns once after that."""
         rounding = max(torch.finfo(p.dtype).eps for p in self.replica.params.values()) if self.has_copy else 1e-12
         apart = max(sums) - min(sums)
-        if not self.is_due() or self.was_told or not math.isfinite(apart) or apart <= ROUNDINGS * rounding * self.size:
+        if (
+            not self.is_due()
+            or self.has_warned
+            or not math.isfinite(apart)
+            or apart <= TOLERANCE_EPS * rounding * self.size
+        ):
             return
         replica, updates = self.replica, self.replica.step
         what = "models differ" if self.has_copy else "learning rates or other optimizer options differ"
@@ -57,16 +62,16 @@ class EqualCopies:
             "model writes to its parameters based on the local batch (max_norm, or a layer initialized from its "
             "first batch)."
         )
-        if updates - self.begun <= EARLY:
+        if updates - self.begun <= EARLY_UPDATES:
             raise TaskError(
                 f"{text} Make the update depend only on the gradients and the step count, or use --workers 1."
             )
-        self.was_told = True
+        self.has_warned = True
         if replica.ctx.rank == 0:
-            replica.ctx.tell("warning", text=text)
+            replica.ctx.emit("warning", text=text)
 
 
-def numbers_in(options: Mapping[str, Any]) -> Iterator[float]:
+def numeric_options(options: Mapping[str, Any]) -> Iterator[float]:
     """Yield the numeric values among an optimizer's options, such as the learning rate and betas."""
     for value in options.values():
         for each in value if isinstance(value, tuple | list) else [value]:

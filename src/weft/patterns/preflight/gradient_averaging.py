@@ -15,22 +15,22 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.batch_memory import kept
-from weft.patterns.preflight.loss import PARTS, buffers_aside, leaving_no_trace
-from weft.patterns.training.attributes.attribute_state import Place, sampled
+from weft.patterns.preflight.batch_state import preserve_attributes
+from weft.patterns.preflight.loss import PARTS, discard_buffer_writes, preserve_model_state
+from weft.patterns.training.attributes.attribute_state import Location, sampled
 from weft.patterns.training.batch_placement import set_modes
 from weft.patterns.training.evaluation import evaluating
 from weft.task import Task, count_examples
 
-FAR = 0.001  # the tolerance, relative to the difference between the parts' gradients
+TOLERANCE = 0.001  # the tolerance, relative to the difference between the parts' gradients
 #: The relative rounding error allowed in a gradient, in float32 and in mixed precision.
 ROUNDING, ROUNDING_OF_16_BITS = 1e-5, 2e-2
 #: These modules stay in eval mode, because they are random or use batch statistics. The plan covers them separately.
-OF_TRAINING = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
+KEPT_IN_EVAL_MODE = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 
 
-def about_joined_gradients(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Place]
+def gradient_averaging_warning(
+    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
 ) -> str:
     """Return a warning if the gradients of two parts of a batch do not average to the gradient of the whole.
 
@@ -43,9 +43,9 @@ def about_joined_gradients(
     chosen = np.random.default_rng(0).permutation(np.linspace(0, examples - 1, first + second).astype(np.int64))
     parts = chosen[:first], chosen[first:], chosen
     try:
-        with leaving_no_trace(model):
-            told = (adds_up(task, model, batch, parts, changed, training) for training in (True, False))
-            if next((each for each in told if each is not None), True):
+        with preserve_model_state(model):
+            results = (gradients_average(task, model, batch, parts, changed, training) for training in (True, False))
+            if next((each for each in results if each is not None), True):
                 return ""
     except Exception:  # the task need not support this probe
         return ""
@@ -57,12 +57,12 @@ def about_joined_gradients(
     )
 
 
-def adds_up(
+def gradients_average(
     task: Task,
     model: nn.Module,
     batch: Callable[[Indices], Any],
     parts: Sequence[Indices],
-    changed: Sequence[Place],
+    changed: Sequence[Location],
     training: bool,
 ) -> bool | None:
     """Return whether the gradients of the first two ``parts`` average to that of the third, which is their union.
@@ -71,15 +71,15 @@ def adds_up(
     """
     batches = [batch(part) for part in parts]
     one, other, both = (gradient(task, model, each, changed, training) for each in batches)
-    rounding = rounded_by(both, model) * float(both.norm())
+    rounding = rounding_tolerance(both, model) * float(both.norm())
     if float((gradient(task, model, batch(parts[2]), changed, training) - both).norm()) > rounding:
         return None
     of_one, of_other, _ = (count_examples(task, each) for each in batches)
     joined = (of_one * one + of_other * other) / (of_one + of_other)
-    return float((both - joined).norm()) <= FAR * float((one - other).norm()) + rounding
+    return float((both - joined).norm()) <= TOLERANCE * float((one - other).norm()) + rounding
 
 
-def rounded_by(found: Tensor, model: nn.Module) -> float:
+def rounding_tolerance(found: Tensor, model: nn.Module) -> float:
     """Return the relative tolerance for the gradient ``found``.
 
     It is looser under autocast, which shows as many values that fit in 16 bits, and on GPUs, whose convolutions are
@@ -91,12 +91,12 @@ def rounded_by(found: Tensor, model: nn.Module) -> float:
     return ROUNDING_OF_16_BITS if on_gpu or max(fit, default=0) > 0.01 else ROUNDING
 
 
-def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Place], training: bool) -> Tensor:
+def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:
     """Return the gradients of all parameters as one flat tensor. Large ones are sampled."""
     params = [p for p in model.parameters() if p.requires_grad]
-    with buffers_aside(model), as_it_was(params, changed), evaluating(model, gradients=True):
+    with discard_buffer_writes(model), preserve_gradients(params, changed), evaluating(model, gradients=True):
         if training:
-            set_modes([(module, not isinstance(module, OF_TRAINING)) for module in model.modules()])
+            set_modes([(module, not isinstance(module, KEPT_IN_EVAL_MODE)) for module in model.modules()])
         for p in params:
             p.grad = None
         task.loss(model, batch).backward()
@@ -105,10 +105,10 @@ def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Place],
 
 
 @contextmanager
-def as_it_was(params: Sequence[nn.Parameter], changed: Sequence[Place]) -> Iterator[None]:
+def preserve_gradients(params: Sequence[nn.Parameter], changed: Sequence[Location]) -> Iterator[None]:
     """Restore the gradients, the ``requires_grad`` flags and the ``changed`` attributes on exit."""
     before = [(p, p.grad, p.requires_grad) for p in params]
-    with kept(changed):
+    with preserve_attributes(changed):
         try:
             yield
         finally:

@@ -11,18 +11,18 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.loss import leaving_no_trace
-from weft.patterns.training.attributes.attribute_state import Place, some_of
-from weft.patterns.training.attributes.object_parts import put
+from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.training.attributes.attribute_state import Location, abbreviate_names
+from weft.patterns.training.attributes.object_parts import set_child
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
-TRIED = 8  # examples in each of two batches
-MOST_PLACES = 20
+PROBE_EXAMPLES = 8  # examples in each of two batches
+MAX_ATTRIBUTES = 20
 
 
-def about_batch_memory(
-    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Place]
+def batch_state_warning(
+    task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, changed: Sequence[Location]
 ) -> str:
     """Return a warning if an attribute depends on the batch and affects the next step, or "".
 
@@ -30,32 +30,34 @@ def about_batch_memory(
     """
     if not any(isinstance(each.value, Tensor | float) for each in changed) or examples < 2:
         return ""
-    chosen = np.linspace(0, examples - 1, min(examples, 2 * TRIED)).astype(np.int64)
+    chosen = np.linspace(0, examples - 1, min(examples, 2 * PROBE_EXAMPLES)).astype(np.int64)
     try:
         first, second = map(batch, np.array_split(chosen, 2))
-        found = remembered(task, model, first, second, changed[:MOST_PLACES])
+        found = batch_dependent_attributes(task, model, first, second, changed[:MAX_ATTRIBUTES])
     except Exception:  # the task need not accept batches that the run never produces
         return ""
     if not found:
         return ""
     return (
-        f"{type(task).__name__} stores batch statistics in {some_of(found)}, a plain attribute. Each worker computes "
+        f"{type(task).__name__} stores batch statistics in {abbreviate_names(found)}, a plain attribute. Each worker computes "
         "its own value from its local batches, and no state_dict contains it. Make it a model buffer "
         "(register_buffer), so that it is synchronized and saved."
     )
 
 
-def remembered(task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Place]) -> list[str]:
+def batch_dependent_attributes(
+    task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Location]
+) -> list[str]:
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
         """Set the attributes to ``values``, compute the loss, and return it followed by the new attribute values."""
         for place, value in zip(changed, values, strict=True):
-            put(place.holder, place.key, copied(value))
-        with leaving_no_trace(model):
+            set_child(place.holder, place.key, copied(value))
+        with preserve_model_state(model):
             seed_everything(0)
             loss = task.loss(model, batch)
         return [loss.detach(), *(copied(place.value) for place in changed)]
 
-    with kept(changed) as begun:
+    with preserve_attributes(changed) as begun:
         usual, other = after(first, begun), after(second, begun)
         found = []
         for k, place in enumerate(changed):
@@ -67,14 +69,14 @@ def remembered(task: Task, model: nn.Module, first: Any, second: Any, changed: S
 
 
 @contextmanager
-def kept(places: Sequence[Place]) -> Iterator[list[Any]]:
+def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
     """Yield copies of the values at ``places``, and restore them on exit."""
     values = [copied(place.value) for place in places]
     try:
         yield values
     finally:
         for place, value in zip(places, values, strict=True):
-            put(place.holder, place.key, value)
+            set_child(place.holder, place.key, value)
 
 
 def copied(value: Any) -> Any:

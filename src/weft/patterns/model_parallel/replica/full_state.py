@@ -14,9 +14,15 @@ from torch import Tensor, nn
 from weft.comm.link import all_gather_object
 from weft.patterns.facts import ParamFact
 from weft.patterns.model_parallel.device_mesh import PIPELINE
-from weft.patterns.model_parallel.replica.dtensors import ReadWholeValues, distributed_like, local, placed_like, whole
+from weft.patterns.model_parallel.replica.dtensors import (
+    ReadFullValues,
+    distributed_like,
+    full_tensor,
+    local,
+    placed_like,
+)
 from weft.patterns.model_parallel.replica.mesh_position import MeshPosition
-from weft.patterns.model_parallel.replica.optimizer_step import SteppedParts, own_part_of_state
+from weft.patterns.model_parallel.replica.optimizer_step import OptimizerShards, local_state
 from weft.patterns.training.attributes.extra_state import load_extra_state, tensors_of
 from weft.patterns.training.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
@@ -26,7 +32,7 @@ from weft.patterns.training.optimizers.optimizer_state import (
 )
 
 
-class WholeState:
+class FullState:
     """Gathering and loading of unsharded state. All workers must call each method, and rank 0 gets the results."""
 
     def __init__(self, position: MeshPosition, facts: Sequence[ParamFact]) -> None:
@@ -49,18 +55,18 @@ class WholeState:
         """
         result = {}
         for name, (value, holder) in tensors.items():
-            is_here = holder == self.position.stage_worker
-            tensor = whole(value) if is_here else torch.empty(value.shape, dtype=value.dtype)
+            is_here = holder == self.position.pipeline_rank
+            tensor = full_tensor(value) if is_here else torch.empty(value.shape, dtype=value.dtype)
             if self.row.world > 1:
                 self.row.broadcast([tensor], holder)
             if self.position.link.rank == 0:
                 result[name] = tensor
         return result
 
-    def of_optimizer(self, stepped: SteppedParts, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
+    def of_optimizer(self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
         """Gather the optimizer state. ``params`` holds this worker's parameters as they appear in the model."""
         own = optimizer_state_by_name(stepped.optimizer, stepped.params)
-        with ReadWholeValues():
+        with ReadFullValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}
         # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
         told = all_gather_object(self.row, [kinds, [group["params"] for group in own["param_groups"]]])
@@ -74,7 +80,7 @@ class WholeState:
             for key, kind in kept.items():
                 if not isinstance(kind, dict):
                     continue
-                if holder != self.position.stage_worker:  # a plain tensor has only the shape of the shard
+                if holder != self.position.pipeline_rank:  # a plain tensor has only the shape of the shard
                     shape = self.facts[name].shape if stepped.are_plain else kind["shape"]
                     tensors[key] = torch.empty(shape, dtype=getattr(torch, kind["dtype"])), holder
                 elif stepped.are_plain:
@@ -100,7 +106,7 @@ class WholeState:
         self, optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
     ) -> None:
         parts = {
-            name: {k: own_part_of_state(optimizer, k, v, params[name]) for k, v in each.items()}
+            name: {k: local_state(optimizer, k, v, params[name]) for k, v in each.items()}
             for name, each in state["state"].items()
             if name in params
         }

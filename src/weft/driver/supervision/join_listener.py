@@ -19,7 +19,7 @@ from weft.comm.tls import secured
 from weft.version import __version__
 
 HELLO_S = 5.0  # timeout for a client to send its Hello, and to receive the reply
-MOST_STRANGERS = 64
+MAX_PENDING_CLIENTS = 64
 HELLO_BYTES = 64 << 10  # maximum message size before a client is admitted
 ANY_HOST = ("0.0.0.0", "::")
 
@@ -43,10 +43,10 @@ class Redirect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     address: str
 
 
-class Entrance:
+class JoinListener:
     def __init__(self, address: Address, insecure: bool, key: str) -> None:
         self.listener, self.key = listen(*address, insecure=insecure or bool(key)), key
-        self.strangers: dict[Pipe, float] = {}  # clients that have not sent their Hello, with their deadlines
+        self.pending: dict[Pipe, float] = {}  # clients that have not sent their Hello, with their deadlines
 
     @property
     def address(self) -> str:
@@ -61,7 +61,7 @@ class Entrance:
         """
         self._accept()
         come = []
-        for pipe, until in list(self.strangers.items()):
+        for pipe, until in list(self.pending.items()):
             try:
                 if (hello := read_hello(pipe, until)) is None:
                     continue
@@ -71,14 +71,14 @@ class Entrance:
                     why = (
                         f"the run uses Weft {__version__}, but this client uses {hello.version}. Use the same version."
                     )
-                    send_away(pipe, Refusal(why))
+                    reply_and_close(pipe, Refusal(why))
             except (Closed, msgspec.ValidationError):
                 pipe.close()
-            del self.strangers[pipe]
+            del self.pending[pipe]
         return come
 
     def close(self) -> None:
-        for pipe in self.strangers:
+        for pipe in self.pending:
             pipe.close()
         self.listener.close()
 
@@ -86,13 +86,13 @@ class Entrance:
         with suppress(OSError):  # no connection is pending, or the client has disconnected
             while True:
                 sock, _ = self.listener.accept()
-                if len(self.strangers) == MOST_STRANGERS:
-                    oldest = next(iter(self.strangers))
+                if len(self.pending) == MAX_PENDING_CLIENTS:
+                    oldest = next(iter(self.pending))
                     oldest.close()
-                    del self.strangers[oldest]
+                    del self.pending[oldest]
                 stranger = secured(sock, self.key, server_side=True)
                 stranger.settimeout(HELLO_S)
-                self.strangers[Pipe(stranger, HELLO_BYTES)] = time.monotonic() + HELLO_S
+                self.pending[Pipe(stranger, HELLO_BYTES)] = time.monotonic() + HELLO_S
 
 
 def read_hello(pipe: Pipe, until: float) -> Hello | None:
@@ -104,7 +104,7 @@ def read_hello(pipe: Pipe, until: float) -> Hello | None:
     return None
 
 
-def send_away(pipe: Pipe, answer: Refusal | Redirect) -> None:
+def reply_and_close(pipe: Pipe, answer: Refusal | Redirect) -> None:
     with suppress(Closed):
         pipe.send({"refused" if isinstance(answer, Refusal) else "redirect": msgspec.to_builtins(answer)})
     pipe.close()

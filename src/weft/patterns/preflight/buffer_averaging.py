@@ -11,16 +11,16 @@ import torch
 from torch import Tensor, nn
 
 from weft.data.partition import Indices
-from weft.patterns.preflight.loss import leaving_no_trace
-from weft.patterns.training.attributes.attribute_state import some_of
+from weft.patterns.preflight.loss import preserve_model_state
+from weft.patterns.training.attributes.attribute_state import abbreviate_names
 from weft.patterns.training.rng_state import seed_everything
 from weft.task import Task
 
 HALF = 8  # examples
-FAR = 0.01  # the tolerance, relative to the difference between the halves
+TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 
 
-def about_joined_buffers(
+def buffer_averaging_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
     """Return a warning about buffers whose value after a batch is not the mean of its halves' values, or "".
@@ -35,19 +35,19 @@ def about_joined_buffers(
         whole, one, other = after(chosen), after(chosen[::2]), after(chosen[1::2])
         drawn = after(chosen, seed=1)  # buffers that depend on random numbers cannot be checked
         known = [name for name in names if torch.equal(whole[name], drawn[name])]
-        found = [repr(name) for name in known if not is_join(whole[name], one[name], other[name])]
+        found = [repr(name) for name in known if not matches_reduction(whole[name], one[name], other[name])]
     except Exception:  # the task need not accept batches that the run never produces
         return ""
     if not found:
         return ""
     return (
-        f"Training writes to buffer {some_of(found)} of {type(task).__name__}'s model. Workers average their copies "
+        f"Training writes to buffer {abbreviate_names(found)} of {type(task).__name__}'s model. Workers average their copies "
         "(or take the maximum of integers), which differs from a single process here. Averaging suits a running "
         "mean, but not a sum, maximum or queue. Store a mean over the batch, or use --workers 1."
     )
 
 
-def about_repeated_buffers(
+def microbatch_buffer_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
     """Return a warning about buffers that depend on the number of forward passes, or "".
@@ -60,13 +60,13 @@ def about_repeated_buffers(
     after = partial(buffers_after, task, model, batch, names)
     try:
         whole, in_turn = after(chosen), after(chosen[:HALF], chosen[HALF:])
-        found = [repr(name) for name in names if not is_join(whole[name], in_turn[name], in_turn[name])]
+        found = [repr(name) for name in names if not matches_reduction(whole[name], in_turn[name], in_turn[name])]
     except Exception:  # the task need not accept batches of this size
         return ""
     if not found:
         return ""
     return (
-        f"{type(task).__name__}'s model changes buffer {some_of(found)} in each forward pass, which here means once "
+        f"{type(task).__name__}'s model changes buffer {abbreviate_names(found)} in each forward pass, which here means once "
         "per micro-batch. Without micro-batches it changes once per step, as in a single process."
     )
 
@@ -89,17 +89,17 @@ def buffers_after(
     *parts: Indices,
     seed: int = 0,
 ) -> dict[str, Tensor]:
-    with leaving_no_trace(model):
+    with preserve_model_state(model):
         seed_everything(seed)
         for indices in parts:
             task.loss(model, batch(indices))
         return {n: b.detach().clone() for n, b in model.named_buffers() if n in names}
 
 
-def is_join(whole: Tensor, one: Tensor, other: Tensor) -> bool:
+def matches_reduction(whole: Tensor, one: Tensor, other: Tensor) -> bool:
     if not whole.is_floating_point():
         return whole.is_complex() or torch.equal(whole, torch.maximum(one, other))
     whole, one, other = whole.double(), one.double(), other.double()
     apart = float((one - other).abs().max()) if one.numel() else 0.0
     rounding = 1e-4 * float(whole.abs().max()) if whole.numel() else 0.0
-    return bool(((whole - (one + other) / 2).abs() <= FAR * apart + rounding).all())
+    return bool(((whole - (one + other) / 2).abs() <= TOLERANCE * apart + rounding).all())
