@@ -257,7 +257,8 @@ class Session(ABC):
     def ask(self) -> None:
         """Request a snapshot of every process of the latest ``start``, including those that have exited.
 
-        An ``ProcessSnapshot`` event arrives for each within a second, unless its host is gone. The processes are not disturbed.
+        A ``ProcessSnapshot`` event arrives for each within a second, unless its host is gone. The processes are not
+        disturbed.
         """
 
     @abstractmethod

@@ -92,8 +92,8 @@ class PacedSockets(ThisMachine):
         self.bytes_per_s = round(bits_per_s(rate) / 8)
         if self.bytes_per_s > MAX_PACING_RATE:
             raise ConfigError(
-                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {describe_rate(rate)}. Use "
-                "17gbit or less."
+                f"Network namespaces are unavailable ({why}), and sockets cannot be paced to {describe_rate(rate)}. "
+                "Use 17gbit or less."
             )
         self.network = f"paced to {describe_rate(rate)} by Weft itself, short messages less ({why})"
 

@@ -102,7 +102,10 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
 
 
 def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Add the old pattern's ``CARRIED_OPTIONS`` options to ``options``. Also return notes on those that ``name`` lacks."""
+    """Add the old pattern's ``CARRIED_OPTIONS`` options to ``options``.
+
+    Also return notes on those that ``name`` lacks.
+    """
     old, new = registry.build(config.pattern, config.pattern_options), registry.PATTERNS[name]
     result, notes = dict(options), []
     for option, unset in CARRIED_OPTIONS.items():

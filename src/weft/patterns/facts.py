@@ -73,8 +73,8 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
         result = [f"{words[style]}: {summarize_names(names)}." for style, names in by_style.items()]
         if self.spread:
             result.append(
-                f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, gathered "
-                f"again after {summarize_names(self.joined)}."
+                f"Sequence-parallel between row and column layers: the outputs of {summarize_names(self.spread)}, "
+                f"gathered again after {summarize_names(self.joined)}."
             )
         reasons: dict[str, list[str]] = {}
         for name, why in self.left.items():

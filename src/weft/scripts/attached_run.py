@@ -317,9 +317,9 @@ class AttachedRun:
     def _warn_of_copies(self) -> None:
         if self._current is not None and self._current.duplicated_examples:
             self._recorder.warn(
-                f"A batch of {self._current.duplicated_examples} example(s) was too small to split, so each worker took all of "
-                "it. Gradients are right, but run.sum counts that batch once per worker, and so does run.gather after "
-                "the loop. Use run.mean, or call run.gather for each batch.",
+                f"A batch of {self._current.duplicated_examples} example(s) was too small to split, so each worker "
+                "took all of it. Gradients are right, but run.sum counts that batch once per worker, and so does "
+                "run.gather after the loop. Use run.mean, or call run.gather for each batch.",
                 about="copies",
             )
 

@@ -131,8 +131,8 @@ def make_config(request: Request, command: Sequence[str], workers: int) -> Confi
     if name in registry.PATTERNS and name not in SUPPORTED_OPTIONS:
         why = NEED_A_TASK.get(name, "its workers train in Weft's loop (Task.loss)")
         raise Incompatible(
-            f"Pattern {name!r} cannot run a script's own loop, because {why}. Use one of {', '.join(SUPPORTED_OPTIONS)}, or "
-            f"{WRITE_A_TASK}."
+            f"Pattern {name!r} cannot run a script's own loop, because {why}. Use one of "
+            f"{', '.join(SUPPORTED_OPTIONS)}, or {WRITE_A_TASK}."
         )
     check_options(registry.build(name, request.options))
     config = Config(

@@ -44,8 +44,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             if not is_open and value != had.get(name):
                 raise ConfigError(
                     f"The study {study} has {name.replace('_', ' ')} {_describe_value(had.get(name))}, but "
-                    f"{_describe_value(value)} was requested. Omit that argument to resume the study, or choose another "
-                    "--study."
+                    f"{_describe_value(value)} was requested. Omit that argument to resume the study, or choose "
+                    "another --study."
                 )
 
 

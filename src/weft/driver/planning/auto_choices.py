@@ -1,7 +1,7 @@
 """Measurement of links and codecs, for resolving "auto" settings and for `weft probe`.
 
-The measurements and choices are saved in the run's config (``Measurements``). A resume with the same workers and transport
-reuses them, because new measurements could change the codec or the order of summation.
+The measurements and choices are saved in the run's config (``Measurements``). A resume with the same workers and
+transport reuses them, because new measurements could change the codec or the order of summation.
 """
 
 from __future__ import annotations

@@ -80,8 +80,9 @@ def describe_worst_step(found: Equivalence) -> str:
         else "no gradient in a single process"
     )
     return (
-        f"step {step.step}: {format_upper_bound(step.difference)} of the gradient norm; largest in {step.name} ({shape}), "
-        f"{format_upper_bound(step.worst)} ({own}); loss {step.loss:.6g}, off by {format_upper_bound(step.loss_difference)}"
+        f"step {step.step}: {format_upper_bound(step.difference)} of the gradient norm; largest in {step.name} "
+        f"({shape}), {format_upper_bound(step.worst)} ({own}); loss {step.loss:.6g}, off by "
+        f"{format_upper_bound(step.loss_difference)}"
     )
 
 

@@ -1,8 +1,8 @@
 """The launcher's server for workers that join a run in progress.
 
-``JoinListener`` handles a client until it has sent its Hello. The client then receives the job and the addresses to connect
-to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as lost when
-the connection closes.
+``JoinListener`` handles a client until it has sent its Hello. The client then receives the job and the addresses to
+connect to. From then on, it is a remote process of the run: its events arrive over this connection, and it counts as
+lost when the connection closes.
 """
 
 from __future__ import annotations

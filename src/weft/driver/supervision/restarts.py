@@ -21,8 +21,8 @@ PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cau
 class RestartLimit:
     """The limits on restarts of a run and of its processes.
 
-    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has ``auto_restart`` set
-    was killed.
+    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has
+    ``auto_restart`` set was killed.
     """
 
     def __init__(self, restarts: int | None, roles: Sequence[Role]) -> None:

@@ -84,6 +84,7 @@ class RunLog:
                 self.tell(
                     "warning",
                     text=(
-                        f"{what}. Training continues, but parts of the run's history will be missing. {remedy_for(error)}"
+                        f"{what}. Training continues, but parts of the run's history will be missing. "
+                        f"{remedy_for(error)}"
                     ),
                 )

@@ -25,8 +25,8 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     part, dropped = number / tally.rounds, tally.dropped
     asked, most = tally.reported + dropped.total(), tally.times.max() * part * client_traffic(options, facts)[1] / 1e6
     text = (
-        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(tally.seconds * part)}, with a median round of "
-        f"{format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
+        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(tally.seconds * part)}, with a median "
+        f"round of {format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
         f"{dropped['late'] / asked:.0%} are too late; {(tally.times > 0).sum()} of "
         f"{len(facts.federated.client_examples)} clients participate, and each uploads at most {most:.3g} MB in total"
     )
@@ -39,8 +39,8 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
         return text
     whole = other.seconds * number / other.rounds
     return (
-        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(whole)}, with a mean staleness of "
-        f"{other.staleness:.2g} server steps"
+        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(whole)}, with a mean "
+        f"staleness of {other.staleness:.2g} server steps"
     )
 
 

@@ -39,8 +39,8 @@ def batch_state_warning(
     if not found:
         return ""
     return (
-        f"{type(task).__name__} stores batch statistics in {abbreviate_names(found)}, a plain attribute. Each worker computes "
-        "its own value from its local batches, and no state_dict contains it. Make it a model buffer "
+        f"{type(task).__name__} stores batch statistics in {abbreviate_names(found)}, a plain attribute. Each worker "
+        "computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
         "(register_buffer), so that it is synchronized and saved."
     )
 

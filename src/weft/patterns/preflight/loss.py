@@ -84,7 +84,10 @@ def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
 
 
 def scan_weight_hints(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
-    """Collect the same values as ``weight_hints`` by loading batches for a limited time. Return each with its indices."""
+    """Collect the same values as ``weight_hints`` by loading batches for a limited time.
+
+    Return each with its indices.
+    """
     until, found = time.perf_counter() + TIME_LIMIT_S, list[list[torch.Tensor]]()
     chosen = np.linspace(0, examples - 1, min(examples, MAX_EXAMPLES)).astype(np.int64)
     for some in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):

@@ -96,9 +96,9 @@ def stateful_metric_warning(
     if not name:
         return ""
     return (
-        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in {abbreviate_names(kept)}, so "
-        "it reflects only one worker's part of the validation set. Return everything that summarise needs from "
-        "evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
+        f"The metric {name!r} of {type(task).__name__} depends on state that evaluate stores in "
+        f"{abbreviate_names(kept)}, so it reflects only one worker's part of the validation set. Return everything "
+        "that summarise needs from evaluate, as sums. A sum may be a tensor, such as a histogram of scores."
     )
 
 

@@ -69,8 +69,9 @@ def check_complex(model: nn.Module, name: str) -> None:
         )
     if unsupported := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
         raise TaskError(
-            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use complex64 "
-            "or, if model() computes it, exclude it from checkpoints (register_buffer(..., persistent=False))."
+            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use "
+            "complex64 or, if model() computes it, exclude it from checkpoints (register_buffer(..., "
+            "persistent=False))."
         )
 
 

@@ -212,8 +212,8 @@ def preflight(
             facts.warnings.append(text)
         if step.repeated_writes:
             facts.warnings.append(
-                f"{name}.loss changes {abbreviate_names(step.repeated_writes)} on every call, which here means once per micro-batch and "
-                "several times per step."
+                f"{name}.loss changes {abbreviate_names(step.repeated_writes)} on every call, which here means once "
+                "per micro-batch and several times per step."
             )
     pattern.check(facts, config)
     mode = schedule.mode if isinstance(schedule, torch.optim.lr_scheduler.ReduceLROnPlateau) else ""

@@ -31,7 +31,7 @@ def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one:
     if not (found := [repr(name) for name in first if again[name] == first[name] != second[name]]):
         return ""
     return (
-        f"{type(task).__name__}.loss sets parameter {abbreviate_names(found)} from the examples in its batch. Each worker has "
-        "different examples, so their models will differ. If this initializes a layer, run a batch through it in "
-        "model(). Otherwise use --workers 1."
+        f"{type(task).__name__}.loss sets parameter {abbreviate_names(found)} from the examples in its batch. Each "
+        "worker has different examples, so their models will differ. If this initializes a layer, run a batch "
+        "through it in model(). Otherwise use --workers 1."
     )

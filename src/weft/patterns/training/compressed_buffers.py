@@ -129,7 +129,8 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
 class CompressedBuffers(FlatBuffers):
     """Flat buffers whose large tensors are compressed in the all-reduce.
 
-    After an exchange, ``state`` is identical on all ranks. ``replica_state`` is each rank's error feedback and momentum.
+    After an exchange, ``state`` is identical on all ranks. ``replica_state`` is each rank's error feedback and
+    momentum.
     """
 
     def __init__(

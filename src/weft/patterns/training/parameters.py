@@ -131,8 +131,8 @@ def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bo
     remedy = "GroupNorm and LayerNorm give the same result as a single process"
     if splits:
         raise Incompatible(
-            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}. Or use BatchNorm, which normalizes each local "
-            "batch or micro-batch separately."
+            f"{does} needs GPUs, but this pattern runs on CPUs. {remedy}. Or use BatchNorm, which normalizes each "
+            "local batch or micro-batch separately."
         )
     return (
         f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "

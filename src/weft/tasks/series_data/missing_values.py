@@ -88,8 +88,8 @@ def check_no_sentinels(values: Values, missing: Missing, where: str) -> None:
     raise DataError(
         f"{where} contains {' and '.join(names)} ({num} time{'s' * (num > 1)}), but all other values are between "
         f"{others[0]:.4g} and {others[-1]:.4g}. If this marks missing values, set "
-        f"na_values={','.join(names)}{f' and {MISSING_OPTIONS}' if missing == 'refuse' else ''}. If it is real data, set "
-        "na_values=no."
+        f"na_values={','.join(names)}{f' and {MISSING_OPTIONS}' if missing == 'refuse' else ''}. If it is real data, "
+        "set na_values=no."
     )
 
 

@@ -213,9 +213,9 @@ class TracedRun:
         self._kinds.append(made_of(made))
         if self._kinds[-1] is None:
             raise Incompatible(
-                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(made)}, but a pipeline can "
-                "send only a tensor or a plain tuple of tensors. Return one of these (a tuple may contain None), or "
-                "choose other blocks in the task's blocks(model)."
+                f"Block {self.staged.names[k]!r} of {self._who}'s model returns a {describe_output(made)}, but a "
+                "pipeline can send only a tensor or a plain tuple of tensors. Return one of these (a tuple may "
+                "contain None), or choose other blocks in the task's blocks(model)."
             )
         self.flow.passes(k, made)
         return made

@@ -73,9 +73,10 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
     for one, other in zip(whole, parts, strict=True):
         if not torch.allclose(one, other, rtol=TOLERANCE, atol=TOLERANCE, equal_nan=True):
             raise Incompatible(
-                f"{who}.{method} returns {format_value(one)} with the full model but {format_value(other)} in stages. Either data "
-                "passes between blocks other than through their outputs (in a module attribute or a list, for "
-                "example), or it changes between calls. Return that data from the blocks, or use --pattern sharded."
+                f"{who}.{method} returns {format_value(one)} with the full model but {format_value(other)} in stages. "
+                "Either data passes between blocks other than through their outputs (in a module attribute or a "
+                "list, for example), or it changes between calls. Return that data from the blocks, or use --pattern "
+                "sharded."
             )
 
 

@@ -50,8 +50,8 @@ class SplitMean(GradientAllReduce):
 
     def _join(self, update: Update) -> Update:
         joined = super()._join(update)
-        if self.given is not None:
-            self.given = local_parts(update)
+        if self.last_local_update is not None:
+            self.last_local_update = local_parts(update)
         return joined
 
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:

@@ -288,25 +288,25 @@ class AttributeState:
 def unsavable_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
     return (
-        f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets it. "
-        "Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
+        f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets "
+        "it. Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
     )
 
 
 def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
     """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
     return (
-        f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run resets it. "
-        "Keep per-parameter state in optimizer.state[parameter] and model state in a buffer (register_buffer). Or "
-        "use --pattern allreduce, which saves it."
+        f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run "
+        "resets it. Keep per-parameter state in optimizer.state[parameter] and model state in a buffer "
+        "(register_buffer). Or use --pattern allreduce, which saves it."
     )
 
 
 def reset_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that is missing from the checkpoint of another pattern or an older version."""
     return (
-        f"Training changes {abbreviate_names(names)}, which was reset because the checkpoint that this run resumed from does "
-        "not contain it."
+        f"Training changes {abbreviate_names(names)}, which was reset because the checkpoint that this run resumed "
+        "from does not contain it."
     )
 
 
