@@ -213,7 +213,7 @@ def test_a_disk_that_fills_up_is_told_in_words(tmp_path: Path) -> None:
     """The run goes on without its log; a checkpoint that finds no room ends it."""
     with small(tmp_path / "disk", "512k") as disk:
         observer = FillsTheDisk(disk)
-        with pytest.raises(MemberFailed, match="No space left on device .* Free space"):
+        with pytest.raises(MemberFailed, match="No space left on device .* Free disk space"):
             run(Regression(), steps=4, cluster="inprocess", run_dir=disk / "run", observer=observer)
         assert sum("Training continues" in text for text in observer.told) == 1
 

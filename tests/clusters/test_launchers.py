@@ -62,7 +62,7 @@ def test_torchrun_s_own_processes_are_its_own_within_a_step_of_srun() -> None:
     ("variables", "words"),
     [
         (TASK | {"SLURM_PROCID": "1", "SLURM_LOCALID": "0"}, "--distribution=block"),
-        ({"PMI_RANK": "1", "PMI_SIZE": "4"}, "process 1 of 4 .* MASTER_ADDR=HOST"),
+        ({"PMI_RANK": "1", "PMI_SIZE": "4"}, "process 1 of 4, .* MASTER_ADDR=HOST"),
         ({"PMIX_RANK": "1"}, "number is unknown. Launch with torchrun"),
     ],
 )

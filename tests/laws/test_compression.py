@@ -354,7 +354,7 @@ DGC = {"compress": "dgc:0.1"}
         ),
         (Regression(), "localsgd", {"within": {"compress": "int8"}}, Incompatible, "compress=int8"),
         (Regression(), "allreduce", {"compress": "topkk:1"}, UnknownName, "Did you mean 'topk'"),
-        (Regression(), "allreduce", {"compress": "topk"}, ConfigError, "write topk:RATIO"),
+        (Regression(), "allreduce", {"compress": "topk"}, ConfigError, "Use topk:RATIO"),
     ],
 )
 def test_what_would_lose_the_guarantee_is_refused(

@@ -484,7 +484,7 @@ def test_another_pattern_trains_by_the_same_recipe(
 def test_what_another_pattern_has_no_option_for_is_said() -> None:
     config = make_config(Regression(), AllReduce(clip_norm=0.5), "local", {}, {}, 24, 2, partition="shuffle")
     assert with_pattern(config, "federated", {})[1] == [
-        "clip_norm=0.5 no longer applies, because federated has no such option"
+        "clip_norm=0.5 no longer applies, because federated has no such option."
     ]
 
 

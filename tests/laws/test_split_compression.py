@@ -156,7 +156,7 @@ def test_what_several_workers_hold_alike_travels_whole() -> None:
             "there is only one. Use data=2 or more, or compress=none",
         ),
         ("sharded", {"compress": "int8"}, Incompatible, "there is only one. Use replicas=2 or more"),
-        ("sharded", {"replicas": 2, "compress": "topk"}, ConfigError, "write topk:RATIO"),
+        ("sharded", {"replicas": 2, "compress": "topk"}, ConfigError, "Use topk:RATIO"),
         ("tensor", {"compress": "int8"}, ConfigError, "compress"),
         ("pipeline", {"compress": "int8"}, ConfigError, "compress"),
     ],

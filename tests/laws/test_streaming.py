@@ -354,7 +354,7 @@ def test_a_stream_that_gives_more_in_its_second_pass(tmp_path: Path) -> None:
 def test_a_held_out_set_may_not_be_a_stream(tmp_path: Path) -> None:
     refused(
         TaskError,
-        "held-out",
+        "validation",
         "Counting",
         "map-style",
         "Shards",

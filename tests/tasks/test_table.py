@@ -58,5 +58,5 @@ def test_lists_are_written_with_commas(text: str) -> None:
     assert construct(Lists, {"widths": "", "names": "['a', b]"}, "task").given == ([], (0.9, 0.99), ["a", "b"], "")
     assert construct(Lists, {"widths": "4", "names": "none"}, "task").given[2] is None
     assert [option.type for option in describe(Lists)] == ["int,...", "float,float", "str,...|none", "str"]
-    with pytest.raises(ConfigError, match="widths=.* give int,..."):
+    with pytest.raises(ConfigError, match="widths=.* Use int,..."):
         construct(Lists, {"widths": "4,wide"}, "task")

@@ -49,7 +49,7 @@ def test_a_tiny_step_is_quickest_in_one_process(pattern: str) -> None:
 
 
 def test_exchanges_dominate_a_tiny_step_unless_they_are_rare() -> None:
-    assert "exchanges" in advised(small(TINY, cores=8.0))
+    assert "communication" in advised(small(TINY, cores=8.0))
     assert advised(small(TINY, cores=8.0), "localsgd") == ""
 
 

@@ -43,7 +43,8 @@ def test_what_is_left_is_shared_again(n: int, data: st.DataObject) -> None:
         assert all((shard, chain[0]) not in made.fresh for shard, chain in enumerate(made.view.chains))
         assert all(chain[0] in view.chains[shard] for shard, chain in enumerate(made.view.chains))
         held = Counter(m for chain in made.view.chains for m in chain)
-        assert max(held.values()) - min(held[m] for m in left) <= 1 + (replicas >= len(left))
+        if left <= view.servers:  # when servers return, a survivor must keep every shard that only it holds
+            assert max(held.values()) - min(held[m] for m in left) <= 1 + (replicas >= len(left))
         assert made.view.is_valid_for(members, n)
         view = made.view
 

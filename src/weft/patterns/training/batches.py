@@ -199,10 +199,10 @@ def check_map_style(dataset: Any, which: str, task: Task) -> int:
     """Return the length of a map-style dataset. Raise TaskError if ``dataset`` is not one, or is empty."""
     who = f"{type(task).__name__}.data"
     if not hasattr(dataset, "__len__") or not hasattr(dataset, "__getitem__"):
-        streams = " or an IterableDataset" if which == "training" else ""
+        others = ", an IterableDataset or" if which == "training" else " or"
         raise TaskError(
-            f"{who}: the {which} set is {type(dataset).__name__}. Return a map-style dataset (with len() and [i]), "
-            f"weft.data.Shards{streams}."
+            f"{who}: the {which} set is {type(dataset).__name__}. Return a map-style dataset (with len() and [i])"
+            f"{others} weft.data.Shards."
         )
     if advice := table_advice(getattr(dataset, "dataset", dataset)):  # unwrap a Subset
         raise TaskError(f"{who}: the {which} set {advice}")
