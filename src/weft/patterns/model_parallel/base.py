@@ -1,6 +1,7 @@
 """The base class of the model-parallel patterns. This module does not import torch.
 
-A pattern describes a run as a ``ModelSplit``, from which ``forecast/`` derives the checks, forecasts and plan notes.
+Each pattern turns its options into a ``ModelSplit``, which records which worker holds which part of the model. The
+``forecast`` package uses it to validate the run and to predict traffic, memory and step time.
 """
 
 from __future__ import annotations
@@ -88,7 +89,10 @@ class SplitPattern(Pattern):
 
     @abstractmethod
     def layout(self, workers: int) -> Layout:
-        """Return the mesh layout for ``workers``, or raise ConfigError if the options do not fit that many."""
+        """Return the size of each mesh axis for a run with ``workers`` workers.
+
+        Raise ConfigError if the pattern's options require a different number of workers.
+        """
 
     @property
     def reshard_after_forward(self) -> bool:
@@ -137,9 +141,10 @@ class SplitPattern(Pattern):
         compatibility.check(self.split(facts, config.workers), config, self.name, self.autocast)
 
     def _halves(self, workers: int) -> Iterator[tuple[SplitPattern, list[str]]]:
-        """Yield variants of this pattern for half as many workers, each with the options that select it.
+        """Yield variants of this pattern that run on half as many workers, for the plan to suggest as alternatives.
 
-        Yield nothing if ``workers`` is odd or less than 4.
+        Each variant comes with the changed options, as ``name=value`` strings. Nothing is yielded if ``workers`` is odd
+        or less than 4.
         """
         if workers % 2 or workers < 4:
             return

@@ -1,4 +1,4 @@
-"""Discovery of a model's blocks, which are the units of sharding and the points where a pipeline can split."""
+"""Finds a model's blocks: the submodules that FSDP gathers one at a time, and between which a pipeline can split."""
 
 from __future__ import annotations
 
@@ -17,9 +17,12 @@ EXAMPLE = """    def blocks(self, model):
 def find_blocks(task: Task, model: nn.Module, apart: bool = True) -> dict[str, nn.Module]:
     """Return the model's blocks by name.
 
-    The blocks come from ``task.blocks`` if the task overrides it, and from ``outermost`` otherwise. They are not
-    nested, and each has parameters. If ``apart`` is true, blocks must not share parameters: detected blocks that do are
-    dropped, and blocks from the task raise TaskError.
+    The blocks come from ``task.blocks`` if the task overrides that method, and are detected automatically otherwise.
+    Every block has parameters, and no block contains another.
+
+    Args:
+        apart: Whether to forbid shared parameters. If true, a detected block that shares a parameter with the rest of
+            the model is skipped, and TaskError is raised if two of the task's own blocks share one.
     """
     names = {module: name for name, module in model.named_modules() if name}
     own = type(task).blocks is not Task.blocks
@@ -63,9 +66,9 @@ def check(task: Task, names: dict[nn.Module, str], given: Any) -> Sequence[nn.Mo
 
 
 def outermost(module: nn.Module) -> Sequence[nn.Module]:
-    """Return the modules with parameters in the outermost ``ModuleList`` and ``Sequential`` containers.
+    """Detect the blocks of ``module``: the entries of its outermost ``ModuleList`` and ``Sequential`` containers.
 
-    If there are none, return the direct children of ``module`` that have parameters.
+    Entries without parameters are skipped. If this finds no blocks, return the direct children that have parameters.
     """
     found: list[nn.Module] = []
 
@@ -84,7 +87,7 @@ def outermost(module: nn.Module) -> Sequence[nn.Module]:
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
-    """Return the blocks that share no parameter with the rest of the model, as a tied embedding would."""
+    """Filter out the blocks that share a parameter (such as a tied embedding) with the rest of the model."""
     homes: dict[nn.Module, set[str]] = {}
     for name, block in blocks.items():
         for module in block.modules():

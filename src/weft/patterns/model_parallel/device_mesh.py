@@ -1,8 +1,8 @@
 """The arrangement of workers on the axes of a device mesh. This module does not import torch.
 
-Ranks are numbered along the innermost axis first, so the workers that communicate most are adjacent and tend to share a
-host. ``tensor`` communicates within a block, ``sharded`` at each block, ``pipeline`` at each stage boundary, and
-``data`` once per step.
+From innermost to outermost, the axes are ``tensor`` (communicates within each block), ``sharded`` (once per block and
+pass), ``pipeline`` (at stage boundaries) and ``data`` (once per step). Ranks are consecutive along the innermost axis,
+so the workers that communicate most tend to share a host.
 """
 
 from __future__ import annotations
@@ -27,7 +27,11 @@ SEQUENCE = {
 
 @dataclass(frozen=True)
 class Layout:
-    """The size of each mesh axis. Each coordinate on ``data`` and ``sharded`` has its own local batch."""
+    """The number of workers along each axis of the device mesh.
+
+    Workers that differ on the ``data`` or ``sharded`` axis train on different local batches. Workers that differ only
+    on the ``pipeline`` or ``tensor`` axis share a local batch.
+    """
 
     data: int = 1
     pipeline: int = 1
@@ -77,7 +81,7 @@ class Layout:
         ]
 
     def crossing(self, axis: str, hosts: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-        """Return the groups along ``axis`` that span more than one of ``hosts``."""
+        """Return the groups along ``axis`` that span several hosts. ``hosts`` lists the ranks on each host."""
         host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
         return [ranks for ranks in self.groups(axis) if len({host_of.get(rank) for rank in ranks}) > 1]
 

@@ -1,4 +1,4 @@
-"""Check that an optimizer updates each parameter independently, which a pipeline requires."""
+"""Checks that an optimizer updates each parameter independently of the others, as a pipeline requires."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ TOLERANCE = 0.01  # tolerance, relative to how far a parameter moves
 
 
 def check_independent_updates(task: Task, model: nn.Module) -> None:
-    """Raise Incompatible if the optimizer's update of one parameter depends on the gradients of others.
+    """Raise Incompatible if the optimizer's update of one parameter depends on the gradients of other parameters.
 
-    Examples are clipping by the global norm and deriving the learning rate from it. A pipeline stage has only the
-    gradients of its own parameters.
+    An optimizer that clips by the global gradient norm is one example. It would give wrong results in a pipeline, where
+    each worker has only the gradients of its own stages.
     """
     optimizer = task.optimizer(optimizer_parameters(model))
     if type(optimizer) in ELEMENTWISE and "step" not in vars(optimizer):
@@ -56,10 +56,11 @@ def differs(alone: Tensor, whole: Tensor) -> bool:
 
 
 def step_subset(task: Task, model: nn.Module, names: Sequence[str]) -> Mapping[str | int, Tensor] | None:
-    """Run a few optimizer steps on copies of the parameters in ``names`` only.
+    """Run a few optimizer steps with random gradients, updating only copies of the parameters in ``names``.
 
-    Return each parameter's change by name and each group's numeric options by index. Return None if the optimizer
-    samples random numbers, because the results cannot be compared then.
+    Returns:
+        A dict that maps each parameter name to the parameter's change, and each parameter group's index to its numeric
+        hyperparameters. If the optimizer uses randomness, runs cannot be compared, and the result is None.
     """
     own = dict(model.named_parameters())
     copies = {name: nn.Parameter(p.detach().clone(), p.requires_grad) for name, p in own.items()}

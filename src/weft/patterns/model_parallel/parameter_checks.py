@@ -75,9 +75,11 @@ def random_like(part: Tensor) -> Tensor:
 
 
 def check_hooks(task: Task, model: nn.Module, in_parts: bool) -> None:
-    """Raise Incompatible if a gradient hook or optimizer hook would see only partial data.
+    """Raise Incompatible if the task has gradient hooks or optimizer step hooks, which would see only partial data.
 
-    ``is_sharded`` is true if individual parameters are sharded, and false if the model is only split into stages.
+    Args:
+        in_parts: Whether individual parameters are sharded, as opposed to the model only being split into stages. This
+            affects only the error message.
     """
     who = type(task).__name__
     if name := hooked_parameter(model):
@@ -115,7 +117,7 @@ def check_frozen(task: Task, model: nn.Module) -> None:
 
 
 def check_modes(task: Task, model: nn.Module) -> None:
-    """Raise Incompatible if a module's ``eval()`` or ``train()`` writes to parameters, which will be sharded."""
+    """Raise Incompatible if ``model.eval()`` or ``model.train()`` modifies a parameter, which sharding would break."""
     names = {p.untyped_storage().data_ptr(): n for n, p in model.named_parameters() if p.numel()}
     places = {n: p.data_ptr() for n, p in model.named_parameters()}
     written: list[str] = []
@@ -139,11 +141,17 @@ def check_modes(task: Task, model: nn.Module) -> None:
 
 
 def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: bool) -> None:
-    """Raise TaskError if ``loss`` uses a parameter while it would be sharded.
+    """Check that ``loss`` uses each parameter only while FSDP would have it gathered.
 
-    A parameter is gathered during the forward pass of its block, or of the model if it is in no block. If ``stays`` is
-    true, a block remains gathered until the backward pass. Raise Incompatible for a scalar parameter, or if ``loss``
-    never calls the model itself.
+    A parameter is gathered during the forward pass of its block. Parameters outside any block are gathered when the
+    model is called.
+
+    Args:
+        stays: Whether blocks stay gathered after their forward pass (``reshard=false``).
+
+    Raises:
+        TaskError: If a parameter is used while it would be sharded, or is shared across a block boundary.
+        Incompatible: If a parameter is a scalar, or if ``loss`` never calls the model itself.
     """
     who = type(task).__name__
     for name, p in model.named_parameters():
@@ -196,10 +204,10 @@ def check_uses(task: Task, model: nn.Module, loss: Callable[[], Tensor], stays: 
 
 
 def check_results(task: Task, model: nn.Module, loss: Callable[[], Tensor]) -> None:
-    """Raise TaskError if a block's parameters would not be gathered again before its backward pass.
+    """Raise TaskError if FSDP would fail to gather a block's parameters before the block's backward pass.
 
-    FSDP gathers them when a gradient reaches a tensor that the block returned. It misses tensors inside custom objects,
-    and views that are later modified in place.
+    FSDP triggers the gather from gradient hooks on the block's output tensors. These hooks miss tensors inside custom
+    objects, and views that are later modified in place.
     """
     who, before = type(task).__name__, {p: p.grad for p in model.parameters()}
     blocks = find_blocks(task, model)

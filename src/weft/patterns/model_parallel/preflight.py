@@ -1,4 +1,4 @@
-"""The preflight of the model-parallel patterns, which finds a model's blocks and how it can be split."""
+"""The preflight of the model-parallel patterns: checks that the task's model can be split, and determines how."""
 
 from __future__ import annotations
 

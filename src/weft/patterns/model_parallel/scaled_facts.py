@@ -12,12 +12,16 @@ from weft.patterns.facts import Facts
 
 
 def on_host(facts: Facts, workers: int) -> int:
-    """Return how many of ``workers`` run on the fullest host."""
+    """Return the number of workers on the host that runs the most, for a run with ``workers`` workers in total."""
     return min(workers, facts.per_host or workers)
 
 
 def scaled(facts: Facts, examples: float) -> Facts:
-    """Return ``facts`` for a local batch that is ``examples`` times as large."""
+    """Return a copy of ``facts`` with times and sizes extrapolated to another local batch size.
+
+    Args:
+        examples: The ratio of the new local batch size to the measured one.
+    """
     compute_s = facts.step_s - facts.optimizer_s
     fixed_s = min(compute_s, facts.step_cost.fixed_s) if facts.step_cost else 0.0
     tensor, pipeline = facts.tensor, facts.pipeline
@@ -54,10 +58,15 @@ def scaled(facts: Facts, examples: float) -> Facts:
 
 
 def extrapolate(whole: float, measured: float, degree: int, tensor: int) -> float:
-    """Extrapolate a per-worker cost to ``tensor`` workers.
+    """Extrapolate a per-worker cost to another tensor-parallel degree.
 
-    The cost is ``whole`` on a single worker and ``measured`` on each of ``degree`` workers. One part of it is assumed
-    to divide evenly, and the rest to be repeated on every worker.
+    Part of the cost is assumed to divide evenly among the workers, and the rest to be repeated on each of them.
+
+    Args:
+        whole: The cost without tensor parallelism.
+        measured: The cost per worker at the measured degree.
+        degree: The measured degree.
+        tensor: The degree to extrapolate to.
     """
     divided = max(0.0, whole - measured) / (1 - 1 / degree)
     return whole if tensor == 1 else measured + divided * (1 / tensor - 1 / degree)

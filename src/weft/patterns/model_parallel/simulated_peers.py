@@ -10,7 +10,7 @@ from weft.comm.link import Op, SoloLink
 
 
 class SimulatedPeers(SoloLink):
-    """The link of one of ``world`` workers, which counts traffic instead of sending it."""
+    """A fake link for one of ``world`` workers, which counts the bytes of each collective instead of sending them."""
 
     def __init__(self, world: int, rank: int = 0) -> None:
         super().__init__()
@@ -43,5 +43,5 @@ class SimulatedPeers(SoloLink):
 
 
 def one_line(error: BaseException) -> str:
-    """Return the first line of the error's message (at most 200 characters), or its type if it is empty."""
+    """Return the first line of the error message (up to 200 characters), or the type name if there is no message."""
     return str(error).strip().partition("\n")[0][:200] or type(error).__name__

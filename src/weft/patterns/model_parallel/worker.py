@@ -1,4 +1,4 @@
-"""Construction of a worker's replica and gradient exchange for the model-parallel patterns."""
+"""Creates a worker's replica and gradient exchange for the model-parallel patterns."""
 
 from __future__ import annotations
 

@@ -9,13 +9,13 @@ from weft.patterns.model_parallel.scaled_facts import activation_bytes
 
 
 def worker_memory(split: ModelSplit) -> dict[str, int]:
-    """Return the bytes by purpose for the worker that needs the most memory."""
+    """Predict the memory of the worker that needs the most, in bytes per category (parameters, gradients, etc.)."""
     workers = (_memory_at(split, place) for place in range(len(split.params_by_pipeline_rank)))
     return max(workers, key=lambda purposes: sum(purposes.values()))
 
 
 def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
-    """Return the bytes by purpose for pipeline rank ``place``."""
+    """Predict the memory of a worker with pipeline rank ``place``, in bytes per category."""
     facts, layout, chosen = split.facts, split.layout, split.chosen
     params = split.params_by_pipeline_rank[place]
     trained = split.held_bytes(trainable(params))
@@ -35,10 +35,10 @@ def _memory_at(split: ModelSplit, place: int) -> dict[str, int]:
 
 
 def _added_gradients(split: ModelSplit, place: int) -> int:
-    """Return the extra bytes needed to accumulate gradients over a pipeline's micro-batches.
+    """Estimate the extra bytes needed to accumulate gradients over a pipeline's micro-batches.
 
-    Each gradient after the first is allocated next to the running sum. Activations of other micro-batches fragment that
-    memory, so the optimizer's two temporaries cannot reuse it. The total is three times the largest parameter.
+    The estimate is three times the largest parameter: one new gradient next to the running sum, plus two optimizer
+    temporaries, which cannot reuse that memory because it is fragmented.
     """
     pipeline = split.facts.pipeline
     if split.chosen is None or pipeline is None or pipeline.microbatches <= 1:
@@ -47,10 +47,10 @@ def _added_gradients(split: ModelSplit, place: int) -> int:
 
 
 def _gathered_bytes(split: ModelSplit) -> int:
-    """Return the peak bytes of unsharded parameters, which occurs in the backward pass.
+    """Estimate the peak bytes that FSDP needs for gathered parameters and their gradients during the backward pass.
 
-    It counts the parameters and gradients outside any block, those of the largest block, and the communication buffer.
-    Without resharding, the parameters of all blocks stay gathered.
+    The estimate covers the largest block, the parameters outside any block, and the communication buffer. Without
+    resharding, it includes the parameters of all blocks, because they stay gathered.
     """
     facts = split.facts
     in_blocks, largest = sum(facts.sharding.block_bytes.values()), max(facts.sharding.block_bytes.values(), default=0)

@@ -1,4 +1,4 @@
-"""The division of a model among the workers of a run. This module does not import torch."""
+"""Describes how a model is divided among the workers of a run. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
 
 @dataclass(frozen=True)
 class ModelSplit:
-    """A description of which worker holds which part of the model, used by forecasts, plan notes and workers.
+    """A description of which worker holds which part of the model. The launcher and the workers both use it.
 
     Args:
         pipelined: The pipeline options, used if the layout has a pipeline.
         codec: The codec for the gradients that data-parallel replicas exchange.
-        gathers_twice: Whether a block's parameters are freed between its forward and backward passes.
+        reshard_after_forward: Whether a block's parameters are freed between its forward and backward passes.
         accumulate: Number of micro-batches per step.
     """
 
@@ -37,7 +37,10 @@ class ModelSplit:
 
     @cached_property
     def chosen(self) -> ChosenPipeline | None:
-        """The chosen pipeline, or None if the layout has none. Raises ConfigError if no schedule is possible."""
+        """The chosen pipeline schedule and stages, or None if the run has no pipeline.
+
+        Raises ConfigError if no schedule supports the model and options.
+        """
         size = self.layout.pipeline
         return choose(self.facts, self.pipelined, size) if size > 1 else None
 
@@ -53,7 +56,11 @@ class ModelSplit:
 
     @cached_property
     def duplicated_params(self) -> set[str]:
-        """The parameters duplicated within one replica: shared between stages, or not split by ``tensor``."""
+        """The names of the parameters that several workers of the same replica hold.
+
+        This applies to parameters used by stages on different workers, and to those that tensor parallelism does not
+        split.
+        """
         facts, chosen, shared = self.facts, self.chosen, set[str]()
         cut = facts.tensor.parameters if facts.tensor else ()
         if chosen is not None:
@@ -62,7 +69,10 @@ class ModelSplit:
         return shared | {p.name for p in facts.params if self.layout.tensor > 1 and p.name not in cut}
 
     def held_bytes(self, params: Sequence[ParamFact], in_blocks: bool = False) -> int:
-        """Return the mean bytes of ``params`` per worker. With ``in_blocks``, count only those inside a block."""
+        """Return how many bytes of ``params`` one worker holds on average, after sharding and tensor parallelism.
+
+        If ``in_blocks`` is true, parameters outside the model's blocks are not counted.
+        """
         cut = self.facts.tensor.parameters if self.facts.tensor else ()
         total = 0.0
         for p in params:
@@ -72,7 +82,7 @@ class ModelSplit:
         return int(total)
 
     def held_part(self, p: ParamFact) -> ParamFact:
-        """Return the shard of ``p`` that one worker holds. If the shards are uneven, return the largest."""
+        """Return a copy of ``p`` with the shape and size of one worker's shard (the largest, if they differ)."""
         facts, layout, shape = self.facts, self.layout, list(p.shape)
         if facts.tensor and layout.tensor > 1 and p.name in facts.tensor.parameters:
             by_row = facts.tensor.styles.get(p.name.rpartition(".")[0]) == "row"

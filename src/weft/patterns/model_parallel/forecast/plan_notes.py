@@ -26,7 +26,7 @@ def notes(split: ModelSplit) -> list[str]:
 
 
 def why_not_deferred(split: ModelSplit) -> str:
-    """Explain why each worker must build the full model first, or return "" if it does not have to."""
+    """Return the reason why deferred initialization cannot be used, or an empty string if it can."""
     return (
         "pipeline stages are separated after initialization"
         if split.layout.pipeline > 1

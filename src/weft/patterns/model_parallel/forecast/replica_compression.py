@@ -1,8 +1,7 @@
-"""Compression of the gradients that data-parallel replicas exchange. This module does not import torch.
+"""Plans the compression of the gradients that data-parallel replicas exchange. This module does not import torch.
 
-Each worker compresses only the shards that no other worker of its replica holds. Duplicated parameters are sent
-uncompressed. A codec considers all of a worker's tensors together, so each worker would select different elements of
-such a parameter, and the copies would diverge.
+If several workers of a replica hold the same parameter, its gradient is sent uncompressed. A codec selects elements
+across all of a worker's tensors, so these workers would select different elements and their copies would diverge.
 """
 
 from __future__ import annotations
@@ -24,7 +23,13 @@ COMPRESS: dict[str, Any] = {
 
 
 def check_codec(compress: str, copies: str, number: int) -> None:
-    """Raise Incompatible if the codec cannot be used. ``copies`` names the option that sets ``number`` replicas."""
+    """Raise Incompatible if the codec cannot be used with a split model.
+
+    Args:
+        compress: The value of the ``compress`` option.
+        copies: The name of the option that sets the number of replicas, for the error message.
+        number: The number of replicas.
+    """
     if compress == NONE:
         return
     if compress == AUTO:

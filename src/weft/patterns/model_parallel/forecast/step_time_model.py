@@ -1,9 +1,8 @@
-"""Forecast of the step time of a model-parallel run and its alternatives. This module does not import torch.
+"""Predicts the step time of a model-parallel run and of alternative layouts. This module does not import torch.
 
-The preflight measures the compute time of one worker running alone, and workers are assumed to share cores evenly. Each
-collective costs its latency plus its size divided by the bandwidth, and does not overlap with computation. Pipelines
-are simulated. The forecast is accurate to about 25%, because it ignores other programs and contention for caches and
-memory.
+The prediction starts from the compute time that the preflight measured, and assumes that workers share cores evenly.
+Each collective costs its latency plus its size divided by the bandwidth, and does not overlap with computation.
+Pipelines are simulated. Expect errors of about 25%, because other programs and cache contention are ignored.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ def step_plan(
     transport: str,
     tried_s: float,
 ) -> StepPlan:
-    """Predict the step time of ``split`` and of alternatives with the same global batch.
+    """Predict the step time of ``split``, and of alternative layouts with the same global batch.
 
-    ``halves`` holds the splits with half as many workers, each with the pattern name and options that select it.
-    ``tried_s`` is the step time measured in a trial, or 0 if there was none.
+    Args:
+        halves: Alternatives with half as many workers, as ``(split, pattern name, options)`` tuples.
+        tried_s: The step time measured in a trial run, or 0 if no trial was run.
     """
     seconds, workers = step_seconds(split, bytes_for, transport), split.layout.world
     alone, copies = (ModelSplit(split.facts, Layout(data=n)) for n in (1, workers))
@@ -73,7 +73,7 @@ def optimized_fraction(split: ModelSplit) -> float:
 
 
 def speed_on(facts: Facts, layout: Layout, axis: str) -> LinkSpeed:
-    """Return the measured or assumed link speed along ``axis``. Any name that is not an axis means all workers."""
+    """Return the measured or assumed speed of the links along ``axis``, which is a mesh axis or ``WORLD``."""
     if not facts.between_hosts:
         return facts.speed or UNMEASURED
     crosses = axis not in AXES or layout.crossing(axis, facts.local_groups)
@@ -88,9 +88,9 @@ def describe_link(facts: Facts) -> str:
 def alternative(
     split: ModelSplit, other: ModelSplit, pattern: str, options: list[str], bytes_for: BytesFor, transport: str
 ) -> Alternative:
-    """Predict the cost of ``other`` with the global batch of ``split``.
+    """Predict the step time and memory of the layout ``other`` if it trained on the same global batch as ``split``.
 
-    A single worker uses gradient accumulation if its activations would not fit in memory.
+    If ``other`` has a single worker whose activations would not fit in memory, gradient accumulation is suggested.
     """
     facts, workers = scaled(split.facts, split.layout.shares / other.layout.shares), other.layout.world
     other = replace(other, facts=facts)

@@ -29,9 +29,10 @@ class Traffic(NamedTuple):
 
 
 def sent_by_axis(split: ModelSplit, bytes_for: BytesFor, transport: str) -> dict[str, Traffic]:
-    """Return the traffic of the busiest worker along each axis in use, except ``pipeline``.
+    """Return the per-step traffic of the busiest worker along each mesh axis in use, except ``pipeline``.
 
-    The ``WORLD`` entry covers the weights, losses, stop flags and running buffers that all workers exchange.
+    The additional ``WORLD`` entry covers the example counts, losses, stop flags and running buffers that all workers
+    exchange.
     """
     facts, layout = split.facts, split.layout
     told = 8 * tail_numel(layout.world, len(trainable(facts.params))) + facts.running_bytes
@@ -69,9 +70,10 @@ def _gathered_parameters(split: ModelSplit, bytes_for: BytesFor, transport: str)
 def _gradients(
     split: ModelSplit, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str, steps: int = 0
 ) -> Traffic:
-    """Return the gradient traffic between replicas for a worker that holds ``params``.
+    """Return the per-step gradient traffic between replicas for a worker that holds ``params``.
 
-    If ``steps`` is given, return the mean over that many steps, because a codec may compress less during its warm-up.
+    If ``steps`` is nonzero, the traffic is averaged over that many steps, because a codec may compress less during
+    warm-up.
     """
     trained, size = trainable(params), split.layout.data
     if split.codec == NONE:

@@ -29,7 +29,7 @@ def groups(split: ModelSplit) -> list[Group]:
 
 
 def _between_stages(split: ModelSplit) -> Iterator[Group]:
-    """Yield a two-worker group for each direction in which stages communicate."""
+    """Yield a two-worker group for each channel between pipeline workers. Each direction has its own group."""
     if split.chosen is None:
         return
     assert split.facts.pipeline is not None

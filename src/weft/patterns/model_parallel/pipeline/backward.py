@@ -1,7 +1,7 @@
 """The backward pass of a pipeline stage.
 
-It runs either in full or in two halves: first the input gradients, which the previous stage waits for, and later the
-weight gradients.
+The pass runs either all at once or in two parts. In the second case, the input gradients come first, because the
+previous stage is waiting for them, and the weight gradients are computed later.
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ from torch.utils._pytree import tree_map
 
 
 def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor]) -> list[Tensor]:
-    """Backpropagate from the outputs ``made``, and return the gradients of the inputs ``given``.
+    """Run a stage's backward pass, accumulate its weight gradients, and return the gradients of its inputs.
 
-    The weight gradients are accumulated as usual.
+    Args:
+        made: The stage's outputs.
+        grads: The gradient of each output.
+        given: The stage's inputs.
     """
     if made:
         torch.autograd.backward(list(made), list(grads))
@@ -28,9 +31,10 @@ def full_backward(made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequen
 def input_gradient(
     made: Sequence[Tensor], grads: Sequence[Tensor], given: Sequence[Tensor], weights: Sequence[nn.Parameter]
 ) -> tuple[list[Tensor], Callable[[], None]]:
-    """Return the gradients of the inputs ``given``, and a function that computes the weight gradients later.
+    """Return the gradients of a stage's inputs, and a function that computes the weight gradients later.
 
-    The first stage has no inputs, so its entire backward pass is deferred.
+    The arguments are as in ``full_backward``. The first stage has no inputs, so the function runs its entire backward
+    pass.
     """
     if not given:
         return [], lambda: torch.autograd.backward(list(made), list(grads))
@@ -44,11 +48,11 @@ def input_gradient(
 
 
 def take_grad(tensor: Tensor) -> Tensor:
-    """Clear the gradient of ``tensor`` and return it, or return zeros if there is none."""
+    """Return ``tensor.grad`` (zeros if it is None), and reset ``tensor.grad`` to None."""
     grad, tensor.grad = tensor.grad, None
     return torch.zeros_like(tensor) if grad is None else grad
 
 
 def as_received(made: Any) -> Any:
-    """Detach the tensors in ``made`` into autograd leaves, as the next stage would receive them."""
+    """Detach the tensors of a stage's output and make them autograd leaves, as if the next stage had received them."""
     return tree_map(lambda t: t.detach().requires_grad_(t.is_floating_point()) if isinstance(t, Tensor) else t, made)

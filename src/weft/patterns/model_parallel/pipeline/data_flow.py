@@ -1,4 +1,4 @@
-"""Tracing of the data flow between a model's blocks, to reject models that cannot be pipelined."""
+"""Traces how data flows between a model's blocks, to reject models that cannot run as a pipeline."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ MADE_AT = "_weft_made_at"  # tensor attribute: the item that computed the tensor
 
 
 class DataFlowTracer(TorchFunctionMode):
-    """A torch function mode that records which items use each parameter and buffer.
+    """A torch function mode that records which blocks use each parameter and buffer.
 
-    It raises TaskError if data passes between items other than as a block's output, either directly or through an
-    in-place write.
+    The mode raises TaskError if the model passes data across a block boundary by any means other than the block's
+    output, such as a skip connection or an in-place write.
     """
 
     def __init__(self, staged: StagedModel) -> None:
@@ -84,7 +84,7 @@ class DataFlowTracer(TorchFunctionMode):
         return result
 
     def passes(self, k: int, made: Any) -> None:
-        """Record that block ``k`` returned ``made``."""
+        """Record ``made`` as the output of the block with index ``k``."""
         mark(made, k + 1)
         for t in tensors_of(made):
             self._passed[storage_of(t)] = k
@@ -117,9 +117,9 @@ Memory = StorageWeakRef | None
 
 
 def version_of(tensor: Tensor) -> int:
-    """Return the version counter of ``tensor``, or 0 for an inference tensor, which has none.
+    """Return the version counter of ``tensor``, which is used to detect in-place writes.
 
-    Validation may use inference mode, but the traced training step reveals the same in-place writes.
+    Inference tensors have no counter, so return 0 for them. The traced training step detects their writes instead.
     """
     return 0 if tensor.is_inference() else tensor._version
 
@@ -130,7 +130,7 @@ def storage_of(tensor: Tensor) -> Memory:
 
 
 def mark(made: Any, item: int) -> None:
-    """Tag the tensors in ``made`` as computed by ``item``."""
+    """Tag each tensor in ``made`` with ``item``, the index of the model part that it belongs to. Skip parameters."""
     for t in tensors_of(made):
         if not isinstance(t, nn.Parameter):
             setattr(t, MADE_AT, item)
@@ -138,7 +138,7 @@ def mark(made: Any, item: int) -> None:
 
 @contextmanager
 def buffers_restored(model: nn.Module) -> Iterator[dict[str, Tensor]]:
-    """Yield copies of the model's buffers, and restore the buffers from them afterward."""
+    """Save the model's buffers, yield the saved copies by name, and restore the buffers on exit."""
     before = {n: b.clone() for n, b in model.named_buffers()}
     yield before
     for n, b in model.named_buffers():
@@ -146,13 +146,13 @@ def buffers_restored(model: nn.Module) -> Iterator[dict[str, Tensor]]:
 
 
 class DataFlow(NamedTuple):
-    """The result of tracing a model.
+    """The result of tracing a model's data flow.
 
     Attributes:
-        uses: The items that use each parameter and buffer.
-        written: The buffers that a training step writes to.
+        uses: For each parameter and buffer, the indices of the items (see ``stage_runner``) that use it.
+        written: The names of the buffers that a training step writes to.
         made_of: The output structure of each block.
-        loss_aside: Whether ``task.evaluate`` omits the loss, which then needs a separate forward pass.
+        loss_aside: Whether ``task.evaluate`` omits the loss, so that validation needs an extra forward pass.
     """
 
     uses: dict[str, list[int]]
@@ -162,7 +162,7 @@ class DataFlow(NamedTuple):
 
 
 def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
-    """Trace the loss on ``batch`` and the validation on ``held_out``.
+    """Trace ``task.loss`` on the training batch ``batch``, and ``task.evaluate`` on the validation batch ``held_out``.
 
     Raise Incompatible or TaskError if data passes between blocks other than through their outputs.
     """
@@ -187,7 +187,7 @@ def trace_data_flow(staged: StagedModel, batch: Any, held_out: Any) -> DataFlow:
 
 
 class TracedRun:
-    """A traced run of the task's code through all blocks."""
+    """Runs the task's code under a ``DataFlowTracer``, and records the structure of each block's output."""
 
     def __init__(self, staged: StagedModel) -> None:
         self.staged, self.flow = staged, DataFlowTracer(staged)
@@ -222,7 +222,7 @@ class TracedRun:
 
 
 def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[int]]) -> None:
-    """Raise TaskError if several items use a buffer that a training step writes to."""
+    """Raise TaskError if a buffer that training updates is used on both sides of a block boundary."""
     for name in written:
         if len(uses[name]) > 1:
             raise TaskError(
@@ -234,5 +234,8 @@ def check_written(staged: StagedModel, written: list[str], uses: dict[str, list[
 
 
 def default_item(staged: StagedModel, name: str) -> int:
-    """Return the item to assign an unused parameter or buffer to, since other batches may use it."""
+    """Choose the item that holds a parameter or buffer that the trace never used, since other batches may need it.
+
+    This is the block that contains the tensor, or the first item if no block does.
+    """
     return next((k for k, block in enumerate(staged.names) if name.startswith(f"{block}.")), 0)

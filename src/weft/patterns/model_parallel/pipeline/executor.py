@@ -1,4 +1,4 @@
-"""Execution of one worker's pipeline actions.
+"""Runs one worker's share of a pipeline schedule.
 
 Outputs are sent as soon as they are computed, and inputs are received in the background.
 """
@@ -48,11 +48,11 @@ def drop_unused_parameters(
 
 
 class PipelineExecutor:
-    """The executor of this worker's pipeline stages.
+    """Runs the pipeline stages assigned to this worker, and exchanges activations and gradients with its neighbors.
 
     Args:
         place: This worker's pipeline rank.
-        groups: The link of each channel, by name.
+        groups: The link of each channel between stages, by channel name.
         row: The global rank of each worker in the pipeline.
         running: The names of the buffers that a training step writes to.
     """
@@ -111,10 +111,10 @@ class PipelineExecutor:
         seed: int,
         precision: Callable[[], AbstractContextManager[Any]],
     ) -> list[float]:
-        """Run the forward and backward passes of all micro-batches, and return their losses.
+        """Run the forward and backward passes of all micro-batches, and return the loss of each.
 
-        ``shares`` holds the weight of each loss in the mean over the global batch. The losses are 0 on workers that do
-        not hold the last stage.
+        ``shares`` holds each micro-batch's weight in the mean loss over the global batch. Only the worker with the last
+        stage computes the losses. The other workers return zeros.
         """
         run = PipelineStep(self, batches, shares, seed, precision)
         for at, channel in self.into.items():
@@ -128,9 +128,9 @@ class PipelineExecutor:
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
-        """Seed each item with ``seed_item``, so that it samples the same random numbers in every stage.
+        """Call ``seed_item`` before each part of the model, so that all stages sample the same random numbers.
 
-        The generator states are restored on exit, so other users such as the dataset are not affected.
+        The generator states are restored on exit, so other code, such as the dataset, is not affected.
         """
         self.staged.on_item = seed_item
         try:
@@ -141,7 +141,10 @@ class PipelineExecutor:
 
     @torch.no_grad()
     def evaluate(self, code: Callable[[], Any], seed: int) -> Any:
-        """Run ``code`` through the stages, and return its result on the last stage's worker and None elsewhere."""
+        """Run ``code`` through the pipeline without gradients.
+
+        The worker with the last stage returns the result of ``code``. The other workers return None.
+        """
         with self._seeded(lambda item: seed_everything(seed + item)):
             return self._evaluate(code)
 
@@ -175,7 +178,7 @@ class PipelineExecutor:
 
 
 class PipelineStep:
-    """The state that the actions of one training step pass to each other."""
+    """Executes the actions of one training step, and keeps the tensors that later actions need."""
 
     def __init__(
         self,
@@ -257,9 +260,9 @@ class PipelineStep:
         return [local_tensor(t).detach() for t in tensors]
 
     def seed_item(self, item: int) -> None:
-        """Seed the generators from the micro-batch, the item, and the time chunk if the item is chunked.
+        """Seed the random generators for ``item`` in the current micro-batch (and time chunk, if the item is chunked).
 
-        Random numbers then do not depend on the stage boundaries or the schedule.
+        This makes random numbers independent of the stage boundaries and the schedule.
         """
         chunks, items = self.work.program.chunks, self.work.num_items
         piece = self.piece if item in self.work.through_time else self.piece - self.piece % chunks

@@ -1,7 +1,7 @@
 """Pipeline parallelism (Huang et al. 2019, arXiv 1811.06965; Narayanan et al. 2021, arXiv 2104.04473).
 
-Only adjacent stages communicate, so this pattern has the least traffic of the model-parallel patterns. All workers of a
-pipeline load the same examples.
+Adjacent stages exchange activations and their gradients, so this pattern usually has the least traffic of the
+model-parallel patterns. All workers of a pipeline load the same examples.
 """
 
 from __future__ import annotations

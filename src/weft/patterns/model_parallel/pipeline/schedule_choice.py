@@ -1,6 +1,6 @@
-"""Selection of a pipeline's schedule, stages and placement from the preflight's measurements.
+"""Chooses a pipeline's schedule and stage boundaries from the preflight's measurements.
 
-The launcher and every worker make the same choice. This module does not import torch.
+The choice is deterministic, so the launcher and all workers agree on it. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ AUTO = "auto"
 CHANNEL = "stage "  # prefix of the names of channel groups
 #: Plausible link speeds from worst to best, within one host (IN_HOST) and between hosts (ANYWHERE).
 IN_HOST = (LinkSpeed(1e-3, 3e8), UNMEASURED, LinkSpeed(10e-6, 1e10))
-#: A trial times at most MOST schedules, each predicted to be at most WITHIN slower than the best. Predictions can be
-#: off by that much on a slow link.
+#: A trial times at most MAX_CANDIDATES schedules, each predicted to be at most MAX_SLOWDOWN slower than the best.
+#: Predictions can be off by that much on a slow link.
 MAX_CANDIDATES, MAX_SLOWDOWN = 6, 0.30
 MIN_GAIN = 0.05  # links are measured only if that could save more than this fraction of a step
 ANYWHERE = (LinkSpeed(0.2, 1e5), LinkSpeed(1e-3, 1e7), GIGABIT, LinkSpeed(10e-6, 1e11))
@@ -85,11 +85,11 @@ class ChosenPipeline(NamedTuple):
         return [k for k, items in enumerate(self.stages) if item in items]
 
     def workers_of(self, items: Sequence[int]) -> set[int]:
-        """Return the pipeline ranks that compute ``items``."""
+        """Return the pipeline ranks that run the model parts with the indices ``items``."""
         return {self.worker_of(item) for item in items}
 
     def worker_of(self, item: int) -> int:
-        """Return the pipeline rank that computes ``item``."""
+        """Return the pipeline rank that runs the model part with the index ``item``."""
         return self.program.placement[self.stages_of(item)[0]]
 
 
@@ -110,13 +110,21 @@ def sent_bytes(chosen: ChosenPipeline, facts: PipelineFacts) -> list[int]:
 
 
 def min_step_s(facts: PipelineFacts) -> float:
-    """Return the minimum compute time of a step on any number of workers, or 0 if the model is not recurrent."""
+    """Return a lower bound on the compute time of a recurrent model's step, regardless of the number of workers.
+
+    Return 0 if the model is not recurrent.
+    """
     costs = by_chunk([cost_of(item) for item in facts.items], facts.shares)
     return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
 
 
 def cost_of(item: ItemFact, state_bytes: float = 0.0, computed: float = 1.0, kept: float = 1.0) -> Cost:
-    """Return the cost of ``item``, with its times scaled by ``computed`` and its activations by ``kept``."""
+    """Convert the measurements in ``item`` to a ``Cost``.
+
+    Args:
+        computed: The factor by which to scale the times.
+        kept: The factor by which to scale the activation memory.
+    """
     return Cost(
         forward_s=computed * item.forward_s,
         input_gradient_s=computed * item.input_gradient_s,
@@ -144,9 +152,11 @@ def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
 
 
 def num_microbatches(asked: PipelineOptions, workers: int, share: int, least: int = 1) -> int:
-    """Return the number of micro-batches for a local batch of ``share`` examples.
+    """Return the number of micro-batches to split a local batch into.
 
-    Unless the user set the number, each micro-batch gets at least ``least`` examples.
+    Args:
+        share: The number of examples in the local batch.
+        least: The minimum number of examples per micro-batch. It is ignored if the user set ``microbatches``.
     """
     if asked.microbatches > share:
         raise ConfigError(
@@ -157,9 +167,10 @@ def num_microbatches(asked: PipelineOptions, workers: int, share: int, least: in
 
 
 def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
-    """Return the pipeline recorded in ``facts``, or else the best predicted one for ``workers``.
+    """Return the schedule and stages for a pipeline of ``workers`` workers.
 
-    Raise ConfigError if no schedule is possible.
+    An earlier choice recorded in ``facts`` is reused. Otherwise, the best predicted schedule is chosen. Raise
+    ConfigError if no schedule supports the model and options.
     """
     assert facts.pipeline is not None
     known = ScheduleInputs(facts, asked)
@@ -179,10 +190,13 @@ def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline
 
 
 def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> list[PipelineChoice]:
-    """Return the pipelines to time in a trial, or an empty list if none fits in memory.
+    """Return the schedules that a trial run should time, or an empty list if no schedule fits in memory.
 
-    The predicted choice comes first, followed by the fastest others. The simplest close candidate is always included,
-    because predictions underrate it. ``of`` is stored in each ``PipelineChoice``.
+    The predicted best comes first, followed by the fastest alternatives. The simplest competitive schedule is always
+    included, because predictions tend to underrate simple schedules.
+
+    Args:
+        of: A key that identifies the run's layout and options. It is stored in each result.
     """
     known = ScheduleInputs(facts, asked)
     ranked = _rank(known, asked, workers)
@@ -211,9 +225,9 @@ def contenders(facts: Facts, asked: PipelineOptions, workers: int, of: str) -> l
 
 
 def _best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
-    """Return the best schedule that fits in memory, or else the one that needs the least.
+    """Return the best schedule that fits in memory. If no schedule fits, return the one that needs the least memory.
 
-    A mere prediction is no reason to reject the run.
+    Memory use is only an estimate, so exceeding the limit is not an error here.
     """
     return best(ranked) if any(one.fits for one in ranked) else min(ranked, key=lambda one: max(one.memory_bytes))
 
@@ -228,10 +242,13 @@ def _why(ranked: Sequence[RankedSchedule]) -> str:
 
 
 def goes_by_link(facts: Facts, asked: PipelineOptions, workers: int, far: bool) -> bool:
-    """Return whether the best schedule depends on the link speed.
+    """Return whether the choice of schedule depends on the link speed, so that the links are worth measuring.
 
-    It does if the best one at the assumed speed loses more than ``MIN_GAIN`` at another plausible speed. ``far`` means
-    that links may be slower than those within a host.
+    This is the case if the best schedule at the assumed speed is more than ``MIN_GAIN`` slower than the best schedule
+    at another plausible speed.
+
+    Args:
+        far: Whether the links may be slower than those within a host.
     """
     known = ScheduleInputs(facts, asked)
     assumed = _best(_rank(ScheduleInputs(facts, asked, known.speed), asked, workers))
@@ -254,10 +271,10 @@ def pair_name(a: int, b: int) -> str:
 
 
 class ScheduleInputs:
-    """The inputs of the schedule choice, hashable so that rankings can be cached.
+    """The costs, link speeds and limits from which schedules are ranked. It is hashable, so rankings can be cached.
 
-    If ``speed`` is given, it replaces the measured speed of every link. Items are profiled without tensor parallelism,
-    so each item is assumed to shrink by the same factor as the entire step.
+    If ``speed`` is given, it overrides the measured speed of every link. Blocks are profiled without tensor
+    parallelism, which is assumed to reduce each block's cost by the same factor as the entire step's.
     """
 
     def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:

@@ -1,8 +1,7 @@
-"""A single-process dry run that executes each item of a model as its own stage.
+"""A single-process dry run that splits the model after every block and runs each part as a pipeline stage.
 
-A stage runs the preceding code on the meta device, without the parameters of other stages. The dry run catches code
-that fails there, and data that passes between blocks unnoticed (in an attribute, for example), before any worker
-starts.
+A stage runs the code of earlier stages on the meta device. Before any worker starts, the dry run catches code that
+fails on that device, and data that bypasses the blocks' outputs (in a module attribute, for example).
 """
 
 from __future__ import annotations
@@ -39,9 +38,13 @@ def check_stages(
     held_out: Any,
     loss_aside: bool,
 ) -> None:
-    """Raise Incompatible or TaskError unless stages give the same loss and metrics as the unsplit model.
+    """Raise Incompatible or TaskError unless running in stages gives the same loss and metrics as the unsplit model.
 
-    ``written`` names the buffers that a training step writes to.
+    Args:
+        uses: For each parameter and buffer, the items that use it.
+        written: The names of the buffers that a training step writes to.
+        held_out: A validation batch.
+        loss_aside: Whether ``task.evaluate`` omits the loss, so that the validation loss must be checked separately.
     """
     task, model = staged.task, staged.model
     before = {n: b.clone() for n, b in model.named_buffers()}
@@ -81,7 +84,7 @@ def check_same(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: s
 
 
 def run_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], method: str, code: Callable[[], Any]) -> Any:
-    """Run each item as a stage, and return the result of the last one."""
+    """Run ``code`` as a sequence of stages, split after every block, and return the last stage's result."""
     made = None
     for item in range(len(staged.blocks) + 1):
         elsewhere = [n for n, items in uses.items() if item not in items]

@@ -1,4 +1,4 @@
-"""Preflight profiling of where a model can be split into stages and what each item costs."""
+"""Finds where a model can be split into pipeline stages, and profiles the time and memory of each part."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ def learn(
     split: bool = True,
     beside: int = 0,
 ) -> PipelineFacts:
-    """Find the model's split points and profile each item, leaving the gradients unchanged.
+    """Find where the model can be split and profile each part, leaving the model's gradients unchanged.
 
     Args:
+        batch_of: A function that returns a training batch with the given number of examples.
         held_out: A validation batch.
         examples: The number of examples per micro-batch.
         parted: The blocks after which the model must not be split.
@@ -79,9 +80,9 @@ def learn(
 
 
 def blocks_in_order(task: Task, model: nn.Module, batch: Any, parted: Collection[str]) -> list[str]:
-    """Return the blocks after which the model can be split, in execution order.
+    """Return the names of the blocks after which the model can be split, in execution order.
 
-    Raise Incompatible if there are none.
+    Raise Incompatible if the model has no such block.
     """
     blocks = [name for name in find_blocks(task, model) if name not in parted]
     if not blocks:
@@ -110,7 +111,7 @@ def execution_order(task: Task, model: nn.Module, batch: Any, names: Sequence[st
 
 @torch.no_grad()
 def background_forward(task: Task, model: nn.Module, staged: StagedModel, batch: Any) -> None:
-    """Run a forward pass in a forked process, to simulate the load of another worker."""
+    """Run a forward pass to simulate the load of another worker. This is called in a forked process."""
     torch.set_num_threads(1)  # only the forking thread survives a fork
     staged.compute = call_directly
     staged.run(lambda: task.loss(model, batch), 0, len(staged.blocks) + 1, None)
@@ -124,10 +125,13 @@ def profile(
     weights: Sequence[Sequence[nn.Parameter]],
     split: bool,
 ) -> tuple[list[ItemFact], str]:
-    """Return the time and memory of each item for one micro-batch, and why the backward pass cannot be split.
+    """Measure the time and memory that each part of the model needs for one micro-batch.
 
-    The reason is "" if it can be split. Memory is measured in a warm-up pass, and time in the passes after it. If the
-    backward pass is not timed in halves, its time is divided equally between input and weight gradients.
+    If ``split`` is true, the input and weight gradients are timed separately where possible. Otherwise, each is assumed
+    to take half of the backward pass.
+
+    Returns:
+        The measurements, and an error text that is empty unless PyTorch failed to split the backward pass.
     """
     retain_freed_memory()  # as workers do
     whole: list[TimedPass] = []
@@ -177,10 +181,10 @@ class CannotSplitBackward(Exception):
 
 
 class TimedPass:
-    """One forward and backward pass, timed per item.
+    """Runs one forward and backward pass, and times each part of the model separately.
 
-    Each item receives its input as an autograd leaf, so its backward pass ends there. With ``count``, the pass also
-    counts the bytes saved for backward, which takes 6% longer on a small transformer.
+    Each block's output is detached, so that the backward pass can run one part at a time. If ``count`` is true, the
+    bytes saved for the backward pass are also counted, which inflates the times slightly.
     """
 
     def __init__(
@@ -219,9 +223,10 @@ class TimedPass:
         self.given.clear()
 
     def _catch_up(self, waiting: Sequence[tuple[int, Callable[[], None]]]) -> None:
-        """Compute the weight gradients one item late, as schedules with a split backward pass do.
+        """Compute and time the weight gradients that were deferred in ``waiting``.
 
-        By then their inputs have left the cache, but too few are pending to require new allocations.
+        They run one block late, so that their inputs have left the CPU cache, as in a schedule with a split backward
+        pass.
         """
         for k, later in waiting:
             begin = time.perf_counter()

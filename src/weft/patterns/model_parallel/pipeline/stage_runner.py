@@ -1,7 +1,7 @@
-"""Execution of part of a model as a pipeline stage, without changes to the task's code.
+"""Runs part of a model as a pipeline stage, without changes to the task's code.
 
-A model consists of items, between which it can be split. Each item is a block together with the code that precedes it.
-The last item is the code after the last block, including the loss.
+The model is viewed as a sequence of items, and a stage is a range of them. An item is one block together with the code
+that precedes it. The last item is the code after the last block, including the loss.
 
 Every stage calls the task's ``loss``. The code before the stage runs on the meta device, where tensors have shapes but
 no values. The last block before the stage returns the received activations, and the stage's own last block exits
@@ -36,9 +36,9 @@ CALLED = "_call_impl"  # the Module method that runs forward with its hooks, whi
 
 
 class StageEnded(BaseException):
-    """Raised to exit the task's code after a stage's last block, whose output is ``made``.
+    """Raised to exit the task's code after a stage's last block. The ``made`` attribute holds that block's output.
 
-    It is not an ``Exception``, so that the task's handlers do not catch it.
+    It derives from ``BaseException``, so that ``except Exception`` in the task's code does not catch it.
     """
 
     def __init__(self, made: Any) -> None:
@@ -47,7 +47,10 @@ class StageEnded(BaseException):
 
 
 class StagedModel:
-    """A model that can run any range of its items as a stage. It intercepts calls to the blocks until ``undo``."""
+    """A wrapper that can run any consecutive range of a model's blocks as a pipeline stage.
+
+    The wrapper intercepts calls to the blocks until ``undo`` is called.
+    """
 
     def __init__(self, task: Task, model: nn.Module, names: Sequence[str]) -> None:
         self.task, self.model, self.names = task, model, list(names)
@@ -114,9 +117,14 @@ class StagedModel:
         return tree_map(lambda t: torch.empty_like(t) if isinstance(t, Tensor) else t, self._block_results[key])
 
     def run(self, code: Callable[[], Any], begin: int, end: int, given: Any) -> Any:
-        """Run the items in ``range(begin, end)`` as a stage, where ``given`` is the output of the preceding block.
+        """Run the items in ``range(begin, end)`` as one pipeline stage.
 
-        Return the output of the stage's last block, or the result of ``code`` for the last stage.
+        Args:
+            code: A function that calls the model, such as the task's loss on a batch.
+            given: The output of the previous stage, or None for the first stage.
+
+        Returns:
+            The output of the stage's last block. The final stage returns the result of ``code`` instead.
         """
         self.begin, self.end, self.given, self.reached = begin, end, given, 0
         self.on_item(0)
@@ -140,7 +148,10 @@ def call_directly(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -
 
 
 class BeforeStage(TorchFunctionMode):
-    """A torch function mode that allows operations on meta tensors before the stage and rejects them inside it."""
+    """A torch function mode that runs the code of earlier stages on the meta device.
+
+    Once the current stage has begun, computing with a meta tensor raises TaskError, because its values were never sent.
+    """
 
     def __init__(self, staged: StagedModel) -> None:
         super().__init__()
@@ -167,7 +178,7 @@ class BeforeStage(TorchFunctionMode):
         return torch.empty((), dtype=of.dtype, device=self.staged.device).expand(of.shape)
 
     def _shape(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Run ``func`` on the meta device. Results are cached by shape, because PyTorch takes up to 0.4 ms per call."""
+        """Run ``func`` on the meta device. Results are cached by input shape, because meta kernels are slow."""
         leaves, spec = tree_flatten((args, kwargs))
         name, known = getattr(func, "__name__", ""), self.staged.meta_results
         # in-place operations cannot be cached
@@ -225,10 +236,7 @@ def all_plain(leaves: Iterable[Any]) -> bool:
 
 
 def any_meta(arguments: Iterable[Any]) -> bool:
-    """Return whether ``arguments`` contains a meta tensor.
-
-    This runs for every operation of a stage, and PyTorch's pytree traversal is ten times slower.
-    """
+    """Return whether ``arguments`` contains a meta tensor, including in nested lists and tuples."""
     for t in arguments:
         if isinstance(t, Tensor):
             if t.is_meta:
@@ -242,7 +250,7 @@ MOVES = {Tensor.to, Tensor.cpu, Tensor.cuda}
 
 
 def moved(func: Any, args: Sequence[Any], kwargs: Any) -> Tensor:
-    """Apply a device transfer to a meta tensor, which stays on the meta device but may change its dtype."""
+    """Emulate ``to``, ``cpu`` or ``cuda`` on a meta tensor: apply any dtype change, but stay on the meta device."""
     asked = [*args[1:], *kwargs.values()] if func == Tensor.to else []
     for each in asked:
         if isinstance(each, torch.dtype | Tensor):
@@ -315,7 +323,7 @@ def out_of_order(task: Task, names: Sequence[str], now: int, reached: int) -> st
 
 
 def min_microbatch_size(model: nn.Module) -> int:
-    """Return the minimum micro-batch size, which is 2 if the model uses BatchNorm."""
+    """Return the minimum number of examples per micro-batch: 2 if the model uses BatchNorm, and 1 otherwise."""
     return 2 if any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()) else 1
 
 
@@ -327,7 +335,7 @@ def tensors_of(made: Any) -> list[Tensor]:
 
 
 def rebuild_output(made_of: Any, tensors: Sequence[Tensor]) -> Any:
-    """Rebuild a block's output from its ``tensors`` and the structure that ``made_of`` returned."""
+    """Rebuild a block's output from a flat list of ``tensors`` and the output structure ``made_of``."""
     left = iter(tensors)
 
     def build(of: Any) -> Any:
@@ -342,9 +350,10 @@ TENSOR, NOTHING = 0, -1
 
 
 def made_of(made: Any) -> Any:
-    """Describe the structure of a block's output, or return None if a pipeline cannot rebuild it.
+    """Return a serializable description of the structure of a block's output, for use with ``rebuild_output``.
 
-    A tensor becomes ``TENSOR``. A plain tuple becomes a list of descriptions, with ``NOTHING`` for each None.
+    A tensor is described by ``TENSOR``, and a plain tuple by a list with one description per element (``NOTHING`` for
+    an element that is None). Return None for any other output, which a pipeline cannot send.
     """
     if isinstance(made, Tensor):
         return TENSOR

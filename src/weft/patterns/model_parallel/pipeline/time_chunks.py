@@ -44,11 +44,11 @@ def recurrent(staged: StagedModel) -> list[int]:
 
 
 class Wave:
-    """One stage's computation on the time chunks of one micro-batch.
+    """Runs one pipeline stage on a micro-batch of sequences, one time chunk at a time.
 
-    Call ``forward`` in ascending and ``backward`` in descending chunk order. Each chunk has its own autograd graph. Its
-    leaves are the received inputs, the states from the previous chunk, and its slice of any unchunked sequence.
-    ``backward`` passes each leaf's gradient on to the tensor that it was detached from (see ``seams``).
+    Call ``forward`` for each chunk in ascending order, then ``backward`` in descending order. The recurrent state is
+    detached between chunks, so each chunk has its own autograd graph. ``backward`` passes the state's gradient on to
+    the previous chunk, so gradients are not truncated.
     """
 
     def __init__(self, staged: StagedModel, items: range, through_time: range, chunks: int) -> None:
@@ -67,16 +67,21 @@ class Wave:
 
     @property
     def receives(self) -> bool:
-        """Whether the stage receives an input for every chunk, instead of one at the first or last chunk."""
+        """Whether the stage receives an input for every time chunk, as opposed to once per micro-batch."""
         return self.inside.start < self.items.start <= self.inside.stop
 
     @property
     def finishes(self) -> bool:
-        """Whether the stage also runs the code after the recurrent blocks, at the last chunk."""
+        """Whether the stage includes code that follows the recurrent blocks, which runs only at the last time chunk."""
         return self.items.stop > self.inside.stop
 
     def forward(self, chunk: int, given: Any, code: Callable[[], Any]) -> list[Tensor]:
-        """Run ``chunk`` on the received leaves ``given`` (or None), and return the tensors to send, if any."""
+        """Run the forward pass of one time chunk, and return the stage's floating-point outputs for that chunk, if any.
+
+        Args:
+            given: The input received from the previous stage, or None.
+            code: A function that computes the task's loss on the micro-batch.
+        """
         self.now, first, last = chunk, chunk == 0, chunk == self.chunks - 1
         begin, end, inside = self.items.start, self.items.stop, self.inside
         self.given[chunk] = [t for t in tensors_of(given) if t.requires_grad]
@@ -132,7 +137,7 @@ class Wave:
         return goes_on
 
     def _open(self, x: Tensor, state: Any) -> Any:
-        """Split the input of the first recurrent block into chunks, and return its initial state as leaves."""
+        """Split the first recurrent block's input into time chunks, and return the detached initial ``state``."""
         dim = time_dim(self.staged.blocks[self.inside.start])
         assert dim is not None
         self.parts = [leaves_of(part) for part in x.split(chunk_lengths(x.shape[dim], self.chunks, self.staged), dim)]
@@ -148,7 +153,10 @@ class Wave:
         return torch.cat(self.ends, dim), state
 
     def backward(self, chunk: int, grads: Sequence[Tensor]) -> list[Tensor]:
-        """Backpropagate ``grads``, the gradients of what ``forward`` returned, and return the input gradients."""
+        """Run the backward pass of one time chunk, and return the gradients of the inputs received for that chunk.
+
+        ``grads`` holds the gradients of the tensors that ``forward`` returned for the chunk.
+        """
         made, grads = self.made[chunk], list(grads)
         if self.finishes and made:  # the code after the recurrent blocks has its own graph, so it goes first
             backpropagate(zip(made, grads, strict=True))
@@ -179,7 +187,7 @@ def leaves_of(made: Any) -> Any:
 
 
 def input_and_state(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
-    """Return ``(x, state)`` from the arguments of a block call, with None for any that are missing."""
+    """Extract the input and the recurrent state from the arguments of a block call. A missing argument is None."""
     x, state, *_ = [*args, *kwargs.values(), None, None]
     return x, state
 
@@ -198,7 +206,11 @@ def chunk_lengths(length: int, chunks: int, staged: StagedModel) -> list[int]:
 
 
 def learn(task: Task, model: nn.Module, batch: Any, facts: PipelineFacts, chunks: int) -> PipelineFacts:
-    """Add the recurrent blocks and the chunk lengths to ``facts``. With several chunks, verify them in a dry run."""
+    """Return ``facts`` with the indices of the recurrent blocks added.
+
+    If ``chunks`` is greater than 1, also check in a dry run that chunking preserves the result, and add the chunk
+    lengths.
+    """
     staged = StagedModel(task, model, [item.name for item in facts.items[:-1]])
     try:
         found = replace(facts, recurrent=recurrent(staged))
@@ -228,9 +240,9 @@ def check(staged: StagedModel, carrying: Sequence[int], chunks: int) -> None:
 
 @torch.no_grad()
 def dry_run(staged: StagedModel, batch: Any, carrying: Sequence[int], chunks: int) -> list[int]:
-    """Run the blocks in eval mode with and without chunks, and return the number of time steps in each chunk.
+    """Check that the recurrent blocks give the same output with and without time chunks, and return the chunk lengths.
 
-    Raise TaskError if the results differ.
+    Raise TaskError if the outputs differ. ``carrying`` holds the indices of the recurrent blocks.
     """
     who = f"{type(staged.task).__name__}'s model"
     inside = range(carrying[0], carrying[-1] + 1)

@@ -27,7 +27,7 @@ class CannotDefer(Exception):
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """A tensor in the log, described as a view of the storage with index ``key``."""
+    """A recorded tensor's dtype and layout, and the index (``key``) of the storage that it views."""
 
     key: int
     dtype: torch.dtype
@@ -147,7 +147,10 @@ class DeferredInit(TorchDispatchMode):
                 torch.utils.swap_tensors(tensor, own)
 
     def _memory(self, key: int) -> dict[int, torch.UntypedStorage]:
-        """Replay the operations that storage ``key`` depends on, and return the resulting storages by key."""
+        """Replay the recorded operations needed to compute the storage with index ``key``.
+
+        Return all storages that the replay created, by index.
+        """
         wanted, needed = {key}, []
         for done in reversed(self.log):
             if wanted & (done.writes | {made.key for _, made in done.makes}):
@@ -165,7 +168,7 @@ class DeferredInit(TorchDispatchMode):
         return memory
 
     def _values(self, tensor: Tensor) -> Tensor:
-        """Return a real tensor, with its own storage, that has the values of the meta ``tensor``."""
+        """Compute the values that the meta ``tensor`` would have had, and return them as a real tensor."""
         spec = self._spec_of(tensor)
         return spec.within(self._memory(spec.key))
 
@@ -184,9 +187,10 @@ def replay(done: RecordedOp, memory: dict[int, torch.UntypedStorage]) -> None:
 
 
 def why_not(make: Callable[[], nn.Module], model: nn.Module) -> str:
-    """Explain why ``make`` cannot be deferred, or return "" if deferring it reproduces ``model`` exactly.
+    """Check that calling ``make`` with deferred initialization reproduces ``model`` exactly.
 
-    The random generators must be in the state from which ``model`` was built.
+    Return an empty string if it does, and the reason otherwise. The random generators must be in the same state as when
+    ``model`` was built.
     """
     try:
         with DeferredInit() as deferred:

@@ -20,7 +20,7 @@ def local(tensor: Tensor) -> Tensor:
 def full_tensor(tensor: Any) -> Any:
     """Gather a DTensor into a full tensor, or return any other value unchanged.
 
-    All ranks of its mesh must call this.
+    For a DTensor this is a collective, so all ranks of its device mesh must call it.
     """
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
@@ -68,9 +68,9 @@ def distributed_like(tensor: Tensor, like: Tensor) -> Tensor:
 
 
 class ReadFullValues(TorchFunctionMode):
-    """A torch function mode in which reading a DTensor's value, such as a norm, uses the full tensor.
+    """A torch function mode that makes ``item()``, ``float()`` and similar calls on a DTensor use the full tensor.
 
-    By default, PyTorch would read only the local shard.
+    By default, PyTorch reads only the local shard, so a norm, for example, would differ between workers.
     """
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -26,7 +26,10 @@ SAME_BLOCKS = (
 
 @contextmanager
 def explain_mismatch(layout: Layout) -> Iterator[None]:
-    """Prefix a ``Mismatch`` error with its likely cause, which is that sharded workers ran different blocks."""
+    """Add a hint to any ``Mismatch`` raised in this context, if parameters are sharded.
+
+    The likely cause of such an error is that the workers ran different blocks.
+    """
     try:
         yield
     except Mismatch as error:
@@ -36,7 +39,7 @@ def explain_mismatch(layout: Layout) -> Iterator[None]:
 
 
 class GatherLog:
-    """A log of the order in which a step gathered its blocks, and of the parameters that it used."""
+    """Records the order in which FSDP gathers blocks during a step, and which parameters receive a gradient."""
 
     def __init__(self) -> None:
         self.counting = True  # False during a placeholder batch, which has no real examples
@@ -51,12 +54,12 @@ class GatherLog:
         self.order = (self.order * 1_000_003 + block + 1) % (2**31 - 1)
 
     def watch(self, module: FSDPModule) -> None:
-        """Record which of the module's parameters have a gradient, before FSDP fills in zeros for the others.
+        """Hook the module's gradient reduction to record which parameters have a gradient, before FSDP fills in zeros.
 
-        This also marks the block as idle once its gradients are reduced. A reentrant checkpoint reruns the block's
-        forward pass during backward, and ``fully_shard`` prepares another backward pass for it only if the block is
-        idle. PyTorch resets that state only after the entire backward pass, so a block that is used several times would
-        keep only its last gradient.
+        The hook also marks the block as idle after the reduction. A reentrant checkpoint reruns the block's forward
+        pass during backward, and ``fully_shard`` prepares another backward pass only for an idle block. PyTorch resets
+        that state only after the entire backward pass, so a block that runs several times would keep only its last
+        gradient.
         """
         state = module._get_fsdp_state()
         for group in state._fsdp_param_groups:
@@ -89,10 +92,9 @@ def install_hooks(model: nn.Module, log: GatherLog) -> None:
 
 
 class ScratchBuffer:
-    """Reusable memory for a block's gathered parameters and unreduced gradients.
+    """Reusable memory for FSDP's all-gather outputs and reduce-scatter inputs, which avoids an allocation per block.
 
-    Allocating it for each block would cost more than the copy itself. One buffer serves all blocks, because collectives
-    are synchronous and their results are copied out immediately.
+    One buffer serves all blocks, because collectives are synchronous and their results are copied out immediately.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
-"""Conversion of model and optimizer state between shards and the single-process format.
+"""Converts model and optimizer state between per-worker shards and the format of a single process.
 
-This lets any pattern, with any number of workers, resume from the checkpoint of any other.
+Checkpoints use the single-process format, so a run can resume with a different pattern or number of workers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,11 @@ from weft.patterns.training.optimizers.optimizer_state import (
 
 
 class FullState:
-    """Gathering and loading of unsharded state. All workers must call each method, and rank 0 gets the results."""
+    """Gathers the full model and optimizer state for a checkpoint, and loads such state back into a worker's shards.
+
+    ``of_model`` and ``of_optimizer`` are collectives that all workers must call, and only rank 0 receives the tensors.
+    Loading needs no communication.
+    """
 
     def __init__(self, position: MeshPosition, facts: Sequence[ParamFact]) -> None:
         self.position = position
@@ -49,9 +53,10 @@ class FullState:
         return {n: gathered.get(n, value) for n, value in model.state_dict().items()}  # extra state comes from rank 0
 
     def _gather(self, tensors: Mapping[str, tuple[Tensor, int]]) -> dict[str, Any]:
-        """Gather the full tensors onto rank 0, one at a time.
+        """Gather the full tensors onto rank 0, one at a time. Other ranks return an empty dict.
 
-        Each tensor is paired with the pipeline rank that holds it. Other pipeline ranks use only its shape and dtype.
+        ``tensors`` maps each name to a tensor and the pipeline rank that holds its values. On the other pipeline ranks,
+        the tensor only needs the right shape and dtype.
         """
         result = {}
         for name, (value, holder) in tensors.items():
@@ -64,7 +69,7 @@ class FullState:
         return result
 
     def of_optimizer(self, stepped: OptimizerShards, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
-        """Gather the optimizer state. ``params`` holds this worker's parameters as they appear in the model."""
+        """Gather the full optimizer state onto rank 0. ``params`` holds this worker's model parameters by name."""
         own = optimizer_state_by_name(stepped.optimizer, stepped.params)
         with ReadFullValues():
             kinds = {n: shapes(state) for n, state in own["state"].items()}

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 
 class SplitMean(GradientAllReduce):
-    """The exchange that averages each shard's gradients across replicas, once per step.
+    """Averages the gradient of each shard across the data-parallel replicas, once per step.
 
-    It also all-reduces the losses, weights and stop flags across all workers. Within a replica, gradients are already
-    summed during the backward pass.
+    It also all-reduces the losses, example counts and stop flags across all workers. Gradients within a replica need no
+    exchange here, because the backward pass has already summed them.
     """
 
     replica: SplitReplica
@@ -55,9 +55,9 @@ class SplitMean(GradientAllReduce):
         return joined
 
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:
-        """Create the exchange of running buffers.
+        """Create the object that synchronizes running buffers, such as BatchNorm statistics.
 
-        Of the workers that share a local batch, only one sends each buffer.
+        If several workers share a local batch, only one of them contributes each buffer.
         """
         replica, position = self.replica, self.replica.mesh_position
         is_first = position.place[TENSOR] == 0

@@ -1,4 +1,4 @@
-"""In-place sharding of a script's model, whose parameters its optimizer already holds."""
+"""Shards a training script's model in place, after the script has already created its optimizer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ from weft.patterns.training.parameter_replacement import keeping_attributes
 
 
 class ReplacedParameter(nn.Parameter):
-    """A parameter that sharding has replaced. Using it raises an error, because it would silently have no effect."""
+    """The class given to an original parameter once a shard has replaced it in the model.
+
+    Any use raises Incompatible, because changes to the stale parameter would silently have no effect on the model.
+    """
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -36,9 +39,9 @@ class ReplacedParameter(nn.Parameter):
 
 
 class WeightedGatherLog(GatherLog):
-    """A ``GatherLog`` that also scales this worker's gradients by ``weight`` before they are summed.
+    """A ``GatherLog`` that also multiplies this worker's gradients by ``weight`` before FSDP sums them across workers.
 
-    A script's own backward pass does not apply that weight.
+    This turns the sum into a weighted mean, since a training script does not scale its own loss.
     """
 
     weight = 1.0
@@ -83,7 +86,7 @@ def shard(modules: Sequence[nn.Module], world: int, reshard: bool, log: Weighted
 
 
 def forget_forward(model: nn.Module) -> None:
-    """Free the parameters that were gathered for a forward pass that has no backward pass."""
+    """Free the gathered parameters of ``model``. Call this after a forward pass that no backward pass will follow."""
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.reshard()

@@ -9,7 +9,11 @@ from weft.patterns.model_parallel.pipeline.schedule_choice import ChosenPipeline
 
 
 class MeshPosition:
-    """The position of one worker on the mesh. ``chosen`` is the pipeline, or None if the layout has none."""
+    """One worker's coordinates on the device mesh, and its communication link along each axis.
+
+    Args:
+        chosen: The pipeline's schedule and stages, or None if the run has no pipeline.
+    """
 
     def __init__(self, ctx: Context, layout: Layout, chosen: ChosenPipeline | None) -> None:
         self.rank, self.layout, self.chosen = ctx.rank, layout, chosen
@@ -20,7 +24,10 @@ class MeshPosition:
 
     @property
     def reports(self) -> bool:
-        """Whether this worker reports its local batch's loss and metrics. Tensor rank 0 of the last stage does."""
+        """Whether this worker reports the loss and metrics of its local batch.
+
+        Several workers can share a local batch, so only tensor-parallel rank 0 of the last pipeline stage reports.
+        """
         return self.place[TENSOR] == 0 and (
             self.chosen is None or self.pipeline_rank == self.chosen.program.placement[-1]
         )
@@ -31,5 +38,5 @@ class MeshPosition:
         return SoloLink() if size == 1 else self.link if size == self.layout.world else self.groups[axis]
 
     def holders(self, name: str) -> list[int]:
-        """Return the pipeline ranks that hold a parameter or buffer. There are several if their stages share it."""
+        """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""
         return [0] if self.chosen is None else sorted(self.chosen.workers_of(self._uses[name]))

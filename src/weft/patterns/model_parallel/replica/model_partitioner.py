@@ -40,11 +40,11 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
 
 
 class ModelPartitioner:
-    """A helper that initializes a model and distributes it over the mesh.
+    """Initializes a model and splits it over the device mesh, so that this worker keeps only its own shards.
 
     Args:
         deferred: The recorded initialization of a meta-device model, or None if the model already has values.
-        first_names: A map from every name of a parameter to its first name, which differs for tied parameters.
+        first_names: A map from each parameter name to its canonical name. Tied parameters share one canonical name.
         resumes: Whether a checkpoint will be loaded into the model.
     """
 
@@ -62,9 +62,11 @@ class ModelPartitioner:
     def partition(
         self, task: Task, model: nn.Module, tensor: TensorFacts | None, reshard: bool, log: GatherLog
     ) -> None:
-        """Apply the tensor-parallel plan ``tensor``, if any, and then shard ``model`` in place.
+        """Split ``model`` in place: apply tensor parallelism first, and then FSDP if the layout has a ``sharded`` axis.
 
-        With ``reshard``, a block's parameters are freed between its forward and backward passes.
+        Args:
+            tensor: The tensor-parallel plan, or None without tensor parallelism.
+            reshard: Whether to free a block's parameters between its forward and backward passes.
         """
         if tensor is not None:
             parallelize_model(model, tensor, self.mesh[TENSOR], self._initialise)
@@ -89,7 +91,10 @@ class ModelPartitioner:
             self.position.link.broadcast([t.detach() for t in undistributed])
 
     def _complete(self, model: nn.Module, part: nn.Module, tensor: TensorFacts | None) -> None:
-        """Initialize the rest of ``part``, and wrap the parameters in ``tensor.within`` as replicated DTensors."""
+        """Initialize the tensors of the submodule ``part`` that tensor parallelism did not split.
+
+        Parameters that are used together with sharded activations (``tensor.within``) become replicated DTensors.
+        """
         self._initialise(part)
         for p in part.parameters():
             if not (isinstance(p, DTensor) or p.is_contiguous()):  # channels_last, or transposed

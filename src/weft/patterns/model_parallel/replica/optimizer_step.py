@@ -20,10 +20,10 @@ from weft.task import Task
 
 
 def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
-    """Create the task's optimizer for the parameters on this worker.
+    """Create the task's optimizer for the parameters that this worker holds.
 
-    The task may group parameters by name, order or shape. It therefore receives all of them, so that every worker gets
-    the same groups, and the parameters of other stages are removed afterward.
+    The task may group parameters by name, order or shape, so it is given the full list, with placeholders for those of
+    other pipeline stages. Every worker thus gets the same groups. The placeholders are removed afterward.
     """
     stand_ins = {
         id(p): nn.Parameter(torch.zeros((), dtype=p.dtype).expand(p.shape), p.requires_grad)  # uses no memory
@@ -41,7 +41,7 @@ def make_optimizer(task: Task, model: nn.Module) -> torch.optim.Optimizer:
 
 
 class OptimizerShards:
-    """The tensors that the optimizer updates.
+    """Selects the form in which the optimizer sees the sharded parameters.
 
     An elementwise optimizer gets the local shards as plain tensors, which work with every kernel and avoid DTensor
     overhead. Any other optimizer gets the DTensors.
@@ -71,7 +71,7 @@ class OptimizerShards:
             p.grad = None
 
     def reading(self) -> AbstractContextManager[Any]:
-        """Return the context for an optimizer step, in which reading a DTensor's value uses the full tensor."""
+        """Return the context manager to step the optimizer in, so that calls such as ``item()`` see full tensors."""
         return nullcontext() if self.are_plain else ReadFullValues()
 
 
@@ -89,7 +89,10 @@ def local_state(optimizer: torch.optim.Optimizer, key: str, value: Any, param: T
 
 
 def gradient_norm(gradients: Mapping[str, Tensor], position: MeshPosition) -> float:
-    """Return the global L2 norm of the sharded gradients. A shard that several workers hold counts once."""
+    """Return the global L2 norm of the gradients across all workers, counting replicated shards only once.
+
+    All workers must call this function.
+    """
     workers_of_stage = position.layout.world // position.layout.pipeline
     squares = sum(
         norm([local(t)]) ** 2 / num_copies(t, workers_of_stage) / len(position.holders(name))

@@ -15,9 +15,10 @@ from weft.errors import Incompatible
 
 @contextmanager
 def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
-    """Raise Incompatible if a new parameter, or a new module with parameters, is assigned to ``model``.
+    """Raise Incompatible if code in this context assigns a new parameter, or a module with parameters, to ``model``.
 
-    ``who`` is the task's name, for the error message.
+    Args:
+        who: The task's name, for the error message.
     """
     modules = set(model.modules())
     # Skip modules with a custom __setattr__, because FSDP calls it to install the gathered parameters.

@@ -1,4 +1,4 @@
-"""The replica that runs a worker's part of a split model in the shared training loop."""
+"""The ``Replica`` subclass through which the training loop trains one worker's part of a split model."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 
 class SplitReplica(Replica):
-    """A worker's part of a split model. Parameters that the layout shards are DTensors, as are their gradients."""
+    """One worker's part of a split model, with its optimizer. Sharded parameters and their gradients are DTensors."""
 
     computes_jointly = True
 
@@ -136,7 +136,10 @@ class SplitReplica(Replica):
     # Gradients
 
     def gradients(self) -> Update:
-        """Compute the gradients, excluding communication during forward and backward from the compute time."""
+        """Compute this step's gradients.
+
+        Communication within the forward and backward passes is not reported as compute time.
+        """
         before, waited = self._seconds_in_links(), self.pipeline.waited_s if self.pipeline else 0.0
         self.stepped_parts.clear_gradients()
         self.gather_log.begin()
@@ -186,7 +189,7 @@ class SplitReplica(Replica):
         return loss
 
     def touched(self, update: Update) -> Collection[str]:
-        """Return the names of the parameters that this worker's examples used."""
+        """Return the names of the parameters that received a gradient from this worker's local batch."""
         if self.layout.sharded > 1:
             return [n for n in update.entries if id(self.params[n]) in self.gather_log.used]
         return update.entries if self.drawn else ()
@@ -200,7 +203,11 @@ class SplitReplica(Replica):
     # Pipeline
 
     def _compute_in_stages(self, pipeline: PipelineExecutor, draw: Draw) -> tuple[float, float, float]:
-        """Run all micro-batches of a local batch through the pipeline, and return the same values as ``_compute``."""
+        """Run the forward and backward passes of a local batch through the pipeline.
+
+        Return the data loading time in seconds, the weighted sum of the micro-batch losses, and the sum of their
+        weights.
+        """
         begin = time.perf_counter()
         pieces = self._pieces(draw)
         batches, weights = list[Any](), list[float]()
@@ -220,9 +227,10 @@ class SplitReplica(Replica):
         return loaded - begin, sum(loss * n for loss, n in zip(losses, weights, strict=True)), sum(weights)
 
     def _check_frozen(self) -> None:
-        """Raise TaskError if a parameter was frozen during training.
+        """Raise TaskError if the task froze a parameter during training.
 
-        A task that counts its loss calls would freeze it at a different step than in a single process.
+        A pipeline calls ``loss`` several times per step, so a task that counts those calls would freeze the parameter
+        at the wrong step.
         """
         if frozen := next((n for n, p in self.params.items() if not p.requires_grad), ""):
             raise TaskError(
@@ -255,7 +263,10 @@ class SplitReplica(Replica):
         return gathered if self.mesh_position.reports else {}  # count each local batch only once
 
     def _evaluate_in_stages(self, pipeline: PipelineExecutor, batch: Any) -> Mapping[str, tuple[Tensor, float]]:
-        """Return the sums and counts of the metrics on the last stage's worker, and an empty dict elsewhere."""
+        """Evaluate ``batch`` through the pipeline.
+
+        The worker with the last stage returns each metric's sum and count. The other workers return an empty dict.
+        """
         task, model, facts = self.task, self.model, self.ctx.facts.pipeline
         assert facts is not None
         seed = int(torch.randint(1 << 62, ()))  # one seed per batch, the same on all stages

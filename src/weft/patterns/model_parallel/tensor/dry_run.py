@@ -1,4 +1,4 @@
-"""A single-process dry run of a tensor-parallel model with simulated peers, which measures the cost of a step."""
+"""Runs a tensor-parallel model in a single process with simulated peers, to test a plan and measure its cost."""
 
 from __future__ import annotations
 
@@ -64,11 +64,12 @@ def dry_run(
     rank: int = 0,
     held_out: Any = None,
 ) -> TensorFacts:
-    """Run a step with the plan ``asked``, and return the plan with its traffic and activation memory filled in.
+    """Run one training step on a split copy of ``model``, and return the plan with its measured traffic and memory.
 
-    Any exception from the model's code propagates.
+    Exceptions from the model's code are not caught.
 
     Args:
+        asked: The tensor-parallel plan to test.
         timed: Whether to also time the step and count the gradient collectives that follow the backward pass.
         running: The buffers that a step must update. ``BufferLost`` is raised if one stays unchanged.
         held_out: A validation batch to evaluate after the step.
@@ -101,7 +102,7 @@ def dry_run(
 
 
 class TensorParallelTrial:
-    """A copy of ``model`` that is split according to ``facts``."""
+    """Runs test steps on a copy of ``model`` that is split according to the tensor-parallel plan ``facts``."""
 
     def __init__(self, task: Task, model: nn.Module, facts: TensorFacts) -> None:
         self.task, self.facts, self.model = task, facts, copy.deepcopy(model)
@@ -119,7 +120,7 @@ class TensorParallelTrial:
             self._between_pairs = BetweenPairs(who, self.model, facts.spread, columns_of(facts), facts.joined)
 
     def first_step(self, batch: Any) -> int:
-        """Run a step that rejects unsupported operations, and return the bytes saved for the backward pass."""
+        """Run one step while checking for unsupported operations, and return the bytes saved for the backward pass."""
         saved = SavedBytes(self.model)
         assigned = ForbidDataAssignment(type(self.task).__name__)
         self._step(batch, self._between_pairs, saved, assigned, ForbidWritesToCopies())  # type: ignore[no-untyped-call]
@@ -131,7 +132,7 @@ class TensorParallelTrial:
         return time.perf_counter() - begin
 
     def _step(self, batch: Any, *watchers: AbstractContextManager[Any]) -> None:
-        """Run forward and backward, with ``watchers`` active during the forward pass."""
+        """Run a forward and a backward pass. The context managers in ``watchers`` wrap only the forward pass."""
         self.model.zero_grad(set_to_none=True)
         with tensor_parallel_context(self.facts):
             with ExitStack() as inside:
@@ -153,7 +154,10 @@ class TensorParallelTrial:
         return [n for n, p in params if isinstance(p.grad, DTensor) and not isinstance(p, DTensor)]
 
     def complete_gradients(self, peers: SimulatedPeers) -> None:
-        """Sum or gather the incomplete gradients, as a worker does once per step."""
+        """Run the collectives that a worker needs after the backward pass, so that ``peers`` counts their traffic.
+
+        Partial gradients are summed, and sharded gradients of unsharded parameters are gathered.
+        """
         for p in self.model.parameters():
             if isinstance(p.grad, DTensor) and any(at.is_partial() for at in p.grad.placements):
                 peers.all_reduce([p.grad.to_local()])
@@ -178,7 +182,10 @@ def silence_op_errors() -> Iterator[None]:
 
 
 def track_sharded_outputs(blocks: Mapping[str, nn.Module]) -> dict[str, None]:
-    """Return a dict that collects, as the model runs, the names of the blocks whose output is not replicated."""
+    """Register hooks that detect blocks with sharded or partial outputs.
+
+    Return a dict that starts out empty. The hooks add the names of such blocks as keys while the model runs.
+    """
     found: dict[str, None] = {}
 
     def hook(name: str) -> Callable[[nn.Module, Any, Any], None]:

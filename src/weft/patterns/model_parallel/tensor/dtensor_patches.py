@@ -51,7 +51,7 @@ def _local_attention(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
 
 
 def varies_along(value: Tensor, dim: int) -> bool:
-    """Return whether ``value`` varies along ``dim``. A broadcast mask does not."""
+    """Return whether an attention input has real data along ``dim``, as opposed to being broadcast along it."""
     return value.dim() > 2 and value.shape[dim] > 1
 
 
@@ -63,7 +63,7 @@ for _attention in (
 
 
 def _sample_full(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Sample the full tensor on every worker and keep the local shard, so that generators match a single process."""
+    """Run a random operation on the full tensor and keep the local shard, so that the values match a single process."""
     given, mesh = args[0], args[0].device_mesh
     blank = torch.empty(given.shape, dtype=given.dtype, device=given.device)
     drawn = op(given.full_tensor() if op in BY_VALUES else blank, *map(_whole, args[1:]), **kwargs)
@@ -129,7 +129,7 @@ def _as_torch(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 
 
 def _cumulative(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Normalize a negative ``dim`` of a cumulative operation, because PyTorch misses that dim -1 is sharded."""
+    """Run a cumulative operation with a non-negative ``dim``, because DTensor mishandles a sharded negative ``dim``."""
     given, dim, *rest = args
     return _as_torch(op, (given, dim % max(1, given.dim()), *rest), kwargs)
 
@@ -142,7 +142,7 @@ MEAN, SUM = 1, 2  # PyTorch's codes for loss reductions
 
 
 def _mean_loss_backward(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Compute the gradient of a mean loss with the global element count, where PyTorch uses the local one."""
+    """Compute the gradient of a mean-reduced loss using the global element count. PyTorch would use the local count."""
     known = op._schema.arguments
     args = (*args, *(argument.default_value for argument in known[len(args) :]))
     at = next(k for k, argument in enumerate(known) if argument.name == "reduction")
@@ -159,7 +159,7 @@ for _op in (
 
 
 def _any(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Reduce the result of ``any`` immediately, because PyTorch's partial sums of booleans can exceed 1."""
+    """Run ``any`` and all-reduce the result immediately, because DTensor's partial sums of booleans can exceed 1."""
     made = _as_torch(op, args, kwargs)
     return made.redistribute(placements=[Replicate() if at.is_partial() else at for at in made.placements])
 
@@ -169,7 +169,10 @@ for _op in (aten.any.default, aten.any.dim, aten.any.dims):
 
 
 def _filled(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Fill a DTensor. For partial sums, write the value on one worker and zeros on the others."""
+    """Fill a DTensor with a scalar.
+
+    If it holds partial sums, one worker writes the value and the others write zeros.
+    """
     into, value = args
     others = any(
         at.is_partial("sum") and place
@@ -198,9 +201,9 @@ for _op in (aten.convolution.default, aten.convolution_backward.default):
 
 
 def _gather(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Run ``gather``, on full tensors if the index is smaller than the input along another dimension.
+    """Run ``gather``, falling back to full tensors if the index and the input differ in size outside ``dim``.
 
-    If that dimension is sharded, PyTorch would wrongly take the first elements of each shard.
+    If such a dimension is sharded, PyTorch would wrongly take the first elements of each shard.
     """
     given, dim, index, *_ = args
     fewer = any(k != dim % given.dim() and index.shape[k] != given.shape[k] for k in range(given.dim()))
@@ -211,9 +214,10 @@ HANDLERS[aten.gather.default] = _gather
 
 
 def _cat(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Concatenate, skipping tensors of shape (0,), which PyTorch would try to shard like the others.
+    """Concatenate DTensors, skipping empty tensors of shape ``(0,)``, which PyTorch would wrongly try to shard.
 
-    Such tensors affect only the dtype. The key-value cache of transformers starts with one.
+    The key-value cache in ``transformers`` starts with such a tensor. Skipped tensors still take part in type
+    promotion.
     """
     tensors, *rest = args
     kept = [t for t in tensors if t.shape != (0,)] or tensors
@@ -225,7 +229,10 @@ HANDLERS[aten.cat.default] = _cat
 
 
 class ForbidWritesToCopies(TorchDispatchMode):
-    """A dispatch mode that raises RuntimeError on a write to a view that DTensor had to implement as a copy."""
+    """A dispatch mode that raises RuntimeError on in-place writes to a DTensor slice that is really a copy.
+
+    Slicing a sharded dimension copies the data, so the write would never reach the original tensor.
+    """
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         into = args[0] if args and func._schema.is_mutable else None
@@ -269,7 +276,7 @@ customized_loss_ops[_op] = _require_fused(customized_loss_ops[_op])
 
 @contextmanager
 def as_another_rank() -> Iterator[None]:
-    """Clear PyTorch's sharding propagation cache on entry and exit, because its entries are specific to a rank."""
+    """Allow this process to simulate a different rank, by clearing DTensor's rank-specific cache on entry and exit."""
     _clear_sharding_prop_cache()
     try:
         yield

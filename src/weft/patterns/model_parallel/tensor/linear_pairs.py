@@ -1,4 +1,4 @@
-"""Discovery of the layers that tensor parallelism can split: pairs of Linear layers, embeddings and the head."""
+"""Finds the layers that tensor parallelism can split: pairs of Linear layers, embeddings, and the output layer."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ class Call:
 
 @dataclass
 class Pair:
-    """Linear layers that are split together.
+    """Column-parallel Linear layers and the row-parallel Linear layer that follows them, which are split together.
 
     Attributes:
-        columns: The column-parallel layers, which share one input.
-        row: The row-parallel layer that consumes their outputs.
-        adapters: The style of each adapter layer that is split along with them.
+        columns: The names of the column-parallel layers, which share one input.
+        row: The name of the row-parallel layer that consumes their outputs.
+        adapters: The parallel style of each LoRA layer that is split along with them, by name.
     """
 
     columns: list[str]
@@ -51,7 +51,7 @@ class Pair:
 
 
 def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
-    """Run a forward pass, and return the layer calls in execution order."""
+    """Run a forward pass, and return the calls of Linear, Conv1D and Embedding layers in execution order."""
     calls: list[Call] = []
     names = {module: name for name, module in model.named_modules()}
 
@@ -70,7 +70,7 @@ def observe_calls(task: Task, model: nn.Module, batch: Any) -> list[Call]:
 
 
 def is_conv1d(module: nn.Module) -> bool:
-    """Return whether ``module`` is the transposed Linear of transformers' GPT-2, which PyTorch cannot split."""
+    """Return whether ``module`` is a ``Conv1D`` from ``transformers`` (as in GPT-2), which PyTorch cannot split."""
     return type(module).__name__ == "Conv1D" and has_own_weight(module)
 
 
@@ -98,10 +98,14 @@ def is_adapted(base: Call, down: Call, up: Call) -> bool:
 
 
 def find_pairs(calls: Sequence[Call], blocks: Sequence[str], works: Callable[[Pair, bool], bool]) -> list[Pair]:
-    """Pair each group of Linear layers that share an input with the next Linear, if their widths match.
+    """Find the Linear layers that can be split as column-parallel and row-parallel pairs.
 
-    Pairs within a block are found first. ``works(pair, within_block)`` tests each candidate. If it fails, its layers
-    may still pair with others.
+    Layers that share an input are paired with the next Linear layer if their widths match. Pairs within a block take
+    priority over pairs that cross blocks.
+
+    Args:
+        works: A function that tests a candidate, given the pair and whether it lies within one block. The layers of a
+            rejected candidate may still join another pair.
     """
     groups, cuttable = by_input(calls), usable_linears(calls)
 
@@ -168,18 +172,24 @@ def has_own_weight(module: nn.Module) -> bool:
 
 
 def fits(made: Sequence[int], taken: int) -> bool:
-    """Return whether layers with the output widths ``made`` can feed a layer with the input width ``taken``.
+    """Return whether the output widths of column-parallel layers match the input width of a row-parallel layer.
 
-    With several layers, the widest must match, since shared keys can be narrower than queries. A single layer may fuse
-    several projections.
+    With several layers, only the widest must match, because keys and values can be narrower than queries. A single
+    layer may be two or three times as wide, because it may fuse several projections.
+
+    Args:
+        made: The output width of each column-parallel layer.
+        taken: The input width of the row-parallel layer.
     """
     return taken == max(made) if len(made) > 1 else made[0] in [k * taken for k in FUSED]
 
 
 def find_ends(calls: Sequence[Call], degree: int) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the styles of the embeddings and the head (the last Linear) that are worth splitting.
+    """Decide which embeddings to split, and whether to split the head (the last Linear layer).
 
-    Also return, for other large layers, the reason why they stay replicated.
+    Returns:
+        Two dicts keyed by module name: the parallel style of each layer to split, and the reason for each layer that
+        cannot be split.
     """
     names: dict[str, str] = {}
     left = {call.name: "it is a Conv1D, and only a Linear can be split" for call in calls if is_conv1d(call.module)}
@@ -208,7 +218,7 @@ def weight_of(module: nn.Module) -> Tensor:
 
 
 def indivisible(module: nn.Module, style: str, degree: int) -> str:
-    """Explain why the layer's size prevents a split, or return "" if it does not."""
+    """Return a message if the layer's split dimension is not divisible by ``degree``, and an empty string otherwise."""
     weight = weight_of(module)
     size, what = (
         (weight.shape[1], "inputs") if style == ROW else (weight.shape[0], "rows" if style == EMBEDDING else "outputs")

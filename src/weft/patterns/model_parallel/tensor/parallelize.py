@@ -1,4 +1,4 @@
-"""Application of PyTorch's tensor parallelism to a model (Shoeybi et al. 2019, arXiv 1909.08053).
+"""Applies PyTorch's tensor parallelism to a model (Shoeybi et al. 2019, arXiv 1909.08053).
 
 Activations between a column-parallel and a row-parallel layer are DTensors. The model's code sees their full shape, and
 PyTorch communicates or raises an error if that code needs more than the local shard.
@@ -38,7 +38,8 @@ def parallelize_model(
 ) -> None:
     """Replace the parameters of the modules in ``facts.styles`` with sharded DTensors, preserving tied weights.
 
-    ``before`` is called with each module just before it is split.
+    Args:
+        before: An optional callback that receives each module just before the module is split.
     """
     places: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
@@ -62,9 +63,12 @@ def parallelize_model(
 def replicate_parameters(
     model: nn.Module, part: nn.Module, names: Collection[str], first: Mapping[str, str], mesh: DeviceMesh
 ) -> None:
-    """Replace the parameters of ``part`` listed in ``names`` with replicated DTensors.
+    """Convert parameters to replicated DTensors, so that PyTorch can combine their gradients across workers.
 
-    PyTorch then completes their gradients. ``first`` maps every parameter name in ``model`` to its first name.
+    Args:
+        part: The submodule of ``model`` whose parameters are considered.
+        names: The canonical names of the parameters to convert.
+        first: A map from each parameter name to its canonical name. Tied parameters share one canonical name.
     """
     made: dict[int, nn.Parameter] = {}
     inside = set(part.modules())
@@ -82,7 +86,11 @@ def columns_of(facts: TensorFacts) -> list[str]:
 
 
 def style_of(style: str, spread: bool = False) -> ParallelStyle:
-    """Return PyTorch's ``ParallelStyle`` for ``style``. With ``spread``, a row's output is sharded by sequence."""
+    """Return PyTorch's ``ParallelStyle`` for the style name ``style``.
+
+    Args:
+        spread: Whether a row-parallel layer shards its output along the sequence, for sequence parallelism.
+    """
     if style == ROW and spread:
         return RowwiseParallel(output_layouts=Shard(-2), use_local_output=False)
     if style == ROW:
@@ -94,7 +102,10 @@ def style_of(style: str, spread: bool = False) -> ParallelStyle:
 
 @contextmanager
 def tensor_parallel_context(facts: TensorFacts | None) -> Iterator[None]:
-    """Set up a tensor-parallel forward or backward pass, in which plain tensors count as replicated."""
+    """Provide the context for a tensor-parallel forward or backward pass.
+
+    Plain tensors are treated as replicated DTensors. If the head is split, ``loss_parallel`` is also enabled.
+    """
     with ExitStack() as inside:
         inside.enter_context(implicit_replication())
         if facts is not None and HEAD in facts.styles.values():

@@ -1,8 +1,9 @@
-"""Selection of the layers to split for tensor parallelism, automatically or from the task's ``tensor_plan``.
+"""Chooses the layers to split for tensor parallelism, automatically or from the task's ``tensor_plan``.
 
 Consecutive Linear layers are split in pairs, the first by columns and the second by rows. The computation between them
 (MLP activations, attention heads) then stays local, and one all-reduce follows (Shoeybi et al. 2019, arXiv 1909.08053).
-A dry run counts the collectives. A pair that needs extra ones stays replicated, and one that fails may be rejected.
+Each pair is tested in a dry run. A pair that needs extra collectives stays replicated. If a pair within a block fails
+to run, and its layers fit no other pair, the model is rejected.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ REMEDY = "Use another degree, change the model, or list the layers to split in t
 
 
 class SequenceParallelRequest(NamedTuple):
-    """A request for sequence parallelism.
+    """The inputs needed to add sequence parallelism to a tensor-parallel plan.
 
     Attributes:
-        blocks: The blocks in which activations between pairs are sharded.
-        joined: The blocks whose outputs are gathered again.
-        held_out: A validation batch.
+        blocks: The names of the blocks in which activations are sharded along the sequence.
+        joined: The names of the blocks whose outputs are gathered into full tensors.
+        held_out: A validation batch for the dry run.
     """
 
     blocks: list[str]
@@ -67,7 +68,11 @@ def learn(
 
 
 def unmeasured_plan(styles: Mapping[str, str], degree: int, left: Mapping[str, str] | None = None) -> TensorFacts:
-    """Return an unmeasured plan for a dry run. ``left`` maps large modules that stay replicated to the reason."""
+    """Return a tensor-parallel plan whose measurements are all zero, for ``dry_run`` to fill in.
+
+    Args:
+        left: The reason why each skipped module is not split, by module name.
+    """
     return TensorFacts(
         styles=dict(styles),
         parameters=[],
@@ -134,7 +139,7 @@ def check_plan(task: Task, model: nn.Module, asked: Mapping[str, str], degree: i
 
 
 class CannotSplitPair(Exception):
-    """Raised when a pair cannot be split. ``hint`` describes likely causes."""
+    """Raised when a pair of Linear layers cannot be split. The ``hint`` attribute describes likely causes."""
 
     def __init__(self, why: str, hint: str = "") -> None:
         super().__init__(why)
@@ -142,7 +147,7 @@ class CannotSplitPair(Exception):
 
 
 class PairTrials:
-    """Dry runs of candidate pairs, with a record of why some stay replicated.
+    """Tests candidate pairs of Linear layers in dry runs, and records why the rejected pairs cannot be split.
 
     A pair that repeats across blocks is tested only once.
     """
@@ -168,9 +173,10 @@ class PairTrials:
         return not why
 
     def _why_not(self, pair: Pair) -> str:
-        """Explain why splitting only this pair is not worthwhile, or return "" if it is.
+        """Dry-run the model with only ``pair`` split, and return the reason to leave the pair unsplit, if any.
 
-        Raise ``CannotSplitPair`` if PyTorch cannot run it.
+        An empty string means that the split works. Raise ``CannotSplitPair`` if the layer sizes do not divide evenly,
+        or if PyTorch fails to run the split model.
         """
         for name, style in pair.styles.items():
             if why := indivisible(self.modules[name], style, self.degree):

@@ -49,9 +49,10 @@ def install_sequence_hooks(
 
 
 def as_replicated(value: Any, mesh: DeviceMesh) -> Any:
-    """Wrap full tensors as replicated DTensors, so that the workers' partial gradients are combined.
+    """Wrap floating-point tensors as replicated DTensors, so that their gradients are combined across workers.
 
-    Lists and dicts are left unchanged, because the caller may read them afterward.
+    Tuples are processed recursively. Lists and dicts are returned as they are, because the caller may rely on in-place
+    changes to them.
     """
     if type(value) is tuple:
         return tuple(as_replicated(each, mesh) for each in value)
@@ -70,9 +71,9 @@ def replicate(tensor: DTensor) -> DTensor:
 
 
 class GatherInput:
-    """A pre-hook that gathers the input of column-parallel layers, once for all layers that share it.
+    """A forward pre-hook that gathers the sharded input of column-parallel layers, once for all layers that share it.
 
-    Without it, PyTorch would decide by estimated cost and might gather the weight instead.
+    Without this hook, PyTorch might gather the weight instead of the input.
     """
 
     def __init__(self) -> None:
@@ -100,10 +101,10 @@ NORMS = {aten.native_layer_norm.default, aten._fused_rms_norm.default}  # these 
 
 
 class BetweenPairs(TorchDispatchMode):
-    """A dispatch mode that raises Incompatible for operations on a sharded sequence that may need all of it.
+    """A dispatch mode that rejects operations that mix sequence positions while the sequence is sharded.
 
-    PyTorch would otherwise communicate, or silently use only the local shard. ``on`` is true while the model is between
-    pairs.
+    PyTorch would otherwise add communication, or silently use only the local shard. The check is active from the output
+    of a row-parallel layer until the activations are gathered again.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Deadlock detection and message ordering for pipeline programs.
+"""Checks pipeline programs for deadlocks, and determines the order of their messages.
 
-Each rank runs its actions in a fixed order, so termination does not depend on the speed of ranks or links, and one
-untimed execution decides it. A channel is one direction between two ranks. It delivers messages in order.
+Each rank runs its actions in a fixed order, so whether a program deadlocks does not depend on timing, and a single
+untimed execution is enough to find out. A channel carries messages in order, in one direction between two ranks.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ Channel = tuple[int, int]  # (from rank, to rank)
 
 
 class Arrivals(NamedTuple):
-    """The buffering that the receiver of a channel needs, in messages.
+    """How many messages the receiver of a channel must be able to buffer.
 
     Attributes:
         messages: The number of messages per step.
-        overtaken: The most messages that must be set aside to reach the one needed next. It is 0 if they arrive in the
-            order of use.
-        held: The most messages that can be delivered but unused, if sends never block and the receiver is as slow as
+        overtaken: The peak number of messages that are buffered because they arrive before the one needed next.
+        held: The peak number of delivered but unused messages, if sends never block and the receiver is as slow as
             possible.
     """
 
@@ -33,10 +32,11 @@ class Arrivals(NamedTuple):
 
 
 def validate(program: Program) -> None:
-    """Raise ConfigError if the program is incomplete, out of order or deadlocked.
+    """Raise ConfigError if the program is incomplete, has actions out of order, or would deadlock.
 
-    Every stage must compute each micro-batch once on its own rank: F, then either B, or I and W. Time chunks must run
-    in ascending order forward and in descending order backward.
+    Each stage must run one forward pass (F) per micro-batch, followed by either a full backward pass (B) or a split one
+    (I, then W). Time chunks must run in ascending order in the forward pass and in descending order in the backward
+    pass.
     """
     _check_counts(program)
     run = _Run(program)
@@ -49,7 +49,7 @@ def validate(program: Program) -> None:
 
 
 def channel_order(program: Program) -> dict[Channel, list[Action]]:
-    """Return, for each channel, the actions whose results it carries, in sending order."""
+    """Map each channel to the actions whose results are sent over it, in sending order."""
     order: dict[Channel, list[Action]] = {}
     for row in program.actions:
         for action in row:
@@ -70,9 +70,9 @@ def arrivals(program: Program) -> dict[Channel, Arrivals]:
 
 
 def in_flight(program: Program) -> tuple[int, ...]:
-    """Return, for each stage, the peak number of pieces (micro-batches or time chunks) with live activations.
+    """Return, for each stage, the peak number of micro-batches (or time chunks) whose activations are in memory.
 
-    Activations are live from F until B or W.
+    Activations are kept from the forward pass until the weight gradients have been computed.
     """
     now: Counter[int] = Counter()
     most: Counter[int] = Counter()
@@ -84,7 +84,7 @@ def in_flight(program: Program) -> tuple[int, ...]:
 
 
 class _Run:
-    """An untimed execution of a program, in which each rank advances while its inputs are available."""
+    """Steps through a program without timing. Each rank advances for as long as its inputs are available."""
 
     def __init__(self, program: Program) -> None:
         self.program = program
@@ -97,7 +97,11 @@ class _Run:
         return all(at == len(row) for at, row in zip(self.position, self.program.actions))
 
     def advance(self, but: int | None = None) -> list[Action]:
-        """Advance all ranks except ``but`` until they block or finish, and return the actions that ran."""
+        """Advance the ranks until they block or finish, and return the actions that ran.
+
+        Args:
+            but: A rank that is not advanced.
+        """
         done: list[Action] = []
         ready = [rank for rank in range(self.program.ranks) if rank != but]
         while ready:
@@ -114,7 +118,7 @@ class _Run:
         return done
 
     def step(self, rank: int) -> Input | None:
-        """Run the rank's next action, whose input must be available, and return the input that it produces."""
+        """Run the next action of ``rank``, and return the ``Input`` that this provides to another stage, if any."""
         given = self.program.produces(self.program.actions[rank][self.position[rank]])
         self.position[rank] += 1
         if given is not None:

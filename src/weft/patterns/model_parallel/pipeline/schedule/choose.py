@@ -1,4 +1,4 @@
-"""Ranking of pipeline schedules by partitioning and simulating each one."""
+"""Ranks pipeline schedules by partitioning the model for each schedule and simulating a step."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class RankedSchedule:
 
     @property
     def words(self) -> str:
-        """The schedule's name, with the number of stages per rank if the schedule does not fix it."""
+        """The schedule's display name, including the number of stages per rank if that number is configurable."""
         return describe_schedule(self.schedule, self.stages_per_rank)
 
     @property
@@ -79,9 +79,9 @@ def rank_schedules(
     sending: Sending = "aside",
     shares: Sequence[Sequence[float]] = (),
 ) -> list[RankedSchedule]:
-    """Partition and simulate each schedule, and sort them by step time, with those that fit in memory first.
+    """Partition the model for each schedule, simulate a step, and return the results from fastest to slowest.
 
-    Arguments not listed here are passed to ``simulate``.
+    Schedules that exceed the memory limit come last. See ``simulate`` for the arguments that are not listed here.
 
     Args:
         schedules: The schedules to consider. If empty, all are considered.
@@ -90,7 +90,7 @@ def rank_schedules(
         shares: For each block, the fraction of its work that falls in each time chunk.
 
     Raises:
-        ConfigError: If no schedule is possible.
+        ConfigError: If no schedule supports the stage counts and the number of blocks.
     """
     chunks = len(shares[0]) if shares else 1
     among = [find(name) for name in schedules] or [s for s in SCHEDULES if chunks == 1 or not s.splits_backward]
@@ -124,9 +124,9 @@ def rank_schedules(
 
 
 def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
-    """Return the fastest schedule that fits in memory, preferring the simplest among ties.
+    """Return the fastest schedule that fits in memory, or a simpler one that is at most 5% slower.
 
-    Raise ConfigError if none fits.
+    Raise ConfigError if no schedule fits.
     """
     able = [one for one in ranked if one.fits]
     if not able:
@@ -141,7 +141,7 @@ def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
 
 
 def why(ranked: Sequence[RankedSchedule]) -> str:
-    """Explain the choice of ``best`` in one line, comparing its step time and bubble with the alternatives."""
+    """Explain in one line why ``best`` picks its schedule, including the step times of the main alternatives."""
     choice = best(ranked)
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
     rest = [one for one in ranked if one is not choice]
@@ -163,7 +163,7 @@ def why(ranked: Sequence[RankedSchedule]) -> str:
 
 
 class _Cuts:
-    """A cache of the partitions of one list of blocks."""
+    """Partitions a model's blocks into stages, and caches the results so that similar schedules can reuse them."""
 
     def __init__(
         self, blocks: Sequence[Cost], memory_bytes: float, sizes: Sequence[float], shares: Sequence[Sequence[float]]
@@ -175,7 +175,7 @@ class _Cuts:
         self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
 
     def of(self, lists: Program) -> Partition:
-        """Return the fastest partition that fits in memory, or the fastest overall if none fits."""
+        """Return the fastest partition that fits in memory. If no partition fits, ignore the memory limit."""
         held = in_flight(lists)
         key = (lists.placement, held)
         if key not in self._known:

@@ -12,10 +12,10 @@ from weft.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """The time and memory of one block, or of consecutive blocks (``a + b``), for one microbatch.
+    """The time and memory that a block needs for one micro-batch. Add costs to get the cost of consecutive blocks.
 
-    The embedding, the head and the loss count as blocks too. A whole backward takes ``input_gradient_s +
-    weight_gradient_s``; if it is split in two, the second half takes ``split_s`` longer.
+    The embedding, the head and the loss count as blocks too. A full backward pass takes ``input_gradient_s +
+    weight_gradient_s``. Computing the two gradients separately takes an extra ``split_s``.
     """
 
     forward_s: float
@@ -37,7 +37,10 @@ class Cost:
         return self.forward_s + self.input_gradient_s + self.weight_gradient_s
 
     def part(self, share: float) -> Cost:
-        """Return the cost of the fraction ``share`` of the micro-batch, with ``state_bytes`` unchanged."""
+        """Return the cost of processing only the fraction ``share`` of the micro-batch.
+
+        ``state_bytes`` is not scaled.
+        """
         parts = {field.name: share * getattr(self, field.name) for field in fields(self)}
         return Cost(**{**parts, "state_bytes": self.state_bytes})
 
@@ -52,9 +55,10 @@ def total(costs: Iterable[Cost]) -> Cost:
 
 
 def by_chunk(blocks: Sequence[Cost], shares: Sequence[Sequence[float]]) -> list[list[Cost]]:
-    """Return the costs, indexed by time chunk and then by block.
+    """Divide each block's cost among the time chunks, and return the costs indexed as ``[chunk][block]``.
 
-    ``shares`` holds, for each block, the fraction of its work in each chunk. If it is empty, there is one chunk.
+    ``shares[block][chunk]`` is the fraction of the block's work in that chunk. An empty ``shares`` means a single
+    chunk.
     """
     if not shares:
         return [list(blocks)]

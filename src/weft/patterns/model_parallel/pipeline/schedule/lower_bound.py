@@ -8,12 +8,14 @@ from weft.patterns.model_parallel.pipeline.schedule.costs import Cost
 
 
 def sequential_s(costs: Sequence[Sequence[Cost]], microbatches: int) -> float:
-    """Return the minimum step time in seconds, given one worker per block and free communication.
+    """Return a lower bound on the step time in seconds, assuming one worker per block and free communication.
 
-    ``costs`` holds the costs of one micro-batch, indexed by time chunk and then by block. The bound is the larger of
-    two times. One is a micro-batch's path forward and back through the grid of chunks and blocks, which crosses chunks
-    + blocks - 1 cells each way. The other is a single block's total work, plus the time for the first chunk to reach
-    the block and for its gradient to return.
+    The bound is the larger of two times. The first is the critical path of one micro-batch through all time chunks and
+    blocks, forward and backward. The second is the time for the busiest block to process all micro-batches, including
+    the time that the preceding blocks spend on the first chunk.
+
+    Args:
+        costs: The costs of one micro-batch, indexed as ``[chunk][block]``.
     """
     last = costs[-1]
 
@@ -29,7 +31,7 @@ def sequential_s(costs: Sequence[Sequence[Cost]], microbatches: int) -> float:
 
 
 def _through(costs: Sequence[Sequence[Cost]], seconds: Callable[[Cost], float]) -> float:
-    """Return the longest path from the first chunk of the first block to the last chunk of the last block."""
+    """Return the time of the critical path through the grid of time chunks and blocks."""
     ends = [0.0] * len(costs[0])
     for chunk in costs:
         before = 0.0

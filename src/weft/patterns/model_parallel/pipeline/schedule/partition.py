@@ -33,7 +33,7 @@ TOLERANCE = 1 + 1e-9  # tolerance for floating-point sums in a different order
 
 @dataclass(frozen=True, kw_only=True)
 class Partition:
-    """An assignment of blocks to stages. All times are compute times for one micro-batch."""
+    """An assignment of blocks to pipeline stages, with its predicted cost. Times are compute times per micro-batch."""
 
     stages: tuple[range, ...]
     pace_s: float
@@ -189,10 +189,11 @@ class _Table:
 
 
 def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) -> Cuts | None:
-    """Return the cuts that minimize the sum of ``price(stage, begin, end)[0]``, or None if none are feasible.
+    """Return the stage boundaries with the lowest total price, or None if no partition is allowed.
 
-    Ties go to the lowest maximum of the second term. A price of None rules out that stage and every longer one with the
-    same end.
+    ``price(stage, begin, end)`` rates a stage that holds blocks ``begin:end`` and returns two numbers. The first is
+    summed over the stages and minimized. The maximum of the second breaks ties. ``price`` returns None to forbid a
+    stage, which also forbids all longer stages with the same ``end``.
     """
     best: list[tuple[Price, Cuts] | None] = [((0.0, 0.0), (0,))] + [None] * table.num_blocks  # by end
     for stage in range(len(table.ranks)):
@@ -213,9 +214,11 @@ def _best_cuts(table: _Table, price: Callable[[int, int, int], Price | None]) ->
 
 
 def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cuts:
-    """Return the cuts that send the fewest bytes, within each stage's time limit and the ``allowed`` memory.
+    """Return the stage boundaries that minimize traffic. The caller must ensure that the limits can be met.
 
-    Such cuts must exist.
+    Args:
+        slowest: The time limit of each stage, in seconds.
+        allowed: The memory limit of each stage, in bytes.
     """
 
     def price(stage: int, begin: int, end: int) -> Price | None:
@@ -230,7 +233,10 @@ def _fewest_bytes(table: _Table, slowest: Sequence[float], allowed: float) -> Cu
 
 
 def _within_memory(table: _Table) -> Cuts:
-    """Return the fastest cuts for one stage per rank that fit in memory, or else those that use the least."""
+    """Return the fastest stage boundaries that fit in memory, with one stage per rank.
+
+    If no partition fits, return the one with the lowest peak memory.
+    """
 
     def seconds(stage: int, begin: int, end: int) -> Price | None:
         return (0.0, table.seconds(begin, end)) if table.memory(stage, begin, end) <= table.allowed else None
@@ -251,7 +257,7 @@ def _bounds(table: _Table) -> list[float]:
 
 
 def _looped(table: _Table) -> Cuts:
-    """Return the best cuts for a looped placement, ignoring memory."""
+    """Return the best stage boundaries for a looped placement, ignoring the memory limit."""
     rounds = [_slowest_of_round(table, begin) for begin in range(table.num_blocks)]
     found = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
     slowest = min(found, key=lambda slowest: table.microbatches * sum(slowest) + (table.num_ranks - 1) * max(slowest))
@@ -259,9 +265,10 @@ def _looped(table: _Table) -> Cuts:
 
 
 def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
-    """Return the slowest stage time of each round, minimizing their sum with none above ``bound``.
+    """Divide the blocks into rounds of one stage per rank, and return the time of each round's slowest stage.
 
-    ``rounds[begin][end]`` is the best slowest stage time for a round over those blocks.
+    The division minimizes the sum of these times, with no stage slower than ``bound``. ``rounds[begin][end]`` is the
+    lowest such time for a round that covers blocks ``begin:end``.
     """
     impossible: tuple[float, tuple[float, ...]] = (math.inf, ())
     best = [(0.0, ()), *[impossible] * table.num_blocks]  # by end
@@ -276,9 +283,9 @@ def _best_rounds(table: _Table, rounds: Sequence[Sequence[float]], bound: float)
 
 
 def _slowest_of_round(table: _Table, begin: int) -> list[float]:
-    """Return, for each end, the best slowest stage time when the blocks from ``begin`` form one stage per rank.
+    """For each ``end``, split blocks ``begin:end`` evenly into one stage per rank, and return the slowest stage's time.
 
-    The time is infinite where there are too few blocks.
+    The result is indexed by ``end``, and is infinite where there are fewer blocks than ranks.
     """
     best = [math.inf] * (table.num_blocks + 1)
     best[begin] = 0.0
@@ -297,7 +304,7 @@ def _slowest_of_round(table: _Table, begin: int) -> list[float]:
 
 
 def _v(table: _Table) -> Cuts:
-    """Return the best cuts for a V placement, ignoring memory."""
+    """Return the best stage boundaries for a V placement, ignoring the memory limit."""
     tried = _looped(table)
 
     def seconds(at: Sides) -> Price:
@@ -316,10 +323,14 @@ def _v(table: _Table) -> Cuts:
 
 
 def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Sides], Price]) -> Cuts:
-    """Return the cuts with the lowest ``price``, where each rank takes one stage from each end of the remaining blocks.
+    """Return the stage boundaries with the lowest ``price`` for a V placement. Prices compare as in ``_best_cuts``.
 
-    Prices are compared as in ``_best_cuts``. No rank may exceed ``rank_s`` and no stage ``stage_s``. Such cuts must
-    exist.
+    The search works inward: each rank takes one stage from each end of the remaining blocks. The caller must ensure
+    that the limits can be met.
+
+    Args:
+        rank_s: The time limit for a rank's two stages together.
+        stage_s: The time limit for a single stage.
     """
     rank_s, stage_s = rank_s * TOLERANCE, stage_s * TOLERANCE
     found: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
@@ -349,7 +360,10 @@ def _inwards(table: _Table, rank_s: float, stage_s: float, price: Callable[[Side
 def _both_sides(
     table: _Table, i: int, j: int, ranks_left: int, rank_s: float, stage_s: float
 ) -> Iterator[tuple[int, int]]:
-    """Yield each ``(a, b)`` for which one rank can take blocks ``i:a`` and ``b:j``, and the others ``a:b``."""
+    """Yield the ways in which one rank can take a stage from each end of blocks ``i:j`` within the time limits.
+
+    A result ``(a, b)`` gives blocks ``i:a`` and ``b:j`` to the rank, and leaves ``a:b`` for the remaining ranks.
+    """
     for a in range(i + 1, j):
         if table.seconds(i, a) > stage_s:
             return
@@ -384,9 +398,10 @@ def _move_cuts(table: _Table, cuts: Cuts) -> Cuts:
 
 
 def _moves(cuts: Cuts) -> Iterator[Cuts]:
-    """Yield the neighbors of ``cuts``.
+    """Yield the partitions that the local search can reach from ``cuts`` in one move.
 
-    Either consecutive cuts shift by one block in the same direction, or two cuts shift in opposite directions.
+    A move shifts consecutive stage boundaries by one block in the same direction, or two boundaries in opposite
+    directions.
     """
     inner = range(1, len(cuts) - 1)
     together = [range(a, b + 1) for a in inner for b in inner if a <= b]

@@ -34,10 +34,10 @@ Placement = Literal["looped", "v"]
 
 
 class Action(NamedTuple):
-    """One unit of work of a stage on a micro-batch.
+    """One forward or backward computation of a stage on a micro-batch.
 
-    ``kind`` is F (forward), B (full backward), I (input gradients only) or W (weight gradients only). With T time
-    chunks, ``microbatch`` holds ``T * microbatch + chunk``.
+    ``kind`` is F (forward), B (full backward), I (input gradients only) or W (weight gradients only). If each
+    micro-batch is split into T time chunks, chunk ``t`` of micro-batch ``m`` has ``microbatch = T * m + t``.
     """
 
     stage: int
@@ -49,7 +49,7 @@ class Action(NamedTuple):
 
 
 class Input(NamedTuple):
-    """An input that ``stage`` waits for: the previous stage's output for F, or the next stage's gradient for B or I."""
+    """Identifies data that a stage waits for: the previous stage's activations, or the next stage's gradients."""
 
     stage: int
     forward: bool
@@ -90,14 +90,14 @@ class Program:
         return self.stages // self.ranks
 
     def needs(self, action: Action) -> Input | None:
-        """Return the input that ``action`` needs from another stage, or None."""
+        """Return the input that ``action`` needs from another stage, or None if it does not depend on another stage."""
         if action.kind == "F":
             return Input(action.stage, True, action.microbatch) if action.stage > 0 else None
         last = action.stage == self.stages - 1
         return None if action.kind == "W" or last else Input(action.stage, False, action.microbatch)
 
     def produces(self, action: Action) -> Input | None:
-        """Return the input that ``action`` produces for another stage, on any rank, or None."""
+        """Return the input that ``action`` provides to another stage, or None if no other stage needs its result."""
         if action.kind == "F":
             return Input(action.stage + 1, True, action.microbatch) if action.stage < self.stages - 1 else None
         return None if action.kind == "W" or action.stage == 0 else Input(action.stage - 1, False, action.microbatch)
@@ -135,7 +135,7 @@ def gpipe(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[A
 
 
 def one_f_one_b(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Warm up with one forward pass per later rank, then alternate forward and backward passes."""
+    """Warm up with one forward pass for each downstream rank, then alternate forward and backward passes."""
     forwards = [Action(rank, "F", m) for m in range(microbatches)]
     backwards = [Action(rank, "B", m) for m in range(microbatches)]
     return _alternate(forwards, backwards, warm_up=ranks - 1 - rank)
@@ -160,8 +160,8 @@ def interleaved_1f1b(rank: int, ranks: int, per_rank: int, microbatches: int) ->
 def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
     """Interleave like ``interleaved_1f1b``, but split the backward pass and shorten the warm-up.
 
-    The previous rank waits only for I. W lags ``rank`` micro-batches behind, so later ranks have more W left for the
-    end of the step, when they would otherwise be idle.
+    The previous rank waits only for the input gradients, so the weight gradients are delayed by ``rank`` micro-batches.
+    Later ranks compute them at the end of the step, when they would otherwise be idle.
     """
     round_size = _round_size(ranks, microbatches)
     forwards = _by_rounds("F", _looped(rank, ranks, per_rank), microbatches, round_size)
@@ -179,7 +179,7 @@ def interleaved_zb(rank: int, ranks: int, per_rank: int, microbatches: int) -> I
 def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
     """Run the zero-bubble V schedule, in which rank 0 holds both the first and the last stage.
 
-    It needs at least ``2 * ranks - 1`` micro-batches.
+    The schedule needs at least ``2 * ranks - 1`` micro-batches.
     """
     first, last = rank, 2 * ranks - 1 - rank
     row = _Row()
@@ -216,10 +216,10 @@ def zbv(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Act
 
 
 def dualpipe_v(rank: int, ranks: int, per_rank: int, microbatches: int) -> Iterator[Action]:
-    """Run DualPipe with its two directions folded into a V.
+    """Run the DualPipeV schedule, in which each rank holds one early and one late stage.
 
-    In the main phase, each forward pass of one stage is paired with a backward pass of the other, to hide
-    communication. It needs at least ``2 * ranks`` micro-batches. The steps follow github.com/deepseek-ai/DualPipe.
+    In the main phase, a forward pass of one stage is paired with a backward pass of the other to hide communication.
+    The schedule needs at least ``2 * ranks`` micro-batches. The numbered steps follow github.com/deepseek-ai/DualPipe.
     """
     first, last = rank, 2 * ranks - 1 - rank
     row = _Row()
@@ -278,7 +278,7 @@ class _Row:
         self._num_backwards[stage] += 1
 
     def weight_gradient(self, stage: int | None = None) -> None:
-        """Append the oldest pending W of ``stage`` (of any stage if None), if there is one."""
+        """Append the oldest pending weight-gradient action, if any. If ``stage`` is given, consider only that stage."""
         for action in self._waiting:
             if stage in (None, action.stage):
                 self._waiting.remove(action)
@@ -287,7 +287,7 @@ class _Row:
 
 
 def _alternate(forwards: Sequence[Action], backwards: Sequence[Action], warm_up: int) -> Iterator[Action]:
-    """Yield ``warm_up`` forward passes, then alternate, and finish with the remaining backward passes."""
+    """Yield ``warm_up`` forward passes, then forward and backward passes in turn, then the last backward passes."""
     warm_up = min(warm_up, len(forwards))
     yield from forwards[:warm_up]
     for forward, backward in zip(forwards[warm_up:], backwards):
@@ -301,10 +301,10 @@ def _looped(rank: int, ranks: int, per_rank: int) -> list[int]:
 
 
 def _round_size(ranks: int, microbatches: int) -> int:
-    """Return the number of micro-batches per round.
+    """Return how many micro-batches an interleaved schedule runs on one stage before it switches to the next.
 
-    It is at least ``ranks`` if there are enough micro-batches. Otherwise a rank would wait for the first one to loop
-    back.
+    A round has at least ``ranks`` micro-batches where possible. With fewer, a rank would idle until the first
+    micro-batch has passed through all other ranks.
     """
     return microbatches // max(1, microbatches // ranks)
 
@@ -323,9 +323,10 @@ def _by_rounds(kind: Kind, stages: Sequence[int], microbatches: int, round_size:
 
 @dataclass(frozen=True)
 class Schedule:
-    """A pipeline schedule and its requirements.
+    """The definition of a pipeline schedule: its stage placement, its order of actions, and its constraints.
 
-    ``least_stages`` and ``most_stages`` bound the stages per rank. A ``most_stages`` of 0 means no limit.
+    ``least_stages`` and ``most_stages`` are the minimum and maximum number of stages per rank. A ``most_stages`` of 0
+    means no limit.
     """
 
     name: str
@@ -341,7 +342,10 @@ class Schedule:
     whole: Callable[[int, int], int]
 
     def stages_per_rank(self, asked: int = 0) -> int:
-        """Validate and return ``asked`` stages per rank. If it is 0, return the minimum."""
+        """Return the number of stages per rank: ``asked``, or the schedule's minimum if ``asked`` is 0.
+
+        Raise ConfigError if the schedule does not support that number.
+        """
         per_rank = asked or self.least_stages
         if per_rank < self.least_stages or (self.most_stages and per_rank > self.most_stages):
             others = [s.name for s in SCHEDULES if s.takes(per_rank)]
@@ -353,7 +357,7 @@ class Schedule:
         return per_rank >= self.least_stages and (not self.most_stages or per_rank <= self.most_stages)
 
     def min_microbatches(self, ranks: int) -> int:
-        """Return the fewest micro-batches that keep all ranks busy in the steady state. Fewer enlarge the bubble."""
+        """Return the smallest number of micro-batches that keeps all ranks busy in the steady state."""
         return max(ranks, self.whole(ranks, 1))
 
     @cached_property
@@ -368,7 +372,7 @@ def _any(ranks: int, microbatches: int) -> int:
 
 
 def _rounds(ranks: int, microbatches: int) -> int:
-    """Round ``microbatches`` up until it divides evenly into rounds."""
+    """Round ``microbatches`` up to a count that an interleaved schedule can divide into equal rounds."""
     while microbatches % max(1, microbatches // ranks):
         microbatches += 1
     return microbatches
@@ -520,7 +524,7 @@ def program(
 
 
 def _in_chunks(action: Action, chunks: int) -> Iterator[Action]:
-    """Expand ``action`` into one action per time chunk.
+    """Expand ``action`` into one action per time chunk, in reverse order for a backward pass.
 
     This cannot cause a deadlock, because every chunk finishes no later than the original action would have.
     """

@@ -100,7 +100,10 @@ def simulate(
 
 
 def costs_by_chunk(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
-    """Return the costs, indexed by time chunk and then by stage."""
+    """Return ``costs`` indexed as ``[chunk][stage]``.
+
+    A flat list of stage costs is divided evenly among the time chunks.
+    """
     if costs and isinstance(costs[0], Cost):
         stages = cast(Sequence[Cost], costs)
         return by_chunk(stages, [[1 / program.chunks] * program.chunks] * len(stages))
@@ -108,9 +111,9 @@ def costs_by_chunk(program: Program, costs: Costs) -> Sequence[Sequence[Cost]]:
 
 
 def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()) -> tuple[float, ...]:
-    """Return the peak bytes of activations on each rank, which depend only on the order of actions.
+    """Return the peak activation memory of each rank, in bytes.
 
-    Messages that were received but not yet used are not included (see ``channels.arrivals``).
+    Messages that were received but not yet used are not counted (see ``channels.arrivals``).
     """
     peaks, chunked = [], costs_by_chunk(program, costs)
     for row in program.actions:
@@ -125,10 +128,11 @@ def peak_activations(program: Program, costs: Costs, sizes: Sequence[float] = ()
 
 
 class _Simulator:
-    """The event loop of the simulation.
+    """The event loop that simulates one pipeline step.
 
-    ``now`` is the wall-clock time. ``worked`` is the virtual time: the work that a continuously busy rank would have
-    done. It runs slower than ``now`` while ranks share cores, so each job's end is known in advance in virtual time.
+    It keeps two clocks. ``now`` is the wall-clock time. ``worked`` is the CPU time that a continuously busy rank would
+    have received, and advances more slowly while ranks share cores. Jobs are queued by their end on the ``worked``
+    clock, which does not change when other ranks start or stop.
     """
 
     def __init__(
@@ -214,7 +218,7 @@ class _Simulator:
         return self.action_s + seconds[action.kind] * self.sizes[m]
 
     def bytes_of(self, action: Action) -> float:
-        """Return the size of the action's output, or for a backward action, of the previous stage's output."""
+        """Return the size of the activations (forward) or input gradients (backward) that ``action`` produces."""
         source = action.stage if action.kind == "F" else action.stage - 1
         m, chunk = divmod(action.microbatch, self.program.chunks)
         return self.costs[chunk][source].output_bytes * self.sizes[m]
