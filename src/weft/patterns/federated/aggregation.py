@@ -32,7 +32,8 @@ class ClientWeights(NamedTuple):
 def client_weights(selection: ClientSelection, selected: Round, optimizer: torch.optim.Optimizer) -> ClientWeights:
     """Compute each client's weight, either in proportion to its number of examples or uniformly.
 
-    An update gets a smaller weight if it started from a stale model (FedBuff) or took more steps (FedNova).
+    With FedBuff, an update that started from a stale model gets a smaller weight. With FedNova, so does an update from
+    a client that took more local steps.
     """
     pattern, clients = selection.pattern, selected.clients
     examples = [selection.num_examples[client] for client in clients]
@@ -130,9 +131,14 @@ class BufferMean:
 def combine_robustly(
     rule: Combine, per_client: Tensor, clients: Sequence[int], liars: ByzantineWorkers, number: int
 ) -> Tensor:
-    """Aggregate the rows of ``UpdateSum.per_client`` into one update with a robust ``rule``.
+    """Aggregate the clients' individual updates into one, using a Byzantine-robust rule.
 
-    ``number`` is the zero-based round number, which is only used in the error message.
+    Args:
+        rule: The aggregation rule.
+        per_client: One row per client, laid out as in ``UpdateSum.per_client``.
+        clients: The client that each row belongs to.
+        liars: The simulated Byzantine clients, whose attack is applied before aggregation.
+        number: The zero-based round number, for the error message.
     """
     sent = {client: row[1:] for client, row in zip(clients, per_client, strict=False) if row[0] > 0}
     updates = liars.apply_attack(sent)

@@ -17,10 +17,15 @@ from weft.patterns.federated.rounds import client_traffic, iter_rounds
 
 
 class ClientSelection:
-    """The sequence of rounds, which is identical on all workers. Each worker simulates a fixed subset of the clients.
+    """A schedule of which clients train in each round, and for how many steps.
 
-    ``num_examples`` holds each client's number of examples. ``first_round`` is the number of the next round, which is
-    above 0 after resuming.
+    All workers compute the same schedule, and each of them simulates a fixed subset of the clients.
+
+    Args:
+        ctx: The worker's context.
+        pattern: The federated options.
+        num_examples: The number of training examples of each client.
+        first_round: The zero-based round to start from, which is above 0 when resuming.
     """
 
     def __init__(self, ctx: Context, pattern: Federated, num_examples: Sequence[int], first_round: int) -> None:

@@ -20,10 +20,12 @@ ALIGNED = 64  # the byte alignment of tensors in the file
 
 
 class ClientState:
-    """A store that holds, for each client, tensors with the names and shapes of ``like``.
+    """A store for the tensors that each client keeps between rounds.
 
-    The first ``in_memory`` bytes are kept in memory. The rest goes to a memory-mapped temporary file, which is deleted
-    when the process exits.
+    Args:
+        like: Template tensors that give the names, shapes and dtypes of one client's state.
+        in_memory: The number of bytes to keep in memory. Further clients are stored in a memory-mapped temporary file,
+            which is deleted when the process exits.
     """
 
     def __init__(self, like: Mapping[str, Tensor], in_memory: int = IN_MEMORY_BYTES) -> None:
@@ -40,7 +42,10 @@ class ClientState:
         return client in self._of
 
     def get(self, client: int, default: Sequence[Tensor] = ()) -> list[Tensor]:
-        """Return the client's tensors, or ``default`` if it has none yet. The caller must not modify them."""
+        """Return the client's stored tensors, or ``default`` for an unknown client.
+
+        Do not modify the returned tensors.
+        """
         own = self._of.get(client)
         return list(default) if own is None else [t.to(like.device) for t, like in zip(own, self.like, strict=True)]
 

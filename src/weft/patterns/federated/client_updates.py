@@ -48,10 +48,12 @@ def rows_of(update: Tensor) -> Tensor:
 
 
 def stacked_zeros(tensors: Sequence[Tensor], rows: int, separate: bool) -> tuple[list[Tensor], list[Tensor]]:
-    """Allocate zeros for ``rows`` stacked copies of each tensor.
+    """Allocate zero-filled storage for ``rows`` stacked copies of each tensor.
 
-    Return the buffers, each (rows, elements), and one view per tensor, (rows, *shape). Tensors of the same dtype share
-    a zero-padded buffer. If ``separate`` is true, each tensor gets its own contiguous buffer.
+    Tensors of the same dtype share one padded buffer, unless ``separate`` is true.
+
+    Returns:
+        The flat buffers, each of shape (rows, elements), and for each tensor a view of shape (rows, *shape).
     """
     together = dict[Any, list[int]]()
     for place, tensor in enumerate(tensors):

@@ -26,10 +26,14 @@ class Part(NamedTuple):
 class ClientCompression:
     """A simulated compressed transfer of parameters or updates between the server and the clients.
 
-    ``staying`` names the parameters that are never sent. ``rounds`` is the length of the run, for codecs with a warmup.
-
-    With ``feedback``, each client adds its compression error to its next update (see codecs/error_feedback.py). The
-    server needs no error feedback, because it keeps the exact parameters and encodes them again in each round.
+    Args:
+        params: The model's trainable parameters.
+        spec: The codec to use.
+        staying: The names of the parameters that stay on the clients and are never sent.
+        seed: The seed for randomized codecs.
+        rounds: The number of rounds in the run, for codecs with a warmup.
+        feedback: Whether each client adds its compression error to its next update (error feedback). Only applies to
+            biased codecs.
     """
 
     def __init__(
@@ -57,9 +61,12 @@ class ClientCompression:
         self.nothing = list(held.values())
 
     def transmit(self, tensors: Sequence[Tensor], number: int, client: int | None = None) -> None:
-        """Encode and decode ``tensors`` in place for round ``number``.
+        """Simulate a compressed transfer by overwriting ``tensors`` with the values that the receiver would decode.
 
-        The sender is ``client``, or the server if None.
+        Args:
+            tensors: One tensor per parameter. Those that are not compressed stay unchanged.
+            number: The zero-based round number.
+            client: The sending client, or None if the server is the sender.
         """
         keys = Keys(self.seed, number, SERVER if client is None else client + 1)
         waiting = None if self.unsent is None or client is None else self.unsent.get(client, self.nothing)

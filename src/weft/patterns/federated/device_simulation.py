@@ -164,9 +164,12 @@ class RoundStats:
 
 
 class ActiveClient(NamedTuple):
-    """A client that started training from model ``version`` and stops at time ``ends``.
+    """A client that is currently training in an asynchronous simulation.
 
-    ``why`` is the reason it will not report, or empty if it will.
+    Attributes:
+        ends: The simulated time at which the client reports or drops out, in seconds.
+        version: The version of the global model that the client started from.
+        why: "gone" or "late" if the client will drop out, or "" if it will report.
     """
 
     ends: float
@@ -280,7 +283,7 @@ class Fleet:
         return ActiveClient(at + min(takes, limit), version, "late" if takes > limit else "")
 
     def _wait(self, at: float) -> float:
-        """Return the first polling time, starting from ``at``, when enough clients are available."""
+        """Advance the simulated time ``at`` until enough clients are available for a round, and return the new time."""
         until = at + (DAY_S if self.windows is None else self.lasts) + POLL_INTERVAL_S
         while len(self.available(at)) < self.needed:
             at += POLL_INTERVAL_S

@@ -1,4 +1,4 @@
-"""The exchange between workers in each federated round, and its checkpoint state."""
+"""Aggregation of client updates across workers, and checkpointing of the server's and the clients' state."""
 
 from __future__ import annotations
 

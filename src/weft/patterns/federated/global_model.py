@@ -17,8 +17,9 @@ from weft.patterns.training.replica import Replica
 class GlobalModel:
     """The parameters and running buffers that the clients of a round start from.
 
-    A worker has one model in memory, which its clients train in turn. ``restore`` resets it to the starting point. With
-    FedBuff, stale clients start from earlier versions, which are kept until those clients report.
+    A worker has a single model in memory, which its clients train in turn. ``restore`` resets that model between
+    clients. With FedBuff, a slow client may have started from an earlier version of the global model, so each version
+    is kept until its clients have reported.
     """
 
     def __init__(self, replica: Replica, pattern: Federated) -> None:
@@ -47,7 +48,7 @@ class GlobalModel:
             start.copy_(buffer)
 
     def send(self, number: int, selected: Round) -> None:
-        """Set the starting point of round ``number`` to the server's model, after compression if it is enabled."""
+        """Simulate sending the server's model to the clients of round ``number``, with compression if enabled."""
         self.set_start()
         if self.compression is not None:
             self._uncompressed = [p.detach().clone() for p in self.params]
@@ -63,13 +64,13 @@ class GlobalModel:
         return self.versions[self.late[client]][: len(self.start)] if client in self.late else list(self.start)
 
     def restore(self) -> None:
-        """Reset the model to the starting point."""
+        """Undo local training by resetting the worker's model to the values that the client received."""
         torch._foreach_copy_(self.params, self.start)
         for buffer, start in zip(self.buffers, self.start_buffers, strict=True):
             buffer.copy_(start)
 
     def load_version(self, version: int) -> None:
-        """Make ``version`` the starting point, and reset the model to it."""
+        """Load a saved ``version`` of the global model into the worker's model, and make it the starting point."""
         torch._foreach_copy_([*self.start, *self.start_buffers], self.versions[version])
         self.restore()
 

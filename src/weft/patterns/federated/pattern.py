@@ -322,7 +322,7 @@ class FederatedWorkload(Workload[Federated]):
         return self.pattern.drawn(len(each)) * sum(each) / len(each)
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """Convert ``updates`` to epochs, counting a client's short last batch at its actual size."""
+        """Convert a number of rounds (``updates``) to epochs, based on the mean number of examples per round."""
         return updates * self.examples_per_update(facts, config) / examples
 
 
@@ -418,10 +418,13 @@ class FederatedResolver(OptionResolver[Federated]):
 def update_weights(
     sizes: Sequence[int], weights: str, lengths: Sequence[float] | None = None
 ) -> np.ndarray[tuple[int], np.dtype[np.float64]]:
-    """Return the weight of each client update, with shape (clients,).
+    """Return the aggregation weight of each client's update, with shape (clients,).
 
-    Without ``lengths``, the weights sum to 1. ``lengths`` holds the length that each update would have if all gradients
-    were equal. With it, each update is also rescaled to the weighted mean length (FedNova).
+    Args:
+        sizes: The number of examples of each client.
+        weights: "examples" to weight clients by their size, or "uniform".
+        lengths: Each client's effective number of local steps, for FedNova. If given, each weight is multiplied by the
+            weighted mean of ``lengths`` and divided by the client's own value. Otherwise the weights sum to 1.
     """
     share = np.asarray(sizes, np.float64) if weights == "examples" else np.ones(len(sizes))
     share /= share.sum()

@@ -92,7 +92,7 @@ class FederatedReplica(Replica):
 
     @torch.no_grad()
     def gradients(self) -> Update:
-        """Run one round on this worker's clients, and return the sum of their updates as a gradient."""
+        """Train this worker's clients for one round, and return the negated sum of their updates as a gradient."""
         begun = time.perf_counter()
         selected = self.selection.start_round(self.step)
         clients = [client for client in selected.clients if client in self.selection.simulated_here]
@@ -113,7 +113,11 @@ class FederatedReplica(Replica):
 
         if not_finite:
             who = ", ".join(map(str, sorted(not_finite)))
-            self.ctx.emit("warning", text=f"Round {self.step + 1}: dropped the non-finite update of client {who}.")
+            if len(not_finite) == 1:
+                text = f"Round {self.step + 1}: dropped the non-finite update of client {who}."
+            else:
+                text = f"Round {self.step + 1}: dropped the non-finite updates of clients {who}."
+            self.ctx.emit("warning", text=text)
         return self._reported(begun)
 
     def _reported(self, begun: float) -> Update:

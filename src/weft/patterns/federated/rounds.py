@@ -24,7 +24,7 @@ ROUNDS_PER_RNG = 64  # rounds per random generator, because creating one takes a
 
 
 def draw_clients(options: FederatedOptions, seed: int, number: int, clients: int) -> list[int]:
-    """Return the sorted clients of the zero-based round ``number``."""
+    """Sample the clients that take part in round ``number`` (zero-based), and return them in ascending order."""
     if options.drawn(clients) == clients:
         return list(range(clients))
     return _cohorts(seed, number // ROUNDS_PER_RNG, clients, options.sample)[number % ROUNDS_PER_RNG]

@@ -54,9 +54,10 @@ def make_server(server: Server, params: Iterable[nn.Parameter]) -> torch.optim.O
 
 
 def effective_steps(optimizer: torch.optim.Optimizer, most: int) -> list[float]:
-    """Return the distances that SGD covers in 0, 1, ..., ``most`` steps if the gradient and the learning rate are 1.
+    """Return FedNova's effective number of steps for each local step count from 0 to ``most``.
 
-    The momentum settings are taken from ``optimizer``.
+    This is the distance that SGD moves with the momentum settings of ``optimizer``, if the gradient and the learning
+    rate are both 1. Without momentum, it equals the step count.
     """
     probe = nn.Parameter(torch.zeros((), dtype=torch.float64))
     group = optimizer.param_groups[0]

@@ -212,7 +212,13 @@ class FederatedOptions(Pattern):
         return self.local_steps or self.local_epochs * -(-examples // batch)
 
     def examples_of(self, examples: int, batch: int, steps: int = 0) -> int:
-        """Return the number of examples that a client processes in ``steps`` steps, or in a full round if that is 0."""
+        """Return how many examples a client processes in one round, counting repeats.
+
+        Args:
+            examples: The size of the client's dataset.
+            batch: The batch size.
+            steps: The number of steps that the client takes, or 0 for the configured number.
+        """
         passes, more = divmod(steps or self.steps_of(examples, batch), -(-examples // batch))
         return passes * examples + more * batch
 
@@ -238,5 +244,5 @@ class FederatedOptions(Pattern):
 
     @property
     def has_client_state(self) -> bool:
-        """Whether clients keep any state between rounds, which each worker must then save."""
+        """Whether clients keep state between rounds. If so, each worker must checkpoint the state of its clients."""
         return self.corrects_drift or self.personal.has_personal_params or self.uses_error_feedback

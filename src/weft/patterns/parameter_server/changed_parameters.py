@@ -13,19 +13,23 @@ from weft.patterns.parameter_server.pattern import LOST_CHANGE
 
 
 class ChangedParameters:
-    """A check that the task restores every parameter that it writes to.
+    """A check that a task does not leave parameters modified on a worker.
 
-    After the first write to a parameter, later calls compare it with a copy.
+    Copying every parameter would be expensive, so only those that the task has written to before are compared. The
+    first write to a parameter is therefore recorded but does not raise an error.
     """
 
     def __init__(self, params: Mapping[str, Tensor], who: str) -> None:
-        """Watch ``params``, which only the task may write to during a check. ``who`` names the task in messages."""
+        """Watch ``params`` for changes. ``who`` is the task's name, for error messages."""
         self.params, self.who = params, who
         self.written: set[str] = set()  # the parameters that have ever been written to
 
     @contextmanager
     def during(self, method: str, step: int) -> Iterator[None]:
-        """Raise TaskError if the task's ``method`` leaves a parameter changed. ``step`` is used in the message."""
+        """Wrap a call into the task, and raise TaskError if the call leaves a parameter changed.
+
+        ``method`` and ``step`` identify the call in the error message.
+        """
         was = [(p._version, p.data_ptr()) for p in self.params.values()]
         before = {name: self.params[name].detach().clone() for name in self.written}
         yield

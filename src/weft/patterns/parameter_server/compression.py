@@ -1,7 +1,7 @@
-"""Compression of the data between workers and servers. Small tensors stay uncompressed.
+"""Compression of the gradients and parameters sent between workers and servers. Small tensors stay uncompressed.
 
-Gradients use error feedback, which adds the compression error to the same worker's next push (see
-codecs/error_feedback.py). Both sides build a ``ShardCompressor`` from the same facts, so they agree on the layout.
+With a biased codec, a worker adds the compression error to its next gradient (see codecs/error_feedback.py). Workers
+and servers each build an identical ``ShardCompressor``, so the layout never needs to be sent.
 """
 
 from __future__ import annotations

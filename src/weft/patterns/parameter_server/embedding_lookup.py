@@ -18,8 +18,8 @@ from weft.patterns.update import Rows, Update
 class EmbeddingLookup:
     """Forward pre-hooks that fetch only the embedding rows that a module is about to look up.
 
-    A sparse table must be read through ``nn.Embedding`` or ``nn.EmbeddingBag``. A gradient for any other row raises
-    TaskError.
+    The task must read a sparse table through ``nn.Embedding`` or ``nn.EmbeddingBag``. If a row that was never looked up
+    gets a gradient, ``rows`` raises TaskError.
     """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection) -> None:

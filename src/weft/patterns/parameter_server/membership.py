@@ -28,9 +28,13 @@ from weft.resilience.scoreboard import Scores
 
 
 class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The coordinator (``lead``) and the shard placement of one epoch.
+    """An assignment of roles to servers, which stays in effect until the next election.
 
-    ``chains`` lists each shard's servers, head first. ``since`` holds the epoch in which each of them got the shard.
+    Attributes:
+        epoch: The number of this view, which increases with each election.
+        lead: The rank of the coordinator.
+        chains: For each shard, the servers that hold a replica. The first one serves the workers.
+        since: For each entry of ``chains``, the epoch in which that server received the shard.
     """
 
     epoch: int
@@ -70,17 +74,21 @@ class View(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 def first_view(members: Sequence[int], replicas: int) -> View:
-    """Return the initial view: one shard per server in ``members``, with its replicas on the servers that follow."""
+    """Return the initial view, in which each server serves one shard and the next servers in order replicate it."""
     n = len(members)
     chains = [[members[(shard + k) % n] for k in range(replicas)] for shard in range(n)]
     return View(0, members[0], chains, [[0] * replicas for _ in chains])
 
 
 class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The status of a shard replica after ``version`` updates.
+    """The status of one replica of a shard, as reported during an election.
 
-    ``joined`` is the version of its pending update, or -1 if it has none. ``square`` and ``batch`` are that update's
-    squared norm on this shard and its global batch.
+    Attributes:
+        shard: The index of the shard.
+        version: The number of updates applied to the replica.
+        joined: The version of an update that is aggregated but not yet applied, or -1 if there is no such update.
+        square: The squared norm of that update's gradient on this shard.
+        batch: The global batch of that update.
     """
 
     shard: int
@@ -91,10 +99,16 @@ class CopyState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The status that a server sends with its vote.
+    """The training progress that a server reports with its vote.
 
-    The server's view has the epoch ``of``. It has applied ``version`` updates, and the last one had the norm ``norm``.
-    Those updates cover all batches before ``lowest`` and the batches in ``closed``.
+    Attributes:
+        of: The epoch of the server's current view.
+        version: The number of updates that the server has applied.
+        copies: The status of each shard replica on the server.
+        lowest: The first global batch that has not been applied.
+        closed: The batches after ``lowest`` that have already been applied.
+        norm: The gradient norm of the last update.
+        scores: The latest validation scores.
     """
 
     of: int
@@ -108,10 +122,15 @@ class ServerStatus(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 @dataclass(frozen=True)
 class Decision:
-    """A new view and the state that training continues from.
+    """The outcome of an election: a new view, and the state that training resumes from.
 
-    All replicas move to ``version``, whose update has the norm ``norm``. ``fresh`` lists the (shard, server) pairs that
-    need a state transfer. All batches before ``lowest`` and those in ``closed`` are then complete.
+    Attributes:
+        view: The new view.
+        version: The parameter version that all replicas must reach.
+        norm: The gradient norm of the update that produces ``version``.
+        fresh: The (shard, server) pairs of new replicas, which still need a copy of the shard.
+        lowest: The first global batch that ``version`` does not include.
+        closed: The batches after ``lowest`` that ``version`` already includes.
     """
 
     view: View
@@ -127,9 +146,17 @@ def majority(members: int) -> int:
 
 
 def decide(epoch: int, lead: int, base: View, told: Mapping[int, ServerStatus], replicas: int) -> Decision:
-    """Compute the view for ``epoch``. Raise PeerLost if a shard has no replica left.
+    """Compute the outcome of an election.
 
-    ``told`` holds the status of each server that granted the epoch, and ``base`` is the newest view among them.
+    Args:
+        epoch: The epoch of the new view.
+        lead: The rank of the new coordinator.
+        base: The newest view held by any server that voted.
+        told: The status of each server that voted, by rank.
+        replicas: The desired number of replicas per shard.
+
+    Raises:
+        PeerLost: If a shard has no replica left.
     """
     since = [dict(zip(*both, strict=True)) for both in zip(base.chains, base.since, strict=True)]
     valid = {  # excludes outdated replicas on servers that were dropped from a chain in the meantime
@@ -166,9 +193,9 @@ def norm_of(
     valid: Mapping[tuple[int, int], CopyState],
     told: Mapping[int, ServerStatus],
 ) -> float:
-    """Return the norm of the update that produces ``version``.
+    """Return the gradient norm of the update that produces ``version``.
 
-    It is taken from a server that applied the update, or else computed from the shards' pending parts of it.
+    Use the norm recorded by a server that has applied the update. If no server has, combine the per-shard norms.
     """
     applied = [told[m].norm for _, m in valid if told[m].version == version]
     if applied:
@@ -219,9 +246,10 @@ def rebalance_replicas(chains: list[list[int]], servers: Sequence[int], replicas
 
 
 def order_by_load(chains: list[list[int]], fresh: Collection[tuple[int, int]]) -> None:
-    """Choose each chain's head: the server that already has the shard and heads the fewest other chains.
+    """Reorder each chain in place to spread the workers' requests evenly over the servers.
 
-    Ties keep the existing order.
+    The new head is the server that heads the fewest chains so far. New replicas (``fresh``) are not eligible, and ties
+    keep the existing order.
     """
     serves = Counter[int]()
     for shard, chain in enumerate(chains):
@@ -233,7 +261,7 @@ def order_by_load(chains: list[list[int]], fresh: Collection[tuple[int, int]]) -
 
 
 class Voter:
-    """One process's view and the highest epoch that it has promised. Adopting a view also counts as a promise."""
+    """The election state of one process: its current view, and the highest epoch that it has voted for or adopted."""
 
     def __init__(self, view: View) -> None:
         self.view, self.promised = view, view.epoch
@@ -243,21 +271,24 @@ class Voter:
         return msgspec.msgpack.encode((self.promised, self.view))
 
     def restore_from(self, data: bytes) -> None:
-        """Restore the state from the output of ``bytes(voter)``. Empty ``data`` leaves it unchanged."""
+        """Restore the state saved by ``bytes(voter)``. Do nothing if ``data`` is empty."""
         if data:
             self.promised, self.view = msgspec.msgpack.decode(data, type=tuple[int, View])
 
     @property
     def is_free(self) -> bool:
-        """Whether the process may still act in its view, because it has not promised a later epoch."""
+        """Whether the current view is still valid for this process, which holds until it votes for a later epoch."""
         return self.promised == self.view.epoch
 
     def grants(self, epoch: int, candidate: int, view: View, is_there: Callable[[int], bool]) -> bool:
-        """Decide whether to vote for ``candidate``, and record the promise if so.
+        """Decide whether to vote for ``candidate`` in ``epoch``, and record the vote if so.
 
-        The candidate's ``view`` must not be older than ours, or it could undo updates. A process that can still reach
-        the coordinator votes for no other candidate. Otherwise, two servers that cannot reach each other would take
-        turns.
+        The vote is refused in these cases:
+
+        - This process has already voted for ``epoch`` or a later one.
+        - The candidate's ``view`` is older than this process's view, so electing it could undo updates.
+        - Another server is the coordinator, is still reachable, and has not restarted. Without this rule, two servers
+          that cannot reach each other would keep replacing one another.
         """
         if epoch <= self.promised or view.epoch < self.view.epoch:
             return False

@@ -47,11 +47,16 @@ class Welcome(Message, frozen=True):
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A worker's report that all servers have the gradient of a local batch.
+    """A worker's report that all servers have received its gradient for a local batch.
 
-    ``loss`` is the sum over its examples, and ``weight`` is their number according to the task. ``drawn`` is the size
-    of the global batch. ``version`` is the oldest version among the shards that were read. ``has`` is true if the
-    worker still holds the values of shard 0.
+    Attributes:
+        batch: The index of the global batch.
+        share: The index of the local batch.
+        version: The oldest parameter version that the gradient was computed with.
+        loss: The loss, summed over the local batch.
+        weight: The number of examples in the local batch, as counted by the task.
+        drawn: The size of the global batch.
+        has: Whether the worker still has the parameters of shard 0.
     """
 
     batch: int
@@ -64,7 +69,10 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
 
 class Ask(Message, frozen=True):
-    """A request for work. If ``part`` is set, the payload holds the float64 sums of that evaluation part."""
+    """A worker's request for more work, which also reports the work that it has just finished.
+
+    After training, ``done`` is set. After evaluating, ``part`` is set and the payload holds the float64 metric sums.
+    """
 
     epoch: int
     done: Done | None = None
@@ -73,10 +81,14 @@ class Ask(Message, frozen=True):
 
 
 class Train(Message, frozen=True):
-    """An order to compute local batch ``share`` of global batch ``batch``, at ``version`` or later.
+    """An order for a worker to compute the gradient of one local batch.
 
-    If ``given`` is not -1, this message also acts as the reply to a Pull of shard 0 with that version. The payload then
-    holds the values, unless the worker already has them.
+    Attributes:
+        batch: The index of the global batch.
+        share: The index of the local batch.
+        version: The oldest parameter version that the worker may use.
+        given: The version of shard 0 that comes with this order, or -1 if the worker must pull that shard. The payload
+            holds the parameters, unless the worker already has this version.
     """
 
     epoch: int
@@ -99,10 +111,12 @@ class Finish(Message, frozen=True):
 
 
 class Pull(Message, frozen=True):
-    """A request for a shard's values at ``version`` or later.
+    """A worker's request for the parameters of a shard.
 
-    The reply has no payload if the worker already ``has`` the newest version. ``exact`` requests the actual values
-    instead of the predicted ones (see the ``ahead`` option).
+    Attributes:
+        version: The oldest acceptable version. The server delays its reply until it has reached this version.
+        has: The version that the worker already has, or -1. If it is still current, the reply has no payload.
+        exact: Whether to send the actual parameters even if the ``ahead`` option extrapolates them.
     """
 
     epoch: int
@@ -138,11 +152,15 @@ class Rows(Message, frozen=True):
 
 
 class Push(Message, frozen=True):
-    """The gradients of a local batch, computed at ``version``.
+    """A worker's gradients for one shard, from one local batch.
 
-    ``absent`` lists the indices of the pieces without a gradient. ``rows`` counts the rows of each sparse table, whose
-    int64 indices and values follow the dense gradients in the payload. ``done`` is set if there is only one server,
-    which then replies with the next order instead of an Ack.
+    The payload holds the dense gradients, followed by the int64 indices and the values of the sparse rows.
+
+    Attributes:
+        version: The parameter version that the gradients were computed with.
+        absent: The indices of the parameter pieces that have no gradient.
+        rows: The number of rows sent for each sparse table.
+        done: The completion report, if there is only one server. The reply is then the next order instead of an Ack.
     """
 
     epoch: int
@@ -168,9 +186,13 @@ class Ack(Message, frozen=True):
 
 
 class Close(Message, frozen=True):
-    """An order to form update ``version`` as ``factor`` times the sum of the local batches ``shares`` of ``batch``.
+    """An order for the servers to aggregate the gradients of a global batch into an update.
 
-    If ``wait`` is true, servers reply with Joined and only apply the update after Apply.
+    Attributes:
+        version: The parameter version that the update produces.
+        shares: The local batches whose gradients are summed.
+        factor: The factor that the sum is multiplied by.
+        wait: Whether servers confirm with Joined and wait for Apply, instead of applying the update immediately.
     """
 
     epoch: int
@@ -182,9 +204,9 @@ class Close(Message, frozen=True):
 
 
 class Copy(Message, frozen=True):
-    """A shard's aggregated gradient, forwarded along its chain.
+    """A shard's aggregated gradient, which a server forwards to the next replica of that shard.
 
-    The payload is laid out like that of a Push. ``square`` is the gradient's squared norm.
+    The payload has the same layout as in an uncompressed Push. ``square`` is the gradient's squared norm.
     """
 
     epoch: int
@@ -214,7 +236,7 @@ class Apply(Message, frozen=True):
 
 
 class Scored(Message, frozen=True):
-    """The scores after an evaluation. Every server needs them for its scheduler, and in case it becomes coordinator."""
+    """The latest validation scores, which each server needs for its scheduler and to take over as coordinator."""
 
     epoch: int
     scores: Scores
@@ -229,9 +251,10 @@ class Collect(Message, frozen=True):
 
 
 class State(Message, frozen=True):
-    """The state of a shard, as the JSON ``tree``.
+    """A shard's parameters and optimizer state, sent for a checkpoint or to initialize a new replica.
 
-    The payload holds its tensors, concatenated in the order of ``tensors``, which lists (name, shape, dtype).
+    ``tree`` is the structure of the state, encoded as JSON. ``tensors`` lists the name, shape and dtype of each tensor,
+    and the payload holds their data in the same order.
     """
 
     epoch: int
@@ -260,14 +283,19 @@ class Misses(Message, frozen=True):
 
 
 class Propose(Message, frozen=True):
-    """A request to lead ``epoch``. ``view`` is the sender's current view."""
+    """A server's request for votes to become the coordinator of ``epoch``. ``view`` is that server's current view."""
 
     epoch: int
     view: View
 
 
 class Grant(Message, frozen=True):
-    """A vote, which promises to ignore earlier epochs. ``view`` is the voter's view, and servers also set ``told``."""
+    """A vote for the sender of a Propose. The voter promises to ignore messages from epochs before ``epoch``.
+
+    Attributes:
+        view: The voter's current view.
+        told: The voter's training progress if it is a server, or None if it is a worker.
+    """
 
     epoch: int
     view: View
@@ -275,17 +303,22 @@ class Grant(Message, frozen=True):
 
 
 class Deny(Message, frozen=True):
-    """A rejection. The sender has promised the epoch ``promised``, and its view has the epoch ``of``."""
+    """A reply that rejects an election proposal, a new view, or a message from an outdated epoch.
+
+    Attributes:
+        promised: The highest epoch that the sender of this reply has voted for.
+        of: The epoch of its current view.
+    """
 
     promised: int
     of: int
 
 
 class Install(Message, frozen=True):
-    """An order to adopt a view that a majority has granted.
+    """An order from the winner of an election for a server to adopt the new view.
 
     All replicas move to ``version`` and discard any later update. ``scores`` are the newest validation scores of any
-    server. ``Decision`` describes the other fields.
+    server. See ``Decision`` for the other fields.
     """
 
     view: View

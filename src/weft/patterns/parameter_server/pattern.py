@@ -175,7 +175,7 @@ class ParameterServer(ParameterServerOptions):
             )
 
     def sizes(self, facts: Facts) -> dict[str, Size]:
-        """Return the size of each trainable parameter in units of sharding: rows if it is sparse, else elements."""
+        """Return the size of each trainable parameter, in rows if it is sparse and in elements otherwise."""
         return {
             p.name: Size(num := p.shape[0] if p.sparse else math.prod(p.shape), p.nbytes // num if num else 1)
             for p in facts.params
@@ -202,7 +202,10 @@ class ParameterServer(ParameterServerOptions):
         return facts.optimizer.is_elementwise or facts.optimizer.name in ROWWISE
 
     def pieces(self, facts: Facts) -> list[list[Piece]]:
-        """Return the pieces of each server. Raise ConfigError if a server would get none."""
+        """Return the parameter slices that each server holds.
+
+        Raise ConfigError if there are too many servers for the model.
+        """
         sizes = self.sizes(facts)
         return sharding.cut(sizes, self.servers) if self.cuts(facts) else sharding.whole(sizes, self.servers)
 
@@ -210,14 +213,17 @@ class ParameterServer(ParameterServerOptions):
         return [Group(WORLD, tuple(range(workers + self.servers)), self.heap_bytes(facts, workers), frames=True)]
 
     def heap_bytes(self, facts: Facts, workers: int) -> int:
-        """Return the send buffer size per process: enough for a worker's pending pushes or a server's read versions."""
+        """Return the size of each process's send buffer, in bytes.
+
+        The buffer must fit either a worker's pending gradients or all the parameter versions that a server is sending.
+        """
         dense = dense_bytes(facts)
         versions = 2 + workers + (3 if self.predicts else 0)
         return max(self.push_slots * dense, versions * -(-dense // self.servers))
 
     @property
     def push_slots(self) -> int:
-        """The number of push buffers per worker: the one being written and those that servers still read."""
+        """The number of gradient buffers per worker: one to write to, plus those that servers may still be reading."""
         return 2 + (MAX_SHM_PUSHES if self.bound is None else min(self.bound, MAX_SHM_PUSHES))
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:

@@ -56,7 +56,10 @@ class ServerConnection:
         self.forget()
 
     def forget(self) -> None:
-        """Discard all pulled values. Later pulls use new memory, because a former server may still write to the old."""
+        """Discard all pulled parameters and their receive buffers.
+
+        The buffers cannot be reused after a failover, because a replaced server may still write to them.
+        """
         self.values: dict[int, Bytes] = {}  # the received values by shard, possibly in the server's shared memory
         self.lent: set[int] = set()  # the shards whose values are in shared memory
         self._taken: dict[int, Bytes] = {}  # receive buffers for values that are not read in place
@@ -75,7 +78,11 @@ class ServerConnection:
         return self.voter.view.epoch
 
     def send(self, server: int, message: m.Any, payload: Sequence[Any] = ()) -> Sending | None:
-        """Send a message. With replicas, skip a lost server, because ``receive_message`` handles the failover."""
+        """Send a message to a server.
+
+        If shards are replicated and the server is disconnected, do nothing and return None. ``receive_message`` handles
+        the failover.
+        """
         if self.replicated and server not in self.endpoint.peers:
             return None
         self.seq += 1
@@ -87,7 +94,7 @@ class ServerConnection:
 
     @property
     def looks(self) -> bool:
-        """Whether the worker must poll while it waits, for lost replicas or for a request to leave."""
+        """Whether the worker must wake up periodically while waiting, to check for a failover or a stop request."""
         return self.replicated or not self.votes
 
     def receive_message(self) -> tuple[int, Any]:
@@ -254,7 +261,13 @@ class ServerConnection:
             return self.welcome
 
     def ask(self, done: m.Done | None, part: Part | None, asked: bool) -> m.Train | m.Evaluate | m.Finish:
-        """Report the finished work and return the next order. ``asked`` is true if the push included the request."""
+        """Report the finished work to the coordinator, and wait for the next order.
+
+        Args:
+            done: The report for a finished local batch, if any.
+            part: The result of a finished evaluation part, if any.
+            asked: Whether the last push already requested more work, so that no request needs to be sent.
+        """
         if part is None and not asked:
             self.send(self.view.lead, m.Ask(self.epoch, done))
         elif part is not None:
@@ -264,10 +277,12 @@ class ServerConnection:
         return cast(m.Train | m.Evaluate | m.Finish, self.expect((m.Train, m.Evaluate, m.Finish)))
 
     def pull(self, version: int, given: int = -1, exact: bool = False) -> list[int]:
-        """Fetch all shards at ``version`` or later into ``values``, and return the shards that changed.
+        """Fetch the parameters into ``values``, and return the indices of the shards that were received.
 
-        ``given`` is the version of shard 0 if it came with the order, and otherwise -1. ``exact`` requests the actual
-        values instead of the predicted ones.
+        Args:
+            version: The oldest acceptable parameter version.
+            given: The version of shard 0 if it arrived with the training order, or -1 if it must be fetched too.
+            exact: Whether to fetch the actual parameters even if the ``ahead`` option extrapolates them.
         """
         asked = range(1 if given >= 0 else 0, len(self.flats))
         if exact:
@@ -284,12 +299,15 @@ class ServerConnection:
         return sorted(self.values)
 
     def begin(self) -> list[Bytes]:
-        """Return a buffer per shard for the next push. Servers may still be reading the previous buffers."""
+        """Return a free gradient buffer for each shard. The previous buffers may still be in use by the servers."""
         self.grads = [buffers.take() for buffers in self.buffers]
         return self.grads
 
     def look(self, shard: int, table: int, places: torch.Tensor, version: int) -> torch.Tensor:
-        """Fetch the rows ``places`` of a shard's sparse table, with shape (len(places), width)."""
+        """Fetch rows of a sparse table from its server.
+
+        ``places`` holds K row indices, and the result has shape (K, width).
+        """
         own = self.flats[shard].tables[table]
         self.looked_bytes = len(places) * own.row_bytes
         look = m.Look(self.epoch, shard, version, table, len(places))
@@ -306,7 +324,10 @@ class ServerConnection:
         rows: Sequence[Sequence[SparseRows]],
         done: m.Done,
     ) -> bool:
-        """Push ``grads`` and the sparse ``rows`` to all servers. Return True if the push also asked for more work."""
+        """Send the dense gradients in ``self.grads`` and the sparse gradients in ``rows`` to the servers.
+
+        Return True if the push also served as the request for more work, which is the case with a single server.
+        """
         alone = len(self.flats) == 1
         for shard, memory in enumerate(self.grads):
             counts = [len(each.places) for each in rows[shard]]
@@ -340,8 +361,8 @@ class Part(NamedTuple):
 
 
 class ViewChanged(Exception):
-    """A signal that the view has changed, so the worker must drop its current work and ask again."""
+    """Raised after a failover, to make the worker drop its current work and ask the coordinator for more."""
 
 
 class RunEnded(Exception):
-    """A signal that the run has ended or the worker is leaving, so its current work is no longer needed."""
+    """Raised to stop the worker loop when the run has ended or this worker is leaving it."""

@@ -72,7 +72,7 @@ class ServerProcess:
             raise
 
     def follow(self) -> Iterator[SafePoint]:
-        """Serve one event as a follower, and yield a safe point if an update was applied."""
+        """Handle one event while another server coordinates, and yield a safe point if an update was applied."""
         version = self.server.version
         self.turn()
         if self.server.version > version:
@@ -136,7 +136,11 @@ class ServerProcess:
         return (self.replication or self.server).is_current(message)
 
     def place(self, head: Head) -> Sequence[memoryview]:
-        """Validate a frame and return memory for its payload. Raise CommError, closing the connection, if invalid."""
+        """Validate the header of an incoming message, and return the buffers that will receive its payload.
+
+        Raises:
+            CommError: If the message is invalid. The endpoint then closes the connection to the sender.
+        """
         message = m.decode(head.meta)
         if why := self.refusal(message, head):
             raise CommError(f"{why} (message type {type(message).__name__})", (head.sender,))
@@ -157,7 +161,10 @@ class ServerProcess:
         return self.server.refusal(message, head.sender)
 
     def on_push(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> None:
-        """Store a push and acknowledge it, or treat it as a request for work if it includes ``done``."""
+        """Store a worker's gradients and acknowledge them.
+
+        If the push includes a completion report, handle it as a request for more work instead of sending an Ack.
+        """
         if not self.server.hold(peer, push, memory, row_memory):
             return
         if self.coordinator is not None and push.done is not None:
@@ -207,8 +214,8 @@ class ServerProcess:
             raise DeadlineExceeded(text, (silent.peer,))
 
     def must_report_loss(self, server: int) -> bool:
-        """Return True if this server must report the loss of ``server``.
+        """Return True if this process should raise an error when ``server`` fails.
 
-        The coordinator reports any other server, and the other servers only report the coordinator.
+        The coordinator raises for any failed server. The other servers only raise if the coordinator has failed.
         """
         return self.server.voter.view.lead in (server, self.server.rank)

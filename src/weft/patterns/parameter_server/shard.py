@@ -1,4 +1,4 @@
-"""A server's shard: its parameter pieces, their optimizer, and the earlier versions that are still needed."""
+"""Storage and optimization of one shard of the parameters on a server."""
 
 from __future__ import annotations
 
@@ -67,7 +67,8 @@ class Pushed:
 class FullModel:
     """The full model on a server, freshly initialized or loaded from a checkpoint.
 
-    Shards are created from it, and the coordinator reassembles them into it for checkpoints.
+    Each server copies its shards out of this model. The coordinator also uses it to reassemble the shards for a
+    checkpoint.
     """
 
     def __init__(self, ctx: Context) -> None:
@@ -179,18 +180,19 @@ class ShardCopy:
     # -- versions
 
     def read(self) -> Bytes:
-        """Return the current values for sending. The caller must register the send with ``buffers``.
+        """Return the buffer that holds the current parameters, for sending to a worker.
 
-        The memory stays unchanged until all readers have finished and ``forget`` has released it.
+        The caller must register the send with ``self.buffers``, so that the optimizer does not overwrite the buffer
+        while the worker is reading it.
         """
         self.versions[self.version] = self.memory
         return self.memory
 
     def read_ahead(self) -> Bytes:
-        """Return the values extrapolated by ``ahead`` updates, with the same rules as ``read``.
+        """Like ``read``, but extrapolate the parameters ``pattern.ahead`` updates into the future.
 
-        Return the current values before step ``start``, and until three versions are known. The history is empty after
-        a resume or a state transfer.
+        Extrapolation needs the last three versions. The current parameters are returned instead before step
+        ``pattern.start``, and for the first two steps after a start, a resume or a state transfer.
         """
         before, earlier = (self.versions.get(self.version - k) for k in (1, 2))
         if before is None or earlier is None or self.version < self.pattern.start:
@@ -210,7 +212,11 @@ class ShardCopy:
         return self.ahead[1]
 
     def forget(self, needed: Iterable[int]) -> None:
-        """Release old versions, except for those that delay compensation (``needed``) or extrapolation still uses."""
+        """Free old parameter versions.
+
+        With delay compensation, the versions in ``needed`` are kept. With extrapolation, the previous two versions are
+        kept.
+        """
         keep = {self.version, *(needed if self.pattern.correction == "dc" else ())}
         if self.pattern.predicts:
             keep |= {self.version - 1, self.version - 2}
@@ -218,7 +224,10 @@ class ShardCopy:
             self.buffers.leave(self.versions.pop(version))
 
     def _copy_on_write(self) -> None:
-        """Move the values to a new buffer before a step if the current one is being read or must be preserved."""
+        """Copy the parameters to a new buffer before an optimizer step, if the current version must stay intact.
+
+        That is the case while a worker is reading them, and with delay compensation or extrapolation.
+        """
         looks_back = self.pattern.predicts or self.pattern.correction == "dc"
         if self.pattern.predicts:
             self.versions[self.version] = self.memory
@@ -245,7 +254,10 @@ class ShardCopy:
 
     @torch.no_grad()
     def join(self, pushed: Sequence[Pushed], factor: float) -> None:
-        """Aggregate the pushed gradients: sum them in the given order, and multiply by ``factor``."""
+        """Aggregate the workers' gradients for the next step, applying any staleness correction.
+
+        The gradients are summed in the given order, and the sum is multiplied by ``factor``.
+        """
         self._join_running(pushed)
         self.rows = [self._joined_rows(k, pushed, factor) for k in range(len(self.tables))]
         self.absent = frozenset.intersection(*(each.absent for each in pushed))
@@ -417,12 +429,16 @@ def predicted(now: Tensor, before: Tensor, earlier: Tensor, ahead: float) -> Ten
 
 
 def compensate_delay(grad: Tensor, way: Tensor, strength: float) -> Tensor:
-    """Estimate the gradient at a point that is offset by ``way`` from where ``grad`` was computed.
+    """Correct a stale gradient for the distance that the parameters have moved since it was computed.
 
-    The estimate is ``g + lambda * g * g * way`` with ``lambda = strength / |g|`` (DC-ASGD-a with m = 0, Zheng et al.
-    2017). It is proportional to g, so it does not depend on how a batch is split. Unlike the paper, we clamp the
-    correction to |g|, because the curvature estimate only holds locally. No element changes its sign or more than
-    doubles.
+    This is DC-ASGD-a with m = 0 (Zheng et al. 2017). The correction is proportional to the gradient, so it does not
+    depend on how a batch is split. Unlike the paper, we clamp it, because the curvature estimate only holds locally. No
+    element changes its sign or more than doubles.
+
+    Args:
+        grad: The stale gradient.
+        way: The current parameters minus those that the gradient was computed with.
+        strength: The strength of the correction (lambda in the paper).
     """
     return grad.addcmul(grad.abs(), way.mul(strength).clamp_(-1, 1))
 

@@ -35,7 +35,11 @@ class Piece(NamedTuple):
 
 
 def cut(sizes: Mapping[str, Size], servers: int) -> list[list[Piece]]:
-    """Split the tensors evenly and return each server's pieces in order. Raise ConfigError if a server gets none."""
+    """Split the tensors into shards of about equal size in bytes, and return the pieces of each server.
+
+    Raises:
+        ConfigError: If a server would get no parameters.
+    """
     total = sum(size.nbytes for size in sizes.values())
     bounds = [total * k // servers // LINE * LINE for k in range(servers)] + [total]
     result: list[list[Piece]] = [[] for _ in range(servers)]

@@ -23,10 +23,14 @@ LARGE = 1 << 22  # from this many bytes, memcpy bypasses the cache and PyTorch's
 
 
 class Kind(NamedTuple):
-    """The region of a flat buffer that holds one ``dtype``, starting at byte ``begin``.
+    """The region of a shard's flat buffer that holds all tensors of one dtype.
 
-    ``places`` and ``sizes`` are the indices and element counts of its tensors. Of its ``numel`` elements, the first
-    ``trained`` belong to parameters and the rest to running buffers.
+    Attributes:
+        begin: The offset of the region, in bytes.
+        places: The index of each tensor in the shard.
+        sizes: The number of elements in each tensor.
+        numel: The total number of elements.
+        trained: The number of leading elements that belong to parameters. The rest belong to running buffers.
     """
 
     dtype: torch.dtype
@@ -38,10 +42,10 @@ class Kind(NamedTuple):
 
 
 class ShardLayout:
-    """The layout of a shard's flat buffer of ``nbytes`` bytes, which workers and servers send as one block.
+    """The arrangement of a shard's tensors in one flat buffer, which workers and servers send as a single block.
 
     Tensors are grouped by dtype, with the parameter pieces before the running buffers. Sparse ``tables`` are not in the
-    buffer, because they are sent row by row. Both sides build the layout from the same facts.
+    buffer, because they are sent row by row. Workers and servers compute the same layout independently.
     """
 
     def __init__(
@@ -87,7 +91,7 @@ class ShardLayout:
 
 
 class Table(NamedTuple):
-    """The rows ``piece.start`` to ``piece.stop`` of a sparse parameter, each with ``width`` elements."""
+    """The range of rows of a sparse parameter that one shard holds. Each row has ``width`` elements."""
 
     piece: Piece
     width: int
@@ -123,9 +127,9 @@ def rows_in(memory: Bytes, tables: Sequence[Table], counts: Sequence[int]) -> li
 
 
 def tensor_view(memory: Bytes, begin: int, numel: int, dtype: torch.dtype) -> Tensor:
-    """View ``numel`` elements of ``memory`` from byte ``begin`` as a tensor, or copy them if they are misaligned.
+    """Return a tensor that views ``numel`` elements of ``memory``, starting at byte ``begin``.
 
-    This uses a single PyTorch call. A slice and two views take three times as long, which matters for small models.
+    The data is copied if the offset is not aligned for ``dtype``.
     """
     if not numel:
         return torch.empty(0, dtype=dtype)
@@ -176,5 +180,9 @@ def numbers_of(flat: Tensor) -> Bytes:
 
 
 def pieces_with_widths(flat: ShardLayout) -> list[tuple[Piece, int]]:
-    """Return every piece with its elements per unit: 1 for a dense piece, and the row width for a table."""
+    """Return a ``(piece, width)`` pair for each piece of the shard.
+
+    Multiplying a piece's ``start`` and ``stop`` by the width gives element offsets. The width is 1 for dense pieces,
+    and the row length for sparse tables.
+    """
     return [*((piece, 1) for piece in flat.pieces), *((table.piece, table.width) for table in flat.tables)]

@@ -1,14 +1,13 @@
-"""The coordinator's queue of local batches. It does no I/O.
+"""The coordinator's queue of local batches.
 
-Each global batch is split into a fixed number of local batches (``Share``). Any free worker can compute one, but
-prefers the one with its own index. A slow or lost worker therefore only delays its current local batch.
+Each global batch is split into a fixed number of local batches (``Share``). Any free worker can compute any of them, so
+a slow or lost worker only delays the local batch that it is working on.
 
-A global batch is closed and becomes one update when all but ``backups`` of its local batches are done (Chen et al.
-2016). Work on batch b starts once every batch before b - staleness is closed (Ho et al. 2013, with batches as clocks).
-A staleness of 0 is synchronous and None is unbounded. Batches before ``start`` are always synchronous. If updates are
-applied in batch order, no gradient is more than ``staleness`` updates old.
+A global batch is closed, and becomes one update, when all but ``backups`` of its local batches are done (Chen et al.
+2016). Work on batch b can start once every batch before ``b - staleness`` is closed (Ho et al. 2013). If updates are
+applied in batch order, no gradient is then more than ``staleness`` updates old.
 
-No batch beyond a pause is assigned, so the state at a pause contains only complete batches.
+The queue assigns no work beyond the next evaluation or checkpoint, so no batch is partly done at that point.
 """
 
 from __future__ import annotations
@@ -39,8 +38,13 @@ class _Open:
 class WorkQueue:
     """A queue that assigns local batches to workers within the staleness bound.
 
-    ``begin`` is the first batch that is not closed, and ``closed`` lists the later ones that are. The first ``start``
-    batches are synchronous.
+    Args:
+        shares: The number of local batches per global batch.
+        begin: The first global batch that is not finished yet.
+        staleness: The number of batches that a worker may run ahead. 0 is synchronous, and None is unbounded.
+        backups: The number of slowest local batches to drop from each global batch.
+        start: The number of initial batches that are synchronous regardless of ``staleness``.
+        closed: The batches after ``begin`` that are already finished.
     """
 
     def __init__(
@@ -77,12 +81,13 @@ class WorkQueue:
         return self.lowest <= batch < self.limit and batch not in self._closed
 
     def take(self, worker: int, ahead: bool = True, there: Collection[int] = ()) -> Share | None:
-        """Assign a local batch to ``worker``, or return None if none may start.
+        """Assign a local batch to ``worker``, or return None if there is no work that it may start.
 
-        ``ahead`` allows starting a new global batch while others are open. ``there`` lists the responsive workers,
-        whose own local batches are reserved for them during synchronous training. Each worker then computes exactly one
-        local batch per step, so a task that counts its calls (to freeze a layer, for example) behaves as in a single
-        process.
+        Args:
+            worker: The worker's rank. The local batch with the same index is preferred.
+            ahead: Whether the worker may start a new global batch while earlier ones are unfinished.
+            there: The responsive workers. In synchronous training, the local batch with each one's index is reserved
+                for that worker, so that a task that counts its calls sees one call per step, as in a single process.
         """
         left_to = set(there) - {worker} if self.bound == 0 else set()
         for batch in self._startable(ahead):
@@ -108,10 +113,13 @@ class WorkQueue:
         return self._open[batch]
 
     def done(self, share: Share, weight: float = 1.0) -> list[int]:
-        """Mark a local batch as done. If that closes its global batch, return the sorted indices of the included ones.
+        """Mark a local batch as done. Duplicate and late results are ignored.
 
-        Otherwise return an empty list. Duplicates and late results are ignored. A batch does not close early while the
-        total ``weight`` of its examples is 0.
+        A global batch only drops its slowest local batches if the finished ones have a nonzero total ``weight``.
+
+        Returns:
+            The sorted indices of the local batches to aggregate if this call completes the global batch, and otherwise
+            an empty list.
         """
         batch = self._open.get(share.batch)
         if batch is None or share.share in batch.done:
@@ -142,14 +150,15 @@ class WorkQueue:
         return freed
 
     def pause(self, at: int) -> None:
-        """Stop assigning work at batch ``at``, or at the first unstarted batch if ``at`` has already started."""
+        """Assign no work from global batch ``at`` onward. Batches that have already started may still finish."""
         self.limit = max(at, self._next)
 
 
 class Patience:
-    """The time that an idle worker waits before it runs ahead: ``shares`` times the median local batch time.
+    """A timer that makes an idle worker wait for the others before it starts a later global batch.
 
-    Workers of equal speed therefore stay synchronous, while a much slower one does not block them.
+    The wait is ``shares`` times the median duration of a local batch. Workers of similar speed therefore stay
+    synchronous, while a much slower worker does not block the rest.
     """
 
     def __init__(self, shares: float) -> None:

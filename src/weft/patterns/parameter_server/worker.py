@@ -29,10 +29,10 @@ from weft.patterns.update import Dense, Update
 
 
 class ParameterTransfer:
-    """The transfer of tensors between the model and the communication buffers, without copies where possible.
+    """A helper that loads pulled parameters into a worker's model and copies its gradients to the send buffers.
 
-    With ``borrows``, parameters may point into the shared memory of a server on the same host. The server updates that
-    memory in place if all workers have released it, and otherwise updates a copy.
+    If ``borrows`` is true, the model's parameters may point directly into the shared memory of a server on the same
+    host. The server updates that memory in place if all workers have released it, and otherwise updates a copy.
     """
 
     def __init__(self, replica: WorkerModel, connection: ServerConnection, borrows: bool) -> None:
@@ -70,9 +70,10 @@ class ParameterTransfer:
             buffer.copy_(kept)
 
     def release(self) -> None:
-        """Release the parameters borrowed from a server's memory; raise TaskError if the task wrote to one.
+        """Stop using the parameters in a server's shared memory, so that the server can update them in place.
 
-        Writes through ``p.data`` go undetected, because they do not advance the version counter.
+        Raises:
+            TaskError: If the task wrote to one of those parameters. Writes through ``p.data`` are not detected.
         """
         borrowed = {piece.name for shard in self.connection.lent for piece in self.connection.flats[shard].pieces}
         for name in borrowed & self.movable.keys():

@@ -1,4 +1,4 @@
-"""A parameter server worker's model and its access to arbitrary local batches."""
+"""The model on a parameter server worker, and data loading for whichever local batch the worker is assigned."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from weft.patterns.update import Update
 
 
 class ShareFeeds:
-    """Random access to local batches, with one feed for each local batch index that this worker has been given."""
+    """A loader that can return any local batch of any step. It keeps one data feed per local batch index."""
 
     def __init__(self, ctx: Context, train: Any) -> None:
         self.ctx, self.train = ctx, train
@@ -113,7 +113,7 @@ class WorkerModel(Replica):
 
 
 class FixedDrawFeed:
-    """A feed that always returns the same draw."""
+    """A data feed whose ``next`` always returns the one local batch that the worker was assigned."""
 
     def __init__(self, feed: Feed, draw: Draw) -> None:
         self.batch, self.missing, self._draw = feed.batch, feed.missing, draw

@@ -41,11 +41,12 @@ class ClientEvaluation:
     @preserve_host_rng()
     @torch.no_grad()
     def evaluate(self, names: Sequence[str]) -> dict[str, float]:
-        """Return the per-client metrics that supplement the validation metrics ``names``. All workers must call this.
+        """Evaluate the clients on their own validation examples, and return summary metrics.
 
-        Each ``worst_*`` metric is the mean over the 10% of clients with the highest loss. With personalization, the
-        result also has the metrics of the personalized models over all evaluated examples. If the server has no
-        complete model, only the personalized models are evaluated.
+        All workers must call this method. ``names`` lists the task's validation metrics. For each of them, the result
+        has a ``worst_*`` metric, which is the mean over the 10% of clients with the highest loss. With personalization,
+        the result also has the metrics of the personalized models. If some layers stay on the clients, only the
+        personalized models are evaluated.
         """
         clients = self._chosen()
         of_global, of_personal, personal_totals = self._evaluate_clients(clients, len(names))
@@ -75,9 +76,12 @@ class ClientEvaluation:
         return sorted(rng.choice(clients, MAX_EVALUATED, replace=False).tolist())
 
     def _evaluate_clients(self, clients: Sequence[int], num_metrics: int) -> tuple[Tensor, Tensor, Totals]:
-        """Return the per-client metrics of the global model, those of the personalized models, and the latter's totals.
+        """Evaluate the global model and the personalized model of each client, and gather the results from all workers.
 
-        A client's row is ``(1, *metrics)``, or zeros if that model does not exist for the client.
+        Returns:
+            A tensor of per-client metrics for the global model, another for the personalized models, and the metric
+            totals of the personalized models. A client's row is ``(1, *metrics)``, or all zeros if the client was not
+            evaluated with that model.
         """
         replica, global_model = self.replica, self.training.global_model
         found = torch.zeros(2, len(clients), 1 + num_metrics, dtype=torch.float64)
@@ -109,7 +113,7 @@ class ClientEvaluation:
         return totals
 
     def _personalize_model(self, client: int) -> bool:
-        """Turn the worker's model into the client's personalized model. Return False if the client has none yet."""
+        """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""
         if self.personal is not None:
             return self.personal.load_into_model(client)
         self.training.train(client, epochs=self.rule.epochs)

@@ -15,7 +15,7 @@ from weft.patterns.training.flat_buffers import FlatBuffers
 
 
 class DriftCorrection(ABC):
-    """The client and server state that corrects the gradients of local training."""
+    """Base class for methods that correct local gradients, so that clients do not drift away from the global model."""
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link) -> None:
         self.names = list(params)
@@ -30,18 +30,21 @@ class DriftCorrection(ABC):
         torch._foreach_zero_(self.sums.buffers)
 
     def start_clients(self, clients: Sequence[int]) -> None:
-        """Load the state of ``clients``, which are trained together next."""
+        """Load the stored corrections of ``clients`` before they are trained as one group."""
         self.rows = {client: row for row, client in enumerate(clients)}
         kept = [self.kept.get(client, self.none) for client in clients]
         self.before = [torch.stack(each) for each in zip(*kept, strict=True)]
 
     @abstractmethod
     def correct(self, gradients: list[Tensor]) -> None:
-        """Correct one step's gradients in place. They have shape (k, *shape) and belong to the first k clients."""
+        """Correct the gradients of one local step in place.
+
+        Each tensor has shape (k, *shape), with one row for each of the first k clients passed to ``start_clients``.
+        """
 
     @abstractmethod
     def end_client(self, client: int, updates: list[Tensor]) -> None:
-        """Store the client's correction for later rounds. This is only called if its update was accepted."""
+        """Store the client's correction for later rounds. Only called if the server accepted the client's update."""
 
     @abstractmethod
     def update_server(self, clients: int, gradient: list[Tensor]) -> None:

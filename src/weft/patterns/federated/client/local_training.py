@@ -59,9 +59,13 @@ class LocalTraining:
     def train(
         self, client: int, pull: float = 0.0, corrections: DriftCorrection | None = None, epochs: int | None = None
     ) -> LocalResult:
-        """Train the current model on the client's data, for this round's steps or for ``epochs`` epochs.
+        """Train the worker's model in place on one client's examples.
 
-        ``pull`` is the strength of the proximal term, which penalizes the distance to the global model (FedProx).
+        Args:
+            client: The client to train.
+            pull: The strength of the proximal term, which penalizes the distance to the global model (FedProx).
+            corrections: The drift correction to apply to each step's gradients, if any.
+            epochs: The number of epochs. If None, the client takes the steps assigned to it for this round.
         """
         replica, task, params = self.replica, self.replica.task, self.replica.params
         seed_everything(key_int(replica.seed, "client", replica.step, client))
@@ -85,7 +89,7 @@ class LocalTraining:
         return LocalResult(loss_sum / weight if weight else 0.0, weight / examples)
 
     def reset_optimizer(self) -> None:
-        """Clear the previous client's optimizer state, including values that it stored in the parameter groups."""
+        """Reset the optimizer's state and hyperparameters, so that nothing carries over from one client to the next."""
         set_options(self.optimizer, self.options)  # the scheduler continues from these values
         if self.recreates_optimizer:
             self.client_optimizer = self.replica.task.optimizer(Parameters(self.replica.params))

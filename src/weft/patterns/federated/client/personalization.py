@@ -48,7 +48,7 @@ def personal_parameter_names(model: nn.Module, rule: str) -> list[str]:
 
 
 class PersonalModels:
-    """Each client's personal layers (FedBN, FedPer), or its complete personal model (Ditto)."""
+    """The parameters that each client keeps for itself: some layers (FedBN, FedPer) or a complete model (Ditto)."""
 
     def __init__(self, replica: Replica, pattern: Federated, training: LocalTraining) -> None:
         self.training, self.global_model, self.pull = training, training.global_model, pattern.personal.pull
@@ -62,17 +62,20 @@ class PersonalModels:
         self.kept, self.model = ClientState(like), list(like.values())
 
     def load_into_model(self, client: int) -> bool:
-        """Load the client's personal tensors into the worker's model. Return False if it has none yet."""
+        """Load the client's personal tensors into the worker's model.
+
+        Return False if the client has not stored any yet.
+        """
         if client in self.kept:
             torch._foreach_copy_(self.model, self.kept.get(client))
         return client in self.kept
 
     def by_place(self, client: int) -> dict[int, Tensor]:
-        """Return the client's personal parameters by parameter index. The result is empty before its first round."""
+        """Return the client's personal parameters by parameter index, or an empty dict if it has not trained yet."""
         return dict(zip(self.places, self.kept.get(client), strict=False))  # drops the trailing running buffers
 
     def enter(self, client: int) -> None:
-        """Replace the server's values with the client's personal parameters as the starting point of training."""
+        """Start the client's training from its personal layers instead of the server's. ``leave`` undoes this."""
         torch._foreach_copy_(self.received, self.start)
         if self.load_into_model(client):
             torch._foreach_copy_(self.start, self.model[: len(self.start)])
@@ -82,7 +85,7 @@ class PersonalModels:
         torch._foreach_copy_(self.start, self.received)
 
     def keep_parts(self, trained: ClientUpdates) -> None:
-        """Store each client's trained personal parameters, and zero them in its update."""
+        """Store each client's trained personal layers, and zero their updates so that they stay on the client."""
         for row, client in enumerate(trained.clients):
             updates = [trained.updates[place][row] for place in self.places]
             start = self.kept.get(client, self.start)[: len(updates)]

@@ -27,7 +27,10 @@ class SequentialClients:
         self.pull = pattern.prox + pattern.dynamic
 
     def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
-        """Yield one client's update at a time. It aliases the model's memory and is only valid until the next one."""
+        """Train the clients one at a time, and yield the update of each.
+
+        An update shares memory with the model, so it is only valid until the iterator advances.
+        """
         global_model, parts = self.training.global_model, self.personal_parts
         number = self.training.replica.step
         for client in clients:

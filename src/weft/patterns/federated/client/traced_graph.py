@@ -22,10 +22,7 @@ MAX_FOLDED_NUMEL = 2**16  # maximum elements of a folded constant; larger ones w
 
 
 def compiled(traced: fx.GraphModule, given: Sequence[Tensor]) -> Traced:
-    """Compile the graph with TorchScript, or return it unchanged if that fails.
-
-    Avoiding the Python overhead per operation halves the time for a small model.
-    """
+    """Compile the graph with TorchScript to avoid Python overhead. Return the graph unchanged if compilation fails."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # TorchScript is deprecated

@@ -12,7 +12,7 @@ from weft.patterns.training.replica import Replica
 
 
 class Upload:
-    """The path from client to server, which removes personal parameters from updates and applies compression."""
+    """A simulated upload of client updates, which leaves out personal layers and applies compression."""
 
     def __init__(self, replica: Replica, pattern: Federated, personal_parts: PersonalModels | None) -> None:
         self.replica, self.personal_parts = replica, personal_parts

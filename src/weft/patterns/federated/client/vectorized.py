@@ -149,7 +149,10 @@ class VectorizedClients:
         self.first: dict[int, list[nn.Parameter]] = {}  # the same views as parameters for the optimizer
 
     def train(self, clients: Sequence[int]) -> Iterator[ClientUpdates]:
-        """Yield the updates of one group of clients at a time. They are only valid until the next group."""
+        """Train the clients in vectorized groups, and yield the updates of each group.
+
+        All groups use the same memory, so the updates are only valid until the iterator advances.
+        """
         left = len(clients)
         while left:
             turn = self.turns.next()
@@ -211,10 +214,10 @@ class VectorizedClients:
         return start
 
     def _start(self, others: Mapping[int, Sequence[Tensor]]) -> tuple[list[Tensor], list[Tensor]]:
-        """Return the clients' starting parameters in the layouts of ``rows`` and ``values``.
+        """Return the clients' starting parameters, both as flat buffers and as one stacked view per parameter.
 
-        ``others`` maps a row to starting parameters that differ from the global model. If it is empty, the result has a
-        single row that broadcasts to all clients.
+        ``others`` holds, by row, the parameters of the clients that do not start from the global model. If there are no
+        such clients, the returned tensors have a single row, which broadcasts to all clients.
         """
         global_model = self.global_model
         if not others:
@@ -226,10 +229,10 @@ class VectorizedClients:
         return rows, values
 
     def _check(self, drawn: Mapping[int, Indices], losses: Tensor) -> None:
-        """Raise TaskError if a vectorized loss differs from the task's loss. ``drawn`` maps each row to its batch.
+        """Raise TaskError if a client's vectorized loss differs from ``task.loss`` on the same batch.
 
-        This runs in rounds 1, 2, 4, 8, ..., because a loss that is not a per-example mean may differ only on some
-        batches.
+        ``drawn`` maps each row of ``losses`` to the example indices of that client's batch. The check is repeated in
+        rounds 1, 2, 4, 8, ..., because the two losses may differ only on some batches.
         """
         task = self.replica.task
         for row, indices in drawn.items():
@@ -242,7 +245,10 @@ class VectorizedClients:
                 )
 
     def _room(self, active: int) -> int:
-        """Return the smallest of the sizes n, n // 2, n // 4, ... that fits ``active`` clients in a stack of n."""
+        """Return the number of rows to compute for ``active`` clients.
+
+        The full stack size is halved as long as the clients still fit, so that only a few sizes need tracing.
+        """
         room = len(self.values[0])
         while room // 2 >= active:
             room //= 2

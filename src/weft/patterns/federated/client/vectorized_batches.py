@@ -1,7 +1,4 @@
-"""Batches for vectorized clients, sampled and loaded for several rounds at once.
-
-Loading each batch separately would take as long as training a small model.
-"""
+"""Batches for vectorized clients, which are sampled and loaded ahead of time in bulk to reduce overhead."""
 
 from __future__ import annotations
 
@@ -23,9 +20,9 @@ SAMPLE_AHEAD_FACTOR = 4  # indices are cheap, so they are sampled this many time
 
 
 class ClientGroup(NamedTuple):
-    """A group of clients that are trained together, sorted by decreasing number of steps.
+    """A group of clients that are trained together, sorted by decreasing number of local steps.
 
-    ``begin`` is the index of the group's first step among the steps that were sampled together.
+    ``begin`` is the step index to pass to ``GroupBatches.batch`` for the group's first batch.
     """
 
     clients: list[int]

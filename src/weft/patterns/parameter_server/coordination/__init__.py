@@ -1,1 +1,1 @@
-"""The coordinator, which assigns work and closes batches, and its election after a server fails."""
+"""The coordinator, which assigns work and schedules parameter updates, and its replacement after a failure."""

@@ -1,4 +1,4 @@
-"""The ordering of completed batches into updates."""
+"""Logic that turns completed global batches into parameter updates and decides the order in which they are applied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from weft.patterns.parameter_server.work_queue import Share
 
 
 class ClosedBatch(NamedTuple):
-    """A global batch that becomes the next update. ``done`` holds the workers' reports for its local batches."""
+    """A completed global batch, which the servers will apply as update number ``version``.
+
+    ``shares`` lists the local batches that are included, and ``done`` holds the workers' reports for them.
+    """
 
     version: int
     batch: int
@@ -25,10 +28,14 @@ class ClosedBatch(NamedTuple):
 
 
 class BatchClosing:
-    """A sequencer that turns completed global batches into updates, in the same order on all servers.
+    """A queue of completed global batches that decides which one the servers apply next.
 
-    Updates follow the batch order if ``in_order`` is true, and the completion order otherwise. If ``wait`` is true,
-    only one update is in progress at a time.
+    Args:
+        version: The number of updates applied so far.
+        shards: The number of parameter shards.
+        in_order: Whether to apply batches in index order. Otherwise they are applied in the order in which they
+            complete.
+        wait: Whether all shards must confirm an update before the next one can start.
     """
 
     def __init__(self, version: int, shards: int, in_order: bool, wait: bool) -> None:
@@ -40,15 +47,18 @@ class BatchClosing:
         self._squares: dict[int, float] = {}  # the squared norm of the pending update, by shard
 
     def add(self, share: Share, done: m.Done) -> None:
-        """Record a local batch that all servers have received. Only the first report counts."""
+        """Record that all servers have the gradient of a local batch. Duplicate reports are ignored."""
         self._done.setdefault(share, done)
 
     def complete(self, batch: int, shares: list[int]) -> None:
-        """Mark ``batch`` as complete with the local batches ``shares``."""
+        """Mark a global batch as ready to apply. ``shares`` lists the local batches to include in the update."""
         self._complete[batch] = shares
 
     def next(self) -> ClosedBatch | None:
-        """Return the next batch to apply, or None if it is incomplete or another update is in progress."""
+        """Remove and return the next batch to apply.
+
+        Return None if no batch is ready, or if the previous update is still waiting for confirmation.
+        """
         batch = self.version if self.in_order else next(iter(self._complete), -1)
         if self.is_aggregating or batch not in self._complete:
             return None
@@ -66,7 +76,10 @@ class BatchClosing:
         return ClosedBatch(self.version, batch, shares, done)
 
     def joined(self, server: int, joined: m.Joined) -> float | None:
-        """Record that all replicas of a shard have the update. After the last shard, return the update's total norm."""
+        """Record that all replicas of one shard have received the pending update.
+
+        Return the gradient norm over all shards once every shard has confirmed, and None until then.
+        """
         if not self.is_aggregating or joined.version != self.version:
             raise CommError(f"server {server} reported update {joined.version} out of order", (server,))
         self._squares[joined.shard] = joined.square

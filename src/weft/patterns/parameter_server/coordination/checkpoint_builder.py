@@ -50,7 +50,7 @@ class CheckpointBuilder:
         return {COMMON_PART: whole | own}
 
     def _random_states(self, version: int) -> list[torch.Tensor]:
-        """Create per-rank RNG states, for resuming with a pattern that needs them.
+        """Create an RNG state for each rank, so that other patterns can resume from this checkpoint.
 
         Parameter server workers have no RNG state to save, because they reseed for each local batch.
         """

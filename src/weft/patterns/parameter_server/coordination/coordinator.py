@@ -1,4 +1,4 @@
-"""The coordinator, which assigns local batches, closes global batches, and pauses to evaluate, save or stop."""
+"""The coordinator, which assigns work, schedules parameter updates, and pauses training to evaluate or checkpoint."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from weft.patterns.training.evaluation import Totals
 class Coordinator:
     """The part of a server that assigns work and decides when a global batch is applied.
 
-    ``turn`` serves the process's next message. ``may_lead`` returns False while an election is undecided.
+    Args:
+        server: The server that this coordinator runs on.
+        turn: A callback that runs one iteration of the server's event loop.
+        may_lead: A callback that returns False while an election is undecided.
     """
 
     def __init__(self, server: Server, turn: Callable[[], None], may_lead: Callable[[], bool]) -> None:
@@ -97,7 +100,7 @@ class Coordinator:
                 self.go_on()
 
     def go_on(self) -> None:
-        """Let workers continue until the next pause, or until the step at which the run stops."""
+        """Let training continue until the next evaluation or checkpoint, or until the step where the run stops."""
         if self.server.version < self.ctx.total_steps:
             if self.stopping:
                 begun = self.queue.begun  # if idle, run one more batch, because only a new step gets saved
@@ -115,13 +118,13 @@ class Coordinator:
         self.broadcast_busy(False)
 
     def broadcast_busy(self, busy: bool) -> None:
-        """Announce that this server starts or stops being unresponsive, so that a pause does not cause a failover."""
+        """Tell all peers that the coordinator starts or ends a pause, so that they do not assume it has failed."""
         if self.pattern.replicas > 1:
             for member in self.endpoint.peers:
                 self.outbox.send(member, m.Busy(self.server.epoch, busy))
 
     def is_due(self, version: int) -> bool:
-        """Return True if the evaluation or checkpoint at ``version`` may still be outstanding."""
+        """Return True if an evaluation or checkpoint is due at ``version`` and may not have finished yet."""
         if version == self.ctx.total_steps or self.ctx.scoreboard.is_due(version):
             return True
         return version > max(self.server.built.version, self.announced) and self.next_pause(version - 1) == version
@@ -195,7 +198,11 @@ class Coordinator:
                 self.give(worker, order)
 
     def give(self, worker: int, order: m.Train | m.Evaluate) -> None:
-        """Send ``order`` to a worker. Include the values of shard 0 if this server has a recent enough version."""
+        """Send a training or evaluation order to a worker.
+
+        If this server serves shard 0 and has the required version, a training order includes the shard's parameters,
+        which saves the worker a round trip.
+        """
         first = self.server.shards[0] if self.voter.view.chains[0][0] == self.rank else None
         if first is None or isinstance(order, m.Evaluate) or order.version > first.holding.version:
             self.outbox.send(worker, order)
@@ -221,7 +228,7 @@ class Coordinator:
                 self.close_next()
 
     def has_all_of(self, share: Share) -> bool:
-        """Return True if every shard that this server serves has the gradient of ``share``."""
+        """Return True if this server has received the gradient of a local batch for every shard that it serves."""
         return all(share in self.server.shards[number].held for number in self.voter.view.served_by(self.rank))
 
     def close_next(self) -> None:

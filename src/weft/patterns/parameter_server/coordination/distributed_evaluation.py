@@ -26,7 +26,10 @@ class DistributedEvaluation:
         self.workers, self.sums = dict.fromkeys(range(parts)), {}
 
     def take(self, worker: int) -> int | None:
-        """Assign a part to ``worker``, preferring the one with its own index. Return None if no part is left."""
+        """Assign a part of the validation set to ``worker``. Return the part's index, or None if no part is free.
+
+        A worker gets the part whose index equals its rank, if that part is still free.
+        """
         left = [part for part, who in self.workers.items() if who is None and part not in self.sums]
         if not left:
             return None
@@ -35,7 +38,7 @@ class DistributedEvaluation:
         return part
 
     def add(self, number: int, part: int, payload: Sequence[memoryview]) -> None:
-        """Record the metric sums of a part of evaluation ``number``. Only the first result counts."""
+        """Record a worker's metric sums for one part. Duplicates and results of earlier evaluations are ignored."""
         if number == self.number and part in self.workers:
             self.sums.setdefault(part, np.frombuffer(payload[0], np.float64))
 

@@ -1,9 +1,13 @@
-"""The election of a new view after a replicated server fails, returns or is replaced.
+"""Leader election among replicated servers, after a server fails, returns or is replaced.
 
-The coordinator proposes the next epoch if it loses a server, and another server does so if it loses the coordinator.
-Once a majority has granted the epoch, the proposer computes a view (see membership.py) and installs it on the servers
-that granted it. Each of them brings its shards to the same version and sends them to any new replicas. When all are
-ready, the workers receive the view and repeat their current work. If the proposer fails, the next server proposes.
+An election produces a new view, which names the coordinator and the servers of each shard (see membership.py):
+
+1. A candidate proposes the next epoch. The candidate is the coordinator, or another server if the coordinator failed.
+2. Once a majority has voted for it, the candidate computes the view and sends it to the servers that voted.
+3. Those servers bring their shards to the same version and copy them to any new replicas.
+4. When all servers are ready, the workers receive the view and repeat their current work.
+
+If the candidate fails, the next server proposes.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ class Candidate(Protocol):
 
 
 class ElectionManager:
-    """A server's failure detection and its part in elections."""
+    """The component of a server that detects failed servers, starts elections and votes in them."""
 
     def __init__(self, server: Server, candidate: Candidate, members: int) -> None:
         self.candidate = candidate
@@ -96,12 +100,12 @@ class ElectionManager:
         return self.election is None and not (self.gone_since.keys() & self.voter.view.servers) and self.voter.is_free
 
     def rejoin(self) -> None:
-        """Start as the replacement of a failed server. Delay proposals so that a coordinator can announce itself."""
+        """Mark this server as restarted, and delay its first proposal so that a coordinator can contact it first."""
         self.voter.replaced.add(self.server.rank)
         self.not_before = time.monotonic() + 2 * STAGGER_S
 
     def on_connect(self, peer: int) -> None:
-        """Handle a newly connected process. A replacement server has none of its predecessor's shards."""
+        """Handle a new connection. A server that reconnects is assumed to have restarted and lost its shards."""
         self.busy.discard(peer)
         if peer in self.server.servers and not self.candidate.is_blank:  # if we just restarted, the peer may not be new
             self.voter.replaced.add(peer)
@@ -178,9 +182,10 @@ class ElectionManager:
 
     @property
     def unreachable_replicas(self) -> set[int]:
-        """The unreachable servers that hold a shard with this one, to be reported to the coordinator.
+        """The unreachable servers that replicate one of this server's shards.
 
-        Never includes the coordinator, and is empty on the coordinator itself.
+        This server reports them to the coordinator. The set never includes the coordinator, and is empty if this server
+        is the coordinator.
         """
         view = self.voter.view
         near = {member for chain in view.chains if self.server.rank in chain for member in chain}
@@ -221,7 +226,7 @@ class ElectionManager:
             self.ask(set(election.denied))
 
     def back_off(self, now: float) -> None:
-        """Abandon the election after a conflict. Lower ranks retry first, with a later epoch."""
+        """Abandon the election after a conflict, and schedule a retry. Servers with lower ranks retry sooner."""
         self.election = None
         self.not_before = now + STAGGER_S * (1 + self.server.servers.index(self.server.rank))
 

@@ -1,4 +1,4 @@
-"""A server's transition to a new view, which may change its shards and the coordinator."""
+"""Failover on a replicated server: switching to the coordinator and shard placement that an election has chosen."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ EPOCH_INDEPENDENT = (m.Propose, m.Grant, m.Deny, m.Install, m.Ready, m.Join, m.L
 
 
 class Replication:
-    """The replication state of a server, used with ``replicas`` above 1. ``take`` dispatches a message locally."""
+    """The component of a server that carries out failovers. It is only used when ``replicas`` is above 1.
+
+    ``take`` is a callback that handles a message as if the message had just arrived.
+    """
 
     def __init__(self, server: Server, coordinator: Coordinator, take: Callable[..., None]) -> None:
         self.server, self.coordinator, self.take = server, coordinator, take
@@ -48,7 +51,7 @@ class Replication:
         return self.is_active and self.voter.is_free and not self.succession.is_behind
 
     def rejoin(self) -> None:
-        """Reconnect as the replacement of a failed server, whose promises still apply."""
+        """Reconnect to the other processes after this server has been restarted to replace a failed one."""
         self.succession.rejoin()
         self.coordinator.presence.workers -= self.endpoint.reach(range(self.ctx.world))  # busy workers respond later
         there = set(self.server.servers) - self.endpoint.reach(self.server.servers)
@@ -58,7 +61,10 @@ class Replication:
     # -- messages
 
     def persist_promise(self) -> None:
-        """Persist the current promise before any message reveals it, so that a replacement server honors it."""
+        """Persist this server's vote and view if they have changed.
+
+        This runs before each message is sent, so that a restarted server cannot contradict an earlier vote.
+        """
         if self.kept != (now := (self.voter.promised, self.server.epoch)):
             self.kept = now
             self.ctx.elastic.remember(bytes(self.voter))
@@ -70,9 +76,9 @@ class Replication:
         return self.server.is_current(message) and self.voter.is_free and not self.is_blank
 
     def defer_if_early(self, peer: int, message: m.Any, payload: Sequence[memoryview]) -> bool:
-        """Defer a shard state that arrives before its view, and return True in that case.
+        """Postpone a ``State`` message whose view is not installed yet. Return True if the message was postponed.
 
-        If another server sends a message from an outdated epoch, reply with ``Deny``.
+        If the message instead comes from a server in an outdated epoch, reply with ``Deny``.
         """
         if isinstance(message, m.State) and message.epoch > self.server.epoch:
             self.early.append((peer, message, payload))
@@ -91,7 +97,7 @@ class Replication:
     # -- installing a view
 
     def install(self, install: m.Install) -> None:
-        """Switch to a new view. Bring all local shards to its version, and discard all other pending work."""
+        """Switch to a new view, bring this server's shards to the agreed version, and discard other pending work."""
         server, coordinator = self.server, self.coordinator
         view, fresh = install.view, {(shard, member) for shard, member in install.fresh}
         self.is_active, coordinator.closing.is_aggregating, self.is_blank = False, False, False
@@ -155,7 +161,8 @@ class Replication:
     def announce(self) -> None:
         """Send the new view to the workers, once all servers are ready for it.
 
-        A worker confirms the view by asking for work. No work is assigned until a majority has confirmed it.
+        A worker confirms the view by asking for work. No work is assigned until a majority of all processes has the
+        view.
         """
         self.adopted = set(self.succession.took_part)  # the servers of the view
         for worker in self.endpoint.peers:
@@ -175,7 +182,7 @@ class Replication:
     # -- failures
 
     def has_missed_the_end(self, lost: Lost) -> bool:
-        """Return True if ``lost`` is the last worker leaving a run that ended while this server was away."""
+        """Return True if the last worker has exited normally, meaning that the run ended without this server."""
         return (
             lost.left
             and lost.error is None

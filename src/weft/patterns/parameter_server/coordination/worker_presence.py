@@ -12,13 +12,20 @@ DEADLINES = 10  # wait this many timeouts, because a worker sends no heartbeats 
 
 
 class WorkerPresence:
-    """The set of workers in a run. ``now`` is always a monotonic time in seconds."""
+    """A record of which workers are in the run and which of them are waiting for work.
+
+    The ``now`` argument of each method is a ``time.monotonic()`` value.
+    """
 
     def __init__(self, workers: int, fewest: int, is_open: bool, patience: Patience, deadline_s: float) -> None:
-        """Start with ``workers`` workers.
+        """Initialize the record.
 
-        If ``is_open`` is true, others may join, and the run pauses while there are fewer than ``fewest``. ``patience``
-        decides how long a fast worker waits for the others.
+        Args:
+            workers: The initial number of workers.
+            fewest: The minimum number of workers. An elastic run pauses while it has fewer.
+            is_open: Whether the run is elastic, so that more workers may join.
+            patience: Decides how long a fast worker waits for the others before it runs ahead.
+            deadline_s: The communication timeout, in seconds.
         """
         self.workers = set(range(workers))
         self.fewest, self.is_open, self.deadline_s = fewest, is_open, deadline_s
@@ -32,7 +39,7 @@ class WorkerPresence:
         return self._too_few_since < math.inf
 
     def ask(self, worker: int, now: float) -> bool:
-        """Mark a worker as idle, and return True if it is new."""
+        """Record a worker's request for work. Return True if the worker has just joined the run."""
         is_new = worker not in self.workers
         self.workers.add(worker)
         self.awaited.add(worker)
@@ -52,14 +59,17 @@ class WorkerPresence:
         return [left for worker in self.idle if (left := self.patience.left(worker, now))]
 
     def count(self, now: float) -> None:
-        """Update ``are_too_few``."""
+        """Start or reset the timer that measures how long an elastic run has had too few workers."""
         if len(self.workers) >= self.fewest:
             self._too_few_since = math.inf
         elif self.is_open and not self.are_too_few:
             self._too_few_since = now
 
     def check(self, silent: AbstractSet[int], now: float) -> None:
-        """Raise DeadlineExceeded if all workers have been silent, or there have been too few, for too long."""
+        """Raise DeadlineExceeded if the run has been stalled for ``DEADLINES`` times the timeout.
+
+        A run is stalled while all of its workers are unresponsive (``silent``), or while it has too few workers.
+        """
         if not self.workers or not silent >= self.workers:
             self._silent_since = math.inf
         else:

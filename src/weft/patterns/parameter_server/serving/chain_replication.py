@@ -13,7 +13,10 @@ from weft.patterns.parameter_server.tensor_layout import bytes_of, rows_in
 
 
 class ChainReplication:
-    """A server's position in the chains. It forwards updates, and notifies the coordinator if it is the tail."""
+    """The component of a server that passes each update on to the next replica of a shard.
+
+    The last replica in the chain confirms the update to the coordinator.
+    """
 
     def __init__(self, rank: int, voter: Voter, outbox: Outbox, gradients: GradientBuffers) -> None:
         self.rank, self.voter, self.outbox, self.gradients = rank, voter, outbox, gradients
@@ -37,9 +40,12 @@ class ChainReplication:
     def take(
         self, peer: int, copy: m.Copy, memory: Bytes, row_memory: Bytes, shard: ServedShard | None, version: int
     ) -> Step | None:
-        """Store and forward an update from the previous replica, and return it. ``version`` is the last applied one.
+        """Store an update received from the previous replica, and pass it on along the chain.
 
-        If the previous update is still pending, defer this one and return None.
+        ``version`` is the number of updates that this server has applied.
+
+        Returns:
+            The new pending update, or None if it was postponed because the previous update has not been applied yet.
         """
         if shard is not None and shard.joined is not None and copy.version == shard.joined.version + 1:
             self.early.append((peer, copy, memory, row_memory))

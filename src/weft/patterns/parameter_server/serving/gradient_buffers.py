@@ -18,7 +18,7 @@ class GradientBuffers:
     """A pool of receive buffers, which are reused once their gradients have been applied."""
 
     def __init__(self, flats: Sequence[ShardLayout], compressors: Sequence[ShardCompressor]) -> None:
-        """Take each shard's layout and compressor. ``compressors`` is empty if pushes are uncompressed."""
+        """Create one pool per shard. ``compressors`` has one entry per shard, or is empty without compression."""
         self.flats, self.compressors = flats, compressors
         self.spare: list[list[Bytes]] = [[] for _ in flats]  # by shard
         self.placed: dict[int, deque[tuple[Bytes, Bytes]]] = {}  # by sender, in message order
@@ -57,7 +57,7 @@ class GradientBuffers:
         return spare.pop() if spare else self.flats[shard].memory()
 
     def give_back(self, shard: int, memory: Bytes) -> None:
-        """Return a buffer to the pool, unless it is a worker's shared memory."""
+        """Return a buffer to the pool. Buffers that point into a worker's shared memory are not pooled."""
         if memory.flags.owndata:
             self.spare[shard].append(memory)
 

@@ -31,10 +31,16 @@ Description = Sequence[tuple[str, list[int], str]]  # name, shape and dtype of e
 
 
 class MessageValidator:
-    """A validator for incoming messages. Each ``problem*`` method returns a description, or "" if there is none."""
+    """A validator for the messages that a server receives.
+
+    Each ``problem*`` method returns the reason why a message is invalid, or "" if the message is valid.
+    """
 
     def __init__(self, ctx: Context, flats: Sequence[ShardLayout], pushes: Sequence[ShardCompressor]) -> None:
-        """Take each shard's layout and gradient compressor. ``pushes`` is empty without compression."""
+        """Initialize the validator.
+
+        ``pushes`` holds each shard's gradient compressor, or is empty without compression.
+        """
         self.flats, self.pushes = flats, pushes
         self.servers = range(ctx.world, ctx.world + len(flats))
         self.total_steps = ctx.total_steps
@@ -44,7 +50,7 @@ class MessageValidator:
         self.metrics_bytes = Totals(ctx.task, ctx.facts.sums).flat.nbytes
 
     def problem(self, message: m.Any, sender: int, payload_bytes: int) -> str:
-        """Run the checks that do not depend on the server's state."""
+        """Check the sender, fields and payload size of a message, without using the server's current state."""
         if isinstance(message, VIEWS) and (why := self._problem_of_election(message, sender)):
             return why
         if isinstance(message, FROM_SERVERS) and sender not in self.servers:
@@ -86,7 +92,7 @@ class MessageValidator:
         return 0
 
     def problem_in_view(self, message: m.Any, sender: int, server: int, view: View) -> str:
-        """Check a message to ``server`` against the roles in the current ``view``."""
+        """Check that the sender and the receiving ``server`` have the roles in ``view`` that this message requires."""
         if isinstance(message, FROM_COORDINATOR) and sender != view.lead:
             return f"process {sender} sent a message that only the coordinator may send"
         if isinstance(message, SHARD_REQUESTS) and view.chains[message.shard][0] != server:
@@ -96,7 +102,10 @@ class MessageValidator:
         return ""
 
     def problem_of_push(self, push: m.Push, worker: int, reading: Mapping[int, int]) -> str:
-        """Check a push. ``reading`` maps each worker to the version of the shard that it last read."""
+        """Check the version, local batch index and weight of a push.
+
+        ``reading`` maps each worker to the version of the shard that the worker last pulled.
+        """
         version = reading.get(worker)
         if version != push.version:
             return f"worker {worker} pushed a gradient for version {push.version}, but read version {version}"
@@ -156,7 +165,7 @@ class MessageValidator:
 
 
 def problem_of_model(worker: int, model: Description, own: Description) -> str:
-    """Describe how a worker's ``model`` differs from the servers' ``own`` model, or return "" if they match."""
+    """Describe the first difference between a worker's model and the servers' model, or return "" if they match."""
     theirs, ours = ({name: f"{dtype}{list(shape)}" for name, shape, dtype in each} for each in (model, own))
     for name in [*ours, *theirs]:
         if ours.get(name) != theirs.get(name):

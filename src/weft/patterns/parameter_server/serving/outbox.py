@@ -38,7 +38,7 @@ class Outbox:
         return sending
 
     def refuse(self, peer: int, why: str) -> None:
-        """Reject a worker's message because of its payload, and warn the user."""
+        """Tell a worker that its message was rejected for the reason ``why``, and emit a warning."""
         self.ctx.emit("warning", text=f"Rejected a message: {why}.")
         self.send(peer, m.Refused(why))
 

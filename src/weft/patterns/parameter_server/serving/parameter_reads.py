@@ -18,10 +18,14 @@ from weft.patterns.parameter_server.tensor_layout import are_valid_indices, byte
 
 
 class ParameterReads:
-    """A handler for reads. A request for a future version waits in the shard's queue."""
+    """A handler for workers' parameter requests. A request for a future version is queued until that version exists."""
 
     def __init__(self, outbox: Outbox, voter: Voter, compressors: Sequence[ShardCompressor], predicts: bool) -> None:
-        """Take each shard's value compressor, if any. With ``predicts``, workers train on extrapolated values."""
+        """Initialize the handler.
+
+        ``compressors`` has one entry per shard, or is empty if parameters are sent uncompressed. If ``predicts`` is
+        true, workers receive extrapolated parameters for training (the ``ahead`` option).
+        """
         self.outbox, self.voter, self.compressors, self.predicts = outbox, voter, compressors, predicts
 
     def answer(self, peer: int, request: m.Pull | m.Look, payload: Sequence[memoryview], shard: ServedShard) -> None:
@@ -43,7 +47,10 @@ class ParameterReads:
     def send_values(
         self, peer: int, shard: ServedShard, message: m.Values | m.Train, has: int, exact: bool = False
     ) -> None:
-        """Send ``message`` with the shard's values, omitting them if the worker already ``has`` this version."""
+        """Send ``message`` to a worker, with the shard's parameters as its payload.
+
+        ``has`` is the version that the worker already holds. If that version is current, the payload is omitted.
+        """
         version = shard.holding.version
         shard.reading[peer] = -1 if exact else version  # exact values are not used for gradients
         ahead = self.predicts and not exact

@@ -12,7 +12,7 @@ from weft.patterns.parameter_server.work_queue import Share
 
 
 class Step(NamedTuple):
-    """An update that has been closed but not yet applied."""
+    """An update that the coordinator has ordered but this server has not applied yet."""
 
     version: int
     batch: int
@@ -35,7 +35,7 @@ class ServedShard:
         return CopyState(self.number, self.holding.version, joined.version, self.holding.square, joined.batch)
 
     def forget(self) -> None:
-        """Release the versions that no worker or pending gradient refers to."""
+        """Free the old parameter versions that are no longer needed by any worker or pending gradient."""
         self.holding.forget([*self.reading.values(), *(p.version for p in self.held.values())])
 
     def forget_worker(self, worker: int) -> None:

@@ -1,4 +1,4 @@
-"""The shards of one server: storing pushes, applying closed batches and serving reads."""
+"""The core of a parameter server, which stores workers' gradients, updates its shards and serves their parameters."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Handlers = dict[type, Callable[..., None]]
 
 
 class Server:
-    """The message handlers that every server has. Pushes go to ``hold``, and other messages to ``handlers``."""
+    """The parameter shards that one server process holds, and the handlers for messages that read or update them."""
 
     def __init__(self, ctx: Context, all_flats: Sequence[ShardLayout]) -> None:
         assert ctx.elastic.endpoint is not None
@@ -101,7 +101,10 @@ class Server:
         self.reads.answer(peer, look, payload, self.shards[look.shard])
 
     def hold(self, peer: int, push: m.Push, memory: Bytes, row_memory: Bytes) -> bool:
-        """Store a gradient until its batch is closed. Return False if it is rejected."""
+        """Store a worker's gradient until the coordinator orders the update for its batch.
+
+        Duplicate and late gradients are silently dropped. Return False only if the push has invalid row indices.
+        """
         shard, share = self.shards[push.shard], Share(push.batch, push.share)
         memory = self.gradients.unpacked(push, memory)
         rows = rows_in(row_memory, shard.flat.tables, push.rows)
@@ -192,14 +195,14 @@ class Server:
             self.open_from += 1
 
     def told(self) -> ServerStatus:
-        """Return this server's status, for a candidate that forms a view."""
+        """Return this server's training progress, to be sent with its vote in an election."""
         copies = [shard.state() for shard in self.shards.values()]
         return ServerStatus(
             self.epoch, self.version, copies, self.open_from, sorted(self.closed), self.norm, self.ctx.scoreboard.scores
         )
 
     def share_scores(self, scores: Scores) -> None:
-        """Send validation scores to all servers, ahead of the next state request or update."""
+        """Apply new validation scores on this server, and send them to all other servers."""
         self.take_scores(scores)
         for other in sorted(set(self.servers) - {self.rank}):
             self.outbox.send(other, m.Scored(self.epoch, scores))

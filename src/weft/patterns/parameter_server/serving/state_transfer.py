@@ -38,7 +38,7 @@ def decode_state(peer: int, message: m.State, payload: Sequence[memoryview]) -> 
 
 
 def dtype_named(name: str) -> torch.dtype:
-    """Return the dtype with a name such as ``float32``. Raise CommError if there is none."""
+    """Return the dtype for a name such as ``float32``. Raise CommError if the name is unknown."""
     kind = getattr(torch, name, None)
     if not isinstance(kind, torch.dtype):
         raise CommError(f"a tensor has the unknown dtype {name!r}")
