@@ -38,7 +38,10 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A choice of pipeline schedule and stage boundaries. It is stored, because it determines the summation order."""
+    """The pipeline schedule and stage boundaries chosen for a run.
+
+    The choice is stored with the run because it determines the order in which gradients are summed.
+    """
 
     of: str  # the layout and options it was chosen for; if they change, it is chosen again
     schedule: str
@@ -50,7 +53,7 @@ class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class Measurements(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"transport": "carrier"}
 ):
-    """Link measurements from before a run and the choices based on them. A resumed run reuses both."""
+    """The link speeds measured before a run, and the settings chosen from them. A resumed run reuses both."""
 
     world: int
     transport: str
@@ -107,7 +110,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     measured: Measurements | None = None  # filled in by Weft, not by the user
 
     def without_pickle(self) -> Config:
-        """Drop the pickled task. Unpickling runs code, so a pickle never goes to or comes from a file or a network."""
+        """Return a copy without the pickled task.
+
+        Unpickling can run arbitrary code, so Weft never stores the pickle in a file or sends it over a network.
+        """
         return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, pickled=b""))
 
     def steps_per_epoch(self, num_examples: int) -> int:
@@ -193,7 +199,11 @@ COMMON_PART = part_of(0)  # holds the state that is identical on all workers
 
 
 def _closest_run(path: Path) -> Path | None:
-    """Guess which run ``path`` means: an enclosing run, the newest run inside it, or a sibling with a similar name."""
+    """Guess which run folder the user meant by ``path``, or return None.
+
+    The candidates are, in order: a run that contains ``path``, the newest run inside ``path``, and a sibling with a
+    similar name.
+    """
     for above in path.parents:
         if (above / CONFIG).is_file():
             return above
@@ -261,7 +271,7 @@ class RunFolder:
         return folder
 
     def remove_if_unused(self) -> None:
-        """Remove the files of a run that never started, and keep all others. The caller must hold the lock."""
+        """Remove the files that Weft created here if the run never started. The caller must hold the folder's lock."""
         if self.began:
             return
         for name in set(RUN_FOLDER_ENTRIES) - self.preexisting:
@@ -315,7 +325,7 @@ class RunFolder:
             raise RunFolderError(f"{str(path)!r} is damaged: {error}. Remove it to resume the run.") from error
 
     def writer(self) -> int | None:
-        """Return the ID of the process that is running in this folder, or None if there is none."""
+        """Return the PID of the process that holds this folder's lock, or None if the folder is not locked."""
         try:
             with (self.path / LOCK).open() as file:
                 try:

@@ -1,6 +1,6 @@
-"""Formulas for the traffic and duration of collectives, and the choices based on them.
+"""Formulas that predict the traffic and duration of collectives, used to choose algorithms and bucket sizes.
 
-All functions are pure. Tests check the byte formulas against the counts that links report.
+All functions are pure. Tests compare the predicted byte counts with those that links report.
 """
 
 from __future__ import annotations
@@ -102,7 +102,10 @@ def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) ->
 
 
 def algorithms_by_size(world: int, speed: LinkSpeed | None = None) -> list[tuple[int, str]]:
-    """Return the choices of ``choose`` over all message sizes, as (smallest size in bytes, algorithm) pairs."""
+    """Return the algorithm that ``choose`` picks for each range of message sizes.
+
+    Each item is a pair of (the size in bytes at which the range starts, the algorithm).
+    """
     result = [(0, choose(0, world, speed).algorithm)]
     below = 0
     for nbytes in (1 << k for k in range(1, 41)):
@@ -128,9 +131,9 @@ def describe_algorithms(world: int, collective: str = AUTO, speed: LinkSpeed | N
 
 
 def _bisect(holds: Callable[[int], bool], below: int, above: int) -> int:
-    """Bisect for the smallest integer at which ``holds`` is true.
+    """Return the smallest integer for which the predicate ``holds`` is true, by binary search.
 
-    It must be false at ``below`` and true at ``above``.
+    The predicate must be false at ``below`` and true at ``above``.
     """
     while above - below > 1:
         middle = (below + above) // 2
@@ -151,9 +154,10 @@ def ring_all_reduce_bytes(nbytes: int, world: int) -> int:
 
 
 def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
-    """Return the mean bytes that a rank sends to all-reduce ``nbytes`` with ``algorithm``.
+    """Return the bytes sent to all-reduce ``nbytes`` with ``algorithm``, averaged over the ranks.
 
-    If ``world`` is not a power of two, folded ranks send less than the mean and their partners send more.
+    If ``world`` is not a power of two, "tree" and "halving" have the extra ranks hand their data to a partner. Those
+    ranks send less than the average, and their partners send more.
     """
     if algorithm == "direct":
         return (world - 1) * nbytes
@@ -165,17 +169,19 @@ def message_all_reduce_bytes(algorithm: str, nbytes: int, world: int) -> int:
 
 
 def background_transport(transport: str, asked: str) -> str:
-    """Return the transport for messages that arrive while their receiver computes.
+    """Return the transport to use for messages that arrive while the receiver is computing.
 
-    Unless the user chose a transport, TCP replaces shared memory and Gloo. Waiting on shared memory polls, which takes
-    the core and the GIL from the computation, whereas on a socket the kernel waits. Gloo has no one-way,
-    self-describing message.
+    If ``asked`` is "auto", TCP replaces shared memory and Gloo. A shared-memory receiver polls, which competes with the
+    computation for the CPU and the GIL. Gloo cannot receive a message whose size is not known in advance.
     """
     return "tcp" if transport in ("shm", "gloo", HIERARCHICAL) and asked == AUTO else transport
 
 
 def endpoint_transport(transport: str) -> str:
-    """Return the default transport for processes that may leave during the run. It must provide an Endpoint."""
+    """Return ``transport`` if it provides an Endpoint, and "tcp" otherwise.
+
+    Processes that may leave during a run need an Endpoint to communicate.
+    """
     return transport if transport in ("shm", *MESSAGE_TRANSPORTS) else "tcp"
 
 
@@ -198,7 +204,11 @@ def reduce_scatter_bytes(transport: str, nbytes: int, world: int, all_reduce: Ca
 
 
 def _after_slots(nbytes: int, then: int, world: int) -> int:
-    """Return the bytes sent on torch.distributed: the slots, plus ``then`` if ``nbytes`` does not fit in a slot."""
+    """Return the bytes that a rank sends in one torch.distributed collective.
+
+    Each call first all-gathers a fixed-size header slot. A payload of ``nbytes`` is sent inside that slot if it fits,
+    and otherwise costs another ``then`` bytes.
+    """
     return (world - 1) * SLOT_BYTES + (0 if nbytes <= SLOT_BYTES - SLOT_HEAD_BYTES else then)
 
 
@@ -239,24 +249,21 @@ def _hierarchical_gather_bytes(nbytes: int, world: int, hosts: Sequence[int]) ->
 
 
 def bucket_bytes(world: int, speed: LinkSpeed) -> int:
-    """Return the size in bytes of a bucket of gradients that are sent together during backward.
+    """Return the size in bytes of a bucket of gradients that are sent together during the backward pass.
 
-    It is the smallest n for which a ring's latency, 2(p-1)a, is at most a twentieth of its transfer time, 2(p-1)/p n b.
-    Smaller buckets are sent earlier and leave less to send after backward, but below 1 MiB the per-call overhead
-    outweighs that.
-
-    Args:
-        world: The number of ranks, p.
-        speed: The link's latency, a, and bandwidth, 1/b.
-
-    Returns:
-        The bucket size, which is at least 1 MiB.
+    The result is the smallest size at which latency adds at most 5% to the transfer time of a ring all-reduce over
+    ``world`` ranks. Small buckets overlap better with the backward pass, but the result is at least 1 MiB, because
+    per-call overhead dominates below that.
     """
     return max(MIN_BUCKET_BYTES, math.ceil(world * speed.latency_s * speed.bytes_per_s / LATENCY_FRACTION))
 
 
 def split_buckets(sizes: Sequence[int], least: int) -> list[range]:
-    """Group adjacent ``sizes``, last to first, into buckets of at least ``least``. The final bucket may be smaller."""
+    """Group consecutive tensors into buckets of at least ``least`` bytes, and return each bucket's index range.
+
+    Buckets are filled from the end of ``sizes``, in the order of the backward pass. The last bucket returned may be
+    smaller.
+    """
     parts: list[range] = []
     end, held = len(sizes), 0
     for k in reversed(range(len(sizes))):

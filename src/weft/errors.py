@@ -68,9 +68,14 @@ class UnknownName(ConfigError):
     def of(
         cls, what: str, value: str, choices: Iterable[str], hint: str = "", shown: Iterable[str] = ()
     ) -> UnknownName:
-        """Create an error that suggests the closest choice.
+        """Create the error for an unknown ``value``, with a suggestion of the closest match.
 
-        If ``shown`` is given, it is listed instead of ``choices``.
+        Args:
+            what: The kind of name, such as "pattern".
+            value: The name that the user gave.
+            choices: The valid names.
+            hint: A sentence to append to the message.
+            shown: The names to list in the message. Defaults to ``choices``.
         """
         names = sorted(choices)
         near = difflib.get_close_matches(value, names, n=1) or difflib.get_close_matches(value.lower(), names, n=1)
@@ -188,17 +193,17 @@ _REMEDIES = {
 
 
 def cause_of(error: WeftError) -> str:
-    """Return the underlying cause of ``error``, without the failing process or the outcome of the run."""
+    """Return the one-line ``cause`` of ``error`` if it has one, and otherwise its message."""
     return getattr(error, "cause", "") or error.message
 
 
 def normalize_cause(cause: str) -> str:
-    """Replace the numbers in ``cause``, so that one failure compares equal across workers and steps."""
+    """Replace each number in ``cause`` with "N", so that the same failure matches across workers and steps."""
     return re.sub(r"\d+", "N", cause.strip())
 
 
 def remedy_for(error: OSError) -> str:
-    """Return advice for a file system error, without a final period. Return "" for other errors."""
+    """Return advice on how to fix a file system error, without a final period, or "" if none is known."""
     return _REMEDIES.get(error.errno or 0, "")
 
 
@@ -210,7 +215,10 @@ def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:
 
 
 def from_wire(data: dict[str, Any]) -> WeftError:
-    """Rebuild an error from ``to_wire``. A type that is not Weft's becomes a WeftError that names the type."""
+    """Rebuild an error from the result of ``to_wire``.
+
+    An exception class that Weft does not define becomes a WeftError, with the original class name in its message.
+    """
     kind = globals().get(data["kind"])
     if isinstance(kind, type) and issubclass(kind, WeftError):
         if issubclass(kind, CommError):

@@ -142,7 +142,7 @@ def losses_of(event: Event) -> Iterator[tuple[int, float]]:
 
 
 class LossAggregator:
-    """Combiner of the local losses that ranks report into the loss of each global batch."""
+    """Combines the local losses that the ranks report into the mean loss of each global batch."""
 
     def __init__(self, members: int) -> None:
         self.members = members
@@ -154,7 +154,11 @@ class LossAggregator:
         self._open.clear()
 
     def add(self, tick: Event) -> Event | None:
-        """Return a "loss" event for the steps that ``tick`` completes, if any. All ranks report steps in order."""
+        """Record one rank's local losses from a "ticks" event.
+
+        Return a "loss" event for the steps that all ranks have now reported, or None if there are no such steps. Each
+        rank must report its steps in order.
+        """
         values = tick.values
         done: list[float | None] = []
         last = 0

@@ -323,9 +323,9 @@ KNOWN_GOALS: dict[str, Literal["min", "max"]] = {"accuracy": "max", "loss": "min
 
 
 def goals_of(task: Task, metrics: Iterable[str]) -> dict[str, str]:
-    """Return the goal of each metric ("min" or "max"), most important first.
+    """Map each name in ``metrics`` to the direction in which it improves ("min" or "max"), most important first.
 
-    Metrics without a goal come last, with "".
+    Metrics with no known direction come last and map to "".
     """
     own = dict(task.metric_goals)
     if wrong := next((name for name, goal in own.items() if goal not in ("min", "max")), ""):
@@ -342,7 +342,10 @@ TENSORLESS_BATCHES: dict[int, tuple[Callable[[], Any], int]] = {}
 
 
 def is_tensor(value: Any) -> bool:
-    """Test for a tensor without importing torch. It inspects the type, because some dicts accept any attribute name."""
+    """Return True if ``value`` looks like a tensor, without importing torch.
+
+    The check uses the type and not the instance, because some dict subclasses accept any attribute name.
+    """
     return hasattr(type(value), "dim")
 
 
@@ -360,7 +363,10 @@ def container_values(batch: Any) -> Iterable[Any] | None:
 
 
 def recorded_examples(batch: Any) -> int | None:
-    """Return the number of examples recorded for ``batch``, or None if Weft did not collate it, as for a slice."""
+    """Return the number of examples that Weft recorded when it collated ``batch``.
+
+    Return None if there is no record, for example because the task sliced the batch.
+    """
     first = batch[0] if type(batch) in (list, tuple) and batch else batch  # the first item is enough for most batches
     if is_tensor(first):
         made_of: tuple[int | None, bool] = getattr(first, EXAMPLE_COUNT_ATTR, (None, False))

@@ -1,7 +1,8 @@
-"""The optional parts of a pattern, one class per concern. It does not import torch.
+"""Helper classes through which a pattern describes its costs, workload, recovery, options and stage placement.
 
-Each class has defaults that suit synchronous data parallelism. A pattern subclasses those in which it differs, and
-returns an instance from its property of the same concern. Only ``CostModel`` is required.
+The defaults suit synchronous data parallelism. To change one, a pattern subclasses the helper and returns an instance
+from the matching property, such as ``Pattern.workload``. Only ``CostModel`` must be implemented. This module does not
+import torch.
 """
 
 from __future__ import annotations
@@ -26,7 +27,11 @@ NUM_COLUMNS = 6
 
 
 def tail_numel(world: int, num_params: int) -> int:
-    """Return the number of float64 values sent with the gradients: a row per rank and a usage count per parameter."""
+    """Return the number of float64 values that are all-reduced along with the gradients.
+
+    There are ``NUM_COLUMNS`` values for each rank, and for each parameter a count of the ranks that have a gradient for
+    it.
+    """
     return world * NUM_COLUMNS + num_params
 
 
@@ -46,10 +51,14 @@ SERVED, CLIENTS, OWN, UNSENT, PAST = "served", "clients", "own", "unsent", "past
 
 @dataclass(frozen=True)
 class ExtraState:
-    """Pattern-specific state in a checkpoint, beyond what a single process would save.
+    """A description of state that a pattern adds to checkpoints, beyond what a single process would save.
 
-    A resumed run keeps the state if it has the same ``kind`` with the same ``layout``. For any other run, ``otherwise``
-    describes in the plan what happens to the state. It is empty if nothing is lost.
+    A resumed run keeps the state only if its own pattern declares the same ``kind`` and ``layout``.
+
+    Attributes:
+        kind: The kind of state, such as ``OUTER``.
+        layout: How the state is arranged, for example across how many workers.
+        otherwise: A note for the plan on what happens to the state if it cannot be kept. Empty if nothing is lost.
     """
 
     kind: str
@@ -62,7 +71,7 @@ P_co = TypeVar("P_co", covariant=True)
 
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
-    """What a pattern supports, whatever its options."""
+    """The features that a pattern supports, regardless of its options."""
 
     #: Workers hold parts of one model, and need a process each.
     splits_model: bool = False
@@ -103,7 +112,10 @@ class CostModel(Aspect[P_co], ABC):
     def traffic(
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str
     ) -> list[LinkPlan]:
-        """Return what is sent per step. ``bytes_for(n, world)`` is what one rank sends to all-reduce ``n`` bytes."""
+        """Predict the traffic of one training step.
+
+        ``bytes_for(n, world)`` returns the bytes that one rank sends to all-reduce ``n`` bytes.
+        """
 
     @abstractmethod
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
@@ -119,15 +131,18 @@ class CostModel(Aspect[P_co], ABC):
     def step_time(
         self, facts: Facts, config: Config, bytes_for: Callable[[int, int], int], transport: str, tried_s: float = 0.0
     ) -> StepPlan | None:
-        """Predict the duration of a step, if possible. ``tried_s`` is the duration in a trial, or 0 without one."""
+        """Predict the duration of a step, or return None if the pattern makes no prediction.
+
+        ``tried_s`` is the step time measured in a trial run, or 0 if there was no trial.
+        """
         return None
 
 
 class Workload(Aspect[P_co]):
-    """How examples are divided among workers, and how many updates a run makes."""
+    """Describes how a pattern divides examples among workers, and how many updates a run makes."""
 
     def num_local_batches(self, workers: int) -> int:
-        """Return the number of parts of a global batch. Workers that hold parts of one model get the same part."""
+        """Return the number of local batches in a global batch. Workers that split one model share a local batch."""
         return workers
 
     def local_batch_of(self, rank: int, workers: int) -> int:
@@ -148,39 +163,49 @@ class Workload(Aspect[P_co]):
 
     @property
     def num_clients(self) -> int | None:
-        """The number of federated clients. 0 means that the task defines them, and None that there are none."""
+        """The number of federated clients, or None if the pattern is not federated.
+
+        A value of 0 means that the task defines the clients.
+        """
         return None
 
     @property
     def fixed_updates(self) -> int | None:
-        """The number of updates that the pattern's options set, in place of ``--steps`` or ``--epochs``."""
+        """The number of updates, if the pattern's options set it instead of ``--steps`` or ``--epochs``, or None."""
         return None
 
     def examples_per_update(self, facts: Facts, config: Config) -> float:
         return config.batch
 
     def total_updates(self, facts: Facts, config: Config) -> int:
-        """Return the number of updates that sample as many examples as the requested number of global batches."""
+        """Return the number of updates in the run.
+
+        Unless ``fixed_updates`` is set, the number is chosen so that the run sees about as many examples as ``--steps``
+        or ``--epochs`` requests.
+        """
         if self.fixed_updates is not None:
             return self.fixed_updates
         batches = config.total_steps(facts.train_examples)
         return max(1, round(batches * config.batch / self.examples_per_update(facts, config)))
 
     def epochs_in(self, updates: int, examples: int, facts: Facts, config: Config) -> float:
-        """Convert ``updates`` to epochs over ``examples`` examples, where the last batch may be short."""
+        """Return the number of epochs that ``updates`` updates make over a training set of size ``examples``."""
         batches = updates * self.examples_per_update(facts, config) / config.batch
         return batches / config.steps_per_epoch(examples)
 
 
 class Recovery(Aspect[P_co]):
-    """When checkpoints are cheap, what they contain, and which faults a run tolerates."""
+    """Describes when a pattern can checkpoint, what extra state it saves, and which faults it tolerates."""
 
     def sync_period(self, facts: Facts, config: Config) -> int:
-        """Return the interval in steps at which all replicas are equal, so that saving needs no extra exchange."""
+        """Return the number of steps between synchronizations, when a checkpoint needs no extra communication."""
         return 1
 
     def pause_period(self, facts: Facts, config: Config) -> int:
-        """Return the interval at which an extra checkpoint does not change the result, or 0 if there is none."""
+        """Return the interval in steps at which the run can pause and save without changing its result.
+
+        Return 0 if there is no such interval.
+        """
         return 1
 
     def writer_for(self, rank: int) -> int:
@@ -193,7 +218,7 @@ class Recovery(Aspect[P_co]):
 
     @property
     def why_model_incomplete(self) -> str:
-        """Why checkpoints do not hold a complete model. It is empty if they do."""
+        """The reason why this pattern's checkpoints do not contain a complete model, or "" if they do."""
         return ""
 
     def elastic_options(self, workers: int) -> dict[str, Any]:
@@ -206,7 +231,7 @@ class Recovery(Aspect[P_co]):
 
 
 class OptionResolver(Aspect[P_co]):
-    """Options whose values depend on the task, and what the preflight has to measure for them."""
+    """Chooses the pattern options that depend on the task, and tells the preflight what to measure for them."""
 
     def task_defaults(self, task: Task, partition: str) -> tuple[dict[str, Any], str]:
         """Return values for options that the user left unset, and an explanation for the plan."""
@@ -217,7 +242,10 @@ class OptionResolver(Aspect[P_co]):
         return self.pattern
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:
-        """Explain each decision for the plan. Raise Incompatible if ``transport`` rules out a requested value."""
+        """Return an explanation of each resolved option, for display in the plan.
+
+        Raise Incompatible if ``transport`` does not support a requested value.
+        """
         return {}
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
@@ -240,18 +268,24 @@ class OptionResolver(Aspect[P_co]):
 
 
 class Placement(Aspect[P_co]):
-    """The assignment of pipeline stages to workers. It is chosen once from measurements, and stored with the run."""
+    """Chooses the pipeline schedule and stage boundaries. The choice is made once and stored with the run."""
 
     def links_to_measure(self, facts: Facts, config: Config) -> dict[str, list[tuple[int, int]]]:
         """Return the pairs of workers whose link speed affects the choice, by channel name."""
         return {}
 
     def key(self, facts: Facts, workers: int) -> str:
-        """Describe what the choice depends on, or return "" if there is no choice. A resume with this key reuses it."""
+        """Return a string that identifies the inputs to the choice, or "" if there is nothing to choose.
+
+        A resumed run reuses the stored choice if its key is unchanged.
+        """
         return ""
 
     def choose(self, facts: Facts, workers: int, kept: PipelineChoice | None) -> Facts:
-        """Return ``facts`` with the choice added: ``kept`` if it is given, and otherwise the best predicted one."""
+        """Return ``facts`` with the pipeline choice filled in.
+
+        Use the earlier choice ``kept`` if it is given, and otherwise the candidate that is predicted to be fastest.
+        """
         return facts
 
     @property
@@ -260,7 +294,7 @@ class Placement(Aspect[P_co]):
         return "never"
 
     def candidates(self, facts: Facts, workers: int) -> list[PipelineChoice]:
-        """Return the choices to time, best predicted first."""
+        """Return the pipeline choices to benchmark before the run, starting with the one predicted to be fastest."""
         return []
 
     def describe(self, contender: PipelineChoice) -> str:

@@ -49,13 +49,13 @@ class Group:
 class Role:
     """A kind of process that a pattern starts, such as a worker or a server.
 
-    By default, the death of one process ends the run, or restarts all of it.
+    By default, the death of one process ends or restarts the whole run.
 
     Attributes:
-        entry: "module:function" of a generator function that takes a Context and yields SafePoints.
+        entry: The "module:function" path of a generator function that takes a Context and yields SafePoints.
         does: A short description for the plan.
-        spared: Whether training continues without a dead process of this role, as long as one remains.
-        returns: Whether a killed process is restarted. If ``tolerated`` is false, the whole run restarts with it.
+        tolerated: Whether training continues when a process of this role dies, as long as another one remains.
+        auto_restart: Whether a killed process is restarted. Unless ``tolerated`` is set, the whole run restarts.
         imports: The modules that the entry function imports when it is called.
     """
 
@@ -86,9 +86,10 @@ def enumerate_processes(roles: Iterable[Role]) -> list[tuple[int, Role]]:
 
 @dataclass(frozen=True)
 class Pattern(ABC):
-    """A way to distribute training. Its fields are its options (``-o key=value``), which ``__post_init__`` validates.
+    """The base class for a way to distribute training.
 
-    A subclass must implement ``roles`` and ``costs``. See docs/add_a_pattern.md.
+    The dataclass fields of a subclass are the pattern's options (``-o key=value``), and should be validated in
+    ``__post_init__``. A subclass must implement ``roles`` and ``costs``. See docs/add_a_pattern.md.
     """
 
     name: ClassVar[str]
@@ -117,7 +118,7 @@ class Pattern(ABC):
         return Role("worker", workers, "weft.patterns.training.loop:train", does, imports=(self.worker,))
 
     def leader(self, workers: int) -> int:
-        """Return the process that reports for the whole run."""
+        """Return the number of the process that reports results for the whole run."""
         return 0
 
     def groups(self, facts: Facts, workers: int) -> list[Group]:
@@ -125,10 +126,10 @@ class Pattern(ABC):
         return [Group(WORLD, tuple(range(workers)), sum(facts.gradient_bytes.values()) + facts.running_bytes)]
 
     def check(self, facts: Facts, config: Config) -> None:
-        """Raise ConfigError if the pattern cannot train this task. It is called before any worker starts."""
+        """Raise ConfigError if the pattern cannot train this task. This runs before any worker starts."""
 
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
-        """Explain why the first ``steps`` updates differ from those of a single process, or return ""."""
+        """Return the reason why the first ``steps`` updates may differ from a single process, or "" if they match."""
         return f"{self.name} does not guarantee the same updates as a single process"
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
@@ -175,6 +176,13 @@ def describe_failure(pattern: Pattern, workers: int) -> str:
 
 
 def dropped_state(saved: Pattern, saved_workers: int, now: Pattern, workers: int) -> list[ExtraState]:
-    """Return the state in a checkpoint of ``saved`` that ``now`` cannot resume with."""
+    """Return the extra checkpoint state that cannot be kept when resuming with another pattern or worker count.
+
+    Args:
+        saved: The pattern that wrote the checkpoint.
+        saved_workers: The number of workers that wrote the checkpoint.
+        now: The pattern of the resumed run.
+        workers: The number of workers in the resumed run.
+    """
     places = {(kept.kind, kept.layout) for kept in now.recovery.extra_state(workers)}
     return [kept for kept in saved.recovery.extra_state(saved_workers) if (kept.kind, kept.layout) not in places]

@@ -20,7 +20,11 @@ Parts = Mapping[str, Mapping[str, Any]]
 
 
 def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
-    """Return a copy of ``parts`` with the extra state of these ``kinds`` merged into the optimizer state or dropped."""
+    """Return a copy of the checkpoint ``parts`` without the given ``kinds`` of pattern-specific state.
+
+    Per-worker optimizer states are averaged into one, and momentum that was applied before compression is moved back
+    into the optimizer state. All other kinds are discarded.
+    """
     result = {name: dict(part) for name, part in parts.items()}
     first = result[COMMON_PART]
     exchange = first["exchange"] = dict(first["exchange"])

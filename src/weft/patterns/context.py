@@ -1,6 +1,6 @@
-"""The interface between a role and its process.
+"""The interface between a pattern's training code and the process that runs it.
 
-The role receives a Context and yields a SafePoint after each update.
+A role's entry function receives a ``Context`` and yields a ``SafePoint`` after each update.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class ElasticContext:
-    """What a role needs if processes may leave or join during the run, as under ``ps`` and ``gossip``."""
+    """The part of a ``Context`` for patterns in which processes may join or leave, such as ``ps`` and ``gossip``."""
 
     #: For messages to single processes. ``Context.link`` is then a ``SoloLink``, unless the pattern has peer
     #: collectives.
@@ -44,7 +44,10 @@ class ElasticContext:
 
 @dataclass
 class Context:
-    """The inputs of a role. A role reads its rank, world size and seed from here, never from the environment."""
+    """Everything that a role's entry function needs to train, such as the task, the settings and the links.
+
+    Roles read their rank, world size and seed from here, never from environment variables.
+    """
 
     task: Task
     pattern: Pattern
@@ -95,10 +98,9 @@ class StepReport:
     """Measurements of one update on this process. Times are in seconds.
 
     Attributes:
-        losses: The summed loss of each rank whose gradients were averaged. These are all ranks, one island, or only
-            this rank.
-        weights: The matching counts from ``Task.num_examples``.
-        examples: The number of examples that all ranks sampled in this step.
+        losses: The loss summed over each local batch, for the ranks whose gradients were averaged together.
+        weights: The ``Task.num_examples`` count of each of those local batches.
+        examples: The total number of examples that all ranks sampled in this step.
     """
 
     losses: list[float] = field(default_factory=list)
@@ -130,14 +132,14 @@ class SafePoint:
     Attributes:
         version: The number of updates applied so far.
         stop: Whether all processes agreed to stop.
-        parts: Returns the checkpoint parts that this process writes, by name. All processes must call it together.
+        parts: Returns the checkpoint parts that this process writes, by name. The call may be a collective.
         joint: Whether ranks other than 0 also write parts.
         scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
-        follows: Whether another process leads, and evaluates, saves and stops alone. This one only reports its
-            progress.
-        leads: Whether this process is the leader. It is None if the leader never changes.
-        link: The link of the processes that evaluate and save together, if that group can change. If the link breaks,
-            the role continues with a new one.
+        is_follower: Whether this process only reports its progress, and leaves evaluating, saving and stopping to the
+            leader.
+        leads: Whether this process is the leader, or None if the leader never changes.
+        link: The link between the processes that evaluate and save together, if that group can change. If the link
+            breaks, the role continues with a new one.
     """
 
     version: int

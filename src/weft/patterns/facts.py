@@ -1,4 +1,4 @@
-"""The results of the preflight, as plain values that can be sent between processes. It does not import torch."""
+"""The results of the preflight, as plain data that can be sent between processes without importing torch."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ class BufferFact(msgspec.Struct, frozen=True):
 
 
 class Casting(msgspec.Struct, frozen=True, kw_only=True):
-    """The dtype for floating-point tensors of the model and its batches, with exceptions (see preflight/dtypes.py)."""
+    """The dtype to which floating-point model and batch tensors are cast, and the tensors that are exempt.
+
+    See preflight/dtypes.py for how they are chosen.
+    """
 
     dtype: str = "float32"
     inputs: list[str] = []  # batch tensors that keep their dtype
@@ -85,7 +88,10 @@ class TensorFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ItemFact(msgspec.Struct, frozen=True, kw_only=True):
-    """The cost per micro-batch of the part of a model between two possible stage boundaries."""
+    """The time and memory that one pipeline item needs per micro-batch.
+
+    An item is the part of a model between two possible stage boundaries.
+    """
 
     name: str
     forward_s: float
@@ -113,14 +119,15 @@ class PipelineFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def through_time(self) -> range:
-        """The blocks that process a sequence one time chunk after another."""
+        """The indices of the blocks that process a sequence in time chunks. Empty if sequences are not chunked."""
         return range(self.recurrent[0], self.recurrent[-1] + 1) if self.chunks else range(0)
 
     @property
     def shares(self) -> list[list[float]]:
-        """The fraction of each item's work that falls in each time chunk. It is empty if there are no chunks.
+        """The fraction of each item's work in each time chunk, indexed by [item][chunk]. Empty without chunks.
 
-        Items before the recurrent blocks do all their work in the first chunk, and items after them in the last.
+        Items before the recurrent blocks do all their work in the first chunk. Items after the recurrent blocks do all
+        of theirs in the last chunk.
         """
         if not self.chunks:
             return []
@@ -149,7 +156,10 @@ class OptimizerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SideEffects(msgspec.Struct, frozen=True, kw_only=True):
-    """Unusual writes by the task's code, which some patterns reject. Each is a phrase for messages, or empty."""
+    """Side effects of the task's code that some patterns do not support.
+
+    Each field describes one side effect for use in error messages, and is empty if the preflight did not observe it.
+    """
 
     writes_parameter: str = ""  # a method of the task writes to a parameter
     changes_parameter: str = ""  # the loss leaves a parameter with other values
@@ -178,7 +188,7 @@ class ShardingFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """The facts that the preflight gathers from one trial step, before any worker starts."""
+    """What the preflight learned about a task and its environment before any worker started."""
 
     params: list[ParamFact]
     buffers: list[BufferFact]

@@ -14,7 +14,7 @@ def check_clip_norm(value: float | None) -> None:
 
 
 def check_accumulate(accumulate: int, batch: int, shares: int) -> None:
-    """Raise ConfigError if a local batch has fewer examples than micro-batches."""
+    """Raise ConfigError if a local batch is too small to split into ``accumulate`` micro-batches."""
     if accumulate > (share := batch // shares):
         raise ConfigError(
             f"accumulate={accumulate} is too large for a local batch of {share} examples (batch {batch} split into "

@@ -25,7 +25,10 @@ PATTERNS: dict[str, type[Pattern]] = {
 
 
 def build(name: str, options: Mapping[str, Any]) -> Pattern:
-    """Create a pattern from ``-o`` options. A nested pattern is given by name, or as {"kind": name, **options}."""
+    """Create the pattern called ``name`` from its ``-o`` options.
+
+    If an option is itself a pattern, its value may be a pattern name or a dict of the form {"kind": name, **options}.
+    """
     if name not in PATTERNS:
         raise UnknownName.of("pattern", name, PATTERNS)
     cls = PATTERNS[name]

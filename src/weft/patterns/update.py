@@ -1,4 +1,4 @@
-"""The ``Update`` that processes exchange, and the transforms that apply to it."""
+"""The ``Update`` container for gradients or parameter deltas, and transforms on it such as clipping."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ class Update:
 
 
 class Transform(ABC):
-    """One stage of the chain clip -> noise -> compress -> mask. Its state is saved in checkpoints."""
+    """The base class for an operation on an update before it is applied, such as gradient clipping.
+
+    The result of ``state_dict`` is saved in checkpoints.
+    """
 
     @abstractmethod
     def __call__(self, update: Update) -> Update:
@@ -70,9 +73,9 @@ EPSILON = 1e-6
 
 
 class ClipNorm(Transform):
-    """Clipping of an update to a global L2 norm of ``max_norm`` (Pascanu et al. 2013).
+    """Clips an update so that its global L2 norm is at most ``max_norm`` (Pascanu et al. 2013).
 
-    The scale factor is max_norm / (norm + EPSILON), as in ``torch.nn.utils.clip_grad_norm_``.
+    The scale factor is min(1, max_norm / (norm + EPSILON)), as in ``torch.nn.utils.clip_grad_norm_``.
     """
 
     def __init__(self, max_norm: float) -> None:

@@ -1,7 +1,7 @@
-"""Detection of tasks that add parameters to the optimizer during training (``add_param_group``).
+"""Detects tasks that add parameters to the optimizer during training.
 
-One trial step cannot reveal this. The check therefore runs the scheduler ahead, and searches the code of the loss for
-the method's name.
+A single trial step cannot reveal this. Instead, the check steps the scheduler in advance and searches the code of
+``Task.loss`` for ``add_param_group``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ def why_not(
     pattern: Pattern,
     total_steps: int,
 ) -> str:
-    """Return an error message if the task adds parameters but the pattern assigns them before training, or ""."""
+    """Return an error message if the task adds parameters to its optimizer mid-run and ``pattern`` cannot handle it.
+
+    Return "" otherwise.
+    """
     is_settled, has_clients = (
         pattern.capabilities.splits_model or not pattern.capabilities.workers_run_optimizer,
         pattern.workload.num_clients is not None,
@@ -56,7 +59,11 @@ def why_not(
 def step_that_adds_parameters(
     task: Task, params: Mapping[str, nn.Parameter], total_steps: int
 ) -> tuple[int, str] | None:
-    """Return (step, class name) if a custom scheduler adds parameters within the steps that are tried, or None."""
+    """Step a custom scheduler in advance to find out whether it adds parameters to the optimizer.
+
+    Return the step at which it does so and the scheduler's class name, or None if no parameters are added within
+    ``total_steps`` or the time limit.
+    """
     until, held, kind = time.perf_counter() + TIME_LIMIT_S, 0, ""
     # Use a copy, because a task may store its optimizer.
     for step, optimizer, schedule in scheduled(copy(task), Parameters(params), total_steps + 1):
@@ -71,7 +78,7 @@ def step_that_adds_parameters(
 
 
 def names_in(task: Task, method: str) -> set[str]:
-    """Return all names used in a task's ``method``, and recursively in the task's methods that it mentions."""
+    """Return the global and attribute names used by the task's ``method`` and by the task methods that it calls."""
     found, left = set[str](), [method]
     done = {"optimizer", "schedule"}
     while left:

@@ -1,4 +1,4 @@
-"""The first backward pass of a task, with errors traced to the line of the task that caused them."""
+"""Runs a task's first backward pass, and traces a failure to the line of the task that caused it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ ANOMALY_MARKER = "Traceback of forward call that caused the error:\n"
 
 
 def first_backward(task: Task, model: nn.Module, batch: Any, loss: Tensor) -> None:
-    """Call ``loss.backward()``. On failure, raise a TaskError that locates the operation by rerunning ``batch``."""
+    """Call ``loss.backward()``, and raise TaskError if it fails.
+
+    To locate the failing operation for the message, ``batch`` is run again with anomaly detection enabled.
+    """
     try:
         loss.backward()
     except torch.OutOfMemoryError:

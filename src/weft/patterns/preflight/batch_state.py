@@ -1,4 +1,4 @@
-"""Detection of batch statistics kept in plain attributes, which workers do not synchronize as they do buffers."""
+"""Detects batch statistics that a task keeps in plain attributes. Unlike buffers, these are not synchronized."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def batch_dependent_attributes(
     task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Location]
 ) -> list[str]:
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
-        """Set the attributes to ``values``, compute the loss, and return it followed by the new attribute values."""
+        """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
         for place, value in zip(changed, values, strict=True):
             set_child(place.holder, place.key, copied(value))
         with preserve_model_state(model):
@@ -70,7 +70,7 @@ def batch_dependent_attributes(
 
 @contextmanager
 def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
-    """Yield copies of the values at ``places``, and restore them on exit."""
+    """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
     values = [copied(place.value) for place in places]
     try:
         yield values

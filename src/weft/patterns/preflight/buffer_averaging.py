@@ -1,4 +1,4 @@
-"""Checks that a model's running buffers can be synchronized by their mean, or for integers by their maximum."""
+"""Checks that a model's buffers end up as in a single process when a batch is split into parts."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ TOLERANCE = 0.01  # the tolerance, relative to the difference between the halves
 def buffer_averaging_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
-    """Return a warning about buffers whose value after a batch is not the mean of its halves' values, or "".
+    """Return a warning if averaging a buffer across workers would differ from a single process, or "".
 
-    Sums, maxima and queues are examples. BatchNorm buffers are skipped, because the plan already mentions them.
+    The check compares the buffer after a full batch with its mean over the two halves of that batch (the maximum, for
+    integers). A running sum or a queue fails this check. BatchNorm buffers are skipped, because the plan already
+    mentions them.
     """
     if examples < 2 * HALF or not (names := without_batch_norm(model, running)):
         return ""
@@ -50,9 +52,9 @@ def buffer_averaging_warning(
 def microbatch_buffer_warning(
     task: Task, model: nn.Module, batch: Callable[[Indices], Any], examples: int, running: Collection[str]
 ) -> str:
-    """Return a warning about buffers that depend on the number of forward passes, or "".
+    """Return a warning if splitting a batch into micro-batches changes the final value of a buffer, or "".
 
-    Counters and the vectors of spectral_norm are examples.
+    This affects buffers that are updated on every forward pass, such as counters and the vectors of ``spectral_norm``.
     """
     if examples < 2 or not (names := without_batch_norm(model, running)):
         return ""

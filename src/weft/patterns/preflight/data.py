@@ -101,14 +101,17 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
 def count_clients(
     train: Any, test: Any, task: Task, config: Config, number: int, least: int = 1
 ) -> tuple[list[int], int]:
-    """Return the sizes of the clients with at least ``least`` examples, and how many of them have validation data."""
+    """Return the training set size of each client, and the number of clients that have validation data.
+
+    Clients with fewer than ``least`` training examples are excluded.
+    """
     dealt = clients_of(train, task, config, number, least)
     judged = sum(len(own) > 0 for own in validation_indices(train, test, task, config, number, dealt))
     return [len(own) for own in dealt], judged
 
 
 def probe_source(data: Data, batches: BatchLoader) -> tuple[Callable[[Indices], Any], int]:
-    """Return a function that builds a batch from indices, and the number of examples available to it."""
+    """Return a function that builds a training batch from indices, and the number of examples it can index."""
     if data.first is not None:
         first = data.first
         return lambda indices: batches.of([first[k] for k in indices]), len(first)

@@ -1,7 +1,7 @@
 """Fingerprints of a few training examples, to check that ``data()`` is the same in every process and after a resume.
 
-Data that is numbered in the order of a set or a directory listing may differ between processes. Without this check, the
-model would silently train on inputs whose meaning has changed.
+For example, a vocabulary built by iterating over a set or a directory listing may differ between processes. Without
+this check, the workers would silently train on inconsistent inputs.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ DEPTH = 6  # the nesting limit for containers
 
 
 def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]:
-    """Fingerprint examples spread over a map-style dataset, or the ``first`` examples of a stream.
+    """Return fingerprints of a few examples spread across a map-style ``dataset``.
 
-    The order does not depend on how many fit in the time limit. If loading fails, the result is empty, and the error is
-    left to the code that needs the example.
+    For a stream, pass its initial examples as ``first``. Examples are visited in a fixed order, so a result that the
+    time limit cuts short is a prefix of the full one. If loading an example raises an error, return an empty list.
     """
     if first is not None:
         return [sample_of(example) for example in first[:NUM]]
@@ -40,7 +40,10 @@ def samples_of(dataset: Any, first: Sequence[Any] | None = None) -> list[Sample]
 
 
 def require_same_data(task: Task, known: Sequence[Sample], rank: int) -> None:
-    """Wrap ``task.data`` so that it raises DataError if its examples differ from rank 0's fingerprints, ``known``."""
+    """Wrap ``task.data`` so that it raises DataError if its training examples differ from those of rank 0.
+
+    ``known`` holds the fingerprints from rank 0.
+    """
     data_of = task.data
 
     def data() -> Any:
@@ -86,10 +89,7 @@ class _Fingerprint:
         self.total = self.size = 0.0
 
     def add(self, value: Any, depth: int) -> None:
-        """Add ``value`` to the fingerprint.
-
-        Other objects contribute their type and, up to ``DEPTH``, their contents.
-        """
+        """Add ``value`` to the fingerprint, descending into containers and objects up to ``DEPTH`` levels."""
         self.exact.update(type(value).__name__.encode() + b"\0")
         if isinstance(value, torch.Tensor):
             self._add_tensor(value.detach())

@@ -1,9 +1,9 @@
-"""Selection of the tensors that keep their dtype and those that are cast.
+"""Decides which floating-point tensors of a task keep their dtype and which are cast.
 
-Plain PyTorch never casts, and raises an error when a float64 input meets a float32 layer. Weft also keeps dtypes, but
-casts the tensors that would cause such an error to the dtype of most of the model's parameters. Float64 timestamps thus
-stay exact, and float64 NumPy tables work with any model. The preflight finds these tensors by trial on a few examples.
-``--dtype`` casts everything.
+Plain PyTorch raises an error when a float64 input meets a float32 layer. Weft casts only the tensors that would cause
+such an error, to the dtype of most of the model's parameters. As a result, float64 timestamps stay exact, and float64
+NumPy data works with a float32 model. The preflight finds these tensors by running the task on a few examples.
+``--dtype`` skips the search and casts every floating-point tensor.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Loss(nn.Module):
 
 
 def choose(task: Task, model: nn.Module, asked: str, batches: Callable[[], tuple[Any, Any]]) -> tuple[Casting, str]:
-    """Return the casting for a task, and a warning about lost precision or "".
+    """Decide which tensors to cast. Return the Casting and a precision warning, which is "" if there is none.
 
     Args:
         model: The model on its device, with the dtypes that the task gave it.
@@ -98,7 +98,7 @@ def floats_of(batch: Any, name: str = "") -> dict[str, Tensor]:
 
 
 class CastingSearch:
-    """A search for the tensors that can keep their dtype, by running the task with all others cast."""
+    """Finds the tensors that can keep their dtype, by casting different subsets and checking that the task runs."""
 
     def __init__(
         self, task: Task, model: nn.Module, batches: Callable[[], tuple[Any, Any]], dtype: torch.dtype
@@ -108,7 +108,10 @@ class CastingSearch:
         self.left, self.error = MAX_TRIALS, ""  # the remaining trials, and the latest error
 
     def largest_working_subset(self, names: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Return as many ``names`` as can keep their dtype. Try all at once, and bisect if that fails."""
+        """Return a subset of ``names`` that can keep their dtype without making the task fail.
+
+        The search first tries to keep all of them, and then bisects greedily.
+        """
         if not names or self.works(names):
             return names
         whole = self.error
@@ -150,7 +153,11 @@ class CastingSearch:
 
 
 def precision_warning(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
-    """Return a warning if casting loses most of a tensor's variation. Float32 rounds Unix times to two minutes."""
+    """Return a warning if casting a float64 tensor in ``cut`` causes significant rounding, or "".
+
+    Rounding is measured against the tensor's standard deviation. For example, float32 represents Unix timestamps only
+    to about two minutes.
+    """
     for name, tensor in cut.items():
         if tensor.dtype != torch.float64:  # casting to a narrower model dtype is taken to be intentional
             continue

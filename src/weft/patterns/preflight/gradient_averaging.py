@@ -1,7 +1,7 @@
-"""A check that the gradient of a batch is the mean of its parts' gradients, as workers and micro-batches assume.
+"""Checks that the gradient of a batch equals the weighted mean of the gradients of its parts.
 
-The loss value alone can miss this, for example if the loss is divided by its own value or is computed at weights that
-the batch has perturbed.
+Data parallelism and micro-batching both rely on this. Comparing loss values is not enough: a loss that is divided by
+its own detached value, for example, is always 1, but its gradient depends on how the batch is split.
 """
 
 from __future__ import annotations
@@ -65,9 +65,10 @@ def gradients_average(
     changed: Sequence[Location],
     training: bool,
 ) -> bool | None:
-    """Return whether the gradients of the first two ``parts`` average to that of the third, which is their union.
+    """Return whether the weighted mean of two batches' gradients equals the gradient of their union.
 
-    Return None if the gradient is random.
+    ``parts`` holds the indices of the two batches and of their union. Return None if the gradient is not deterministic,
+    which makes the test inconclusive.
     """
     batches = [batch(part) for part in parts]
     one, other, both = (gradient(task, model, each, changed, training) for each in batches)
@@ -80,10 +81,10 @@ def gradients_average(
 
 
 def rounding_tolerance(found: Tensor, model: nn.Module) -> float:
-    """Return the relative tolerance for the gradient ``found``.
+    """Return the relative rounding error to allow in the gradient ``found``.
 
-    It is looser under autocast, which shows as many values that fit in 16 bits, and on GPUs, whose convolutions are
-    about as imprecise.
+    The tolerance is looser on GPUs, where convolutions may use reduced precision, and under autocast. Autocast is
+    assumed if over 1% of the nonzero values are exactly representable in 16 bits.
     """
     on_gpu = any(p.is_cuda for p in model.parameters())
     numbers = found[found != 0]
@@ -92,7 +93,7 @@ def rounding_tolerance(found: Tensor, model: nn.Module) -> float:
 
 
 def gradient(task: Task, model: nn.Module, batch: Any, changed: Sequence[Location], training: bool) -> Tensor:
-    """Return the gradients of all parameters as one flat tensor. Large ones are sampled."""
+    """Return the gradients of the trainable parameters as one flat tensor. Large gradients are subsampled."""
     params = [p for p in model.parameters() if p.requires_grad]
     with discard_buffer_writes(model), preserve_gradients(params, changed), evaluating(model, gradients=True):
         if training:

@@ -1,4 +1,4 @@
-"""Probes of a task's loss on a few examples, to find what it averages over and the smallest batch it accepts."""
+"""Runs a task's loss on a few examples to find out what it averages over and the smallest batch it accepts."""
 
 from __future__ import annotations
 
@@ -42,8 +42,9 @@ def loss_weighting_warning(
 ) -> str:
     """Return a warning if a batch's loss is not the mean of its parts' losses, weighted by ``num_examples``.
 
-    Gradients are averaged with those weights. The result is "" if the test passes or is inconclusive, as for a random
-    loss. The targets of ``dataset``, if it has any, are used to find rare examples.
+    Weft averages gradients with these weights, so such a loss trains differently when the batch is split. Return "" if
+    the test passes or is inconclusive, for example because the loss is random. If ``dataset`` has targets, they are
+    used to include rare examples in the test.
     """
     sizes = PARTS if examples >= sum(PARTS) else FEW
     if examples < sum(sizes):
@@ -67,10 +68,11 @@ def loss_weighting_warning(
 
 
 def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indices]]:
-    """Yield a pair of parts, one with rare examples and one with common examples.
+    """Yield the indices of two small batches, one of rare examples and one of common examples.
 
-    ``shown`` is (values, example indices). Examples are grouped by class, or by how many of their values equal the
-    minimum, such as -100 for ignored tokens or False in a mask.
+    ``shown`` is a pair of (targets or masks, their example indices). Scalar targets are grouped by value. Rows are
+    grouped by how many entries equal the minimum, such as -100 for ignored tokens or False in a mask. Nothing is
+    yielded if all examples fall into one group.
     """
     tensor, places = shown
     apart = max(1, -(-tensor.numel() // MAX_VALUES))
@@ -84,9 +86,9 @@ def rare_and_common(shown: tuple[torch.Tensor, Indices]) -> Iterator[list[Indice
 
 
 def scan_weight_hints(batch: Callable[[Indices], Any], examples: int) -> list[tuple[torch.Tensor, Indices]]:
-    """Collect the same values as ``weight_hints`` by loading batches for a limited time.
+    """Collect targets and masks by loading batches for a limited time, for datasets that do not expose them.
 
-    Return each with its indices.
+    Return (tensor, example indices) pairs. See ``weight_hints``.
     """
     until, found = time.perf_counter() + TIME_LIMIT_S, list[list[torch.Tensor]]()
     chosen = np.linspace(0, examples - 1, min(examples, MAX_EXAMPLES)).astype(np.int64)
@@ -109,12 +111,15 @@ def weight_hints(dataset: Any) -> list[torch.Tensor]:
 
 
 def is_weight_hint(values: torch.Tensor) -> bool:
-    """Return True if each example's entry is a scalar, or a row of tokens or mask values."""
+    """Return True if ``values`` looks like targets or a mask: one scalar, or a non-float array, per example."""
     return values.dim() == 1 or (values.dim() > 1 and not values.is_floating_point()) or values.shape[1:].numel() == 1
 
 
 class ClassWeights(TorchFunctionMode):
-    """A mode that detects a class-weighted mean loss, which torch divides by the total weight of the targets."""
+    """A torch function mode that sets ``used`` when it sees a class-weighted ``cross_entropy`` or ``nll_loss``.
+
+    With ``reduction="mean"``, torch divides such a loss by the total weight of the targets instead of the batch size.
+    """
 
     used = False
 
@@ -166,9 +171,10 @@ class LossProbe:
         return loss, count_examples(self.task, batch)
 
     def uncounted_and_counted(self, some: Indices) -> Iterator[list[Indices]]:
-        """Yield a part whose examples have weight 0 and a part of others.
+        """Yield the indices of two small batches: examples whose ``num_examples`` count is 0, and the other examples.
 
-        The first must not affect their joint loss.
+        Adding the first batch to the second should not change the loss. Nothing is yielded unless ``some`` contains
+        both kinds.
         """
         if type(self.task).num_examples is Task.num_examples:
             return
@@ -223,7 +229,7 @@ class LossProbe:
     def _weighted_by_something(
         self, second: Indices, third: Indices, first: Indices, b: float, a: float, share: float
     ) -> bool:
-        """Return True if three parts imply consistent weights, which means that the loss is a weighted mean."""
+        """Return True if the losses of three batches and their pairwise unions are consistent with a weighted mean."""
         c, _ = self.of(third)
         with_second, with_first = self.of(second, third)[0], self.of(first, third)[0]
         if min(abs(b - c), abs(a - c)) <= self.rounding / TOLERANCE:

@@ -77,11 +77,11 @@ def stateful_metric_warning(
     gradients: bool,
     kept: Sequence[str],
 ) -> str:
-    """Return a warning if a metric changes when ``evaluate`` sees another batch, although the totals are unchanged.
+    """Return a warning if a metric depends on state that ``evaluate`` stores in the task, or "".
 
-    Such a metric reflects only one worker's part of the validation set. ``first`` and ``second`` are validation
-    batches, and ``kept`` names the attributes that ``evaluate`` changes. The result is "" if there is no such metric or
-    the test fails.
+    Such a metric reflects only one worker's part of the validation set. The test evaluates the batch ``first``, then
+    evaluates ``second`` without adding it to the totals, and checks whether the summary changes. ``kept`` names the
+    attributes that ``evaluate`` modifies.
     """
     try:
         with evaluating(model, gradients):
@@ -105,9 +105,10 @@ def stateful_metric_warning(
 def batch_dependent_metric_warning(
     task: Task, model: nn.Module, parts: Sequence[Any], shapes: Mapping[str, tuple[int, ...]], gradients: bool
 ) -> str:
-    """Return a warning about a metric that is not a sum over examples, such as a per-batch F1 score, or "".
+    """Return a warning if a metric depends on how the validation set is batched, or "".
 
-    ``parts`` is two validation batches and their union. The loss is checked separately, by ``loss_weighting_warning``.
+    An F1 score that is averaged over batches is one example. ``parts`` holds two validation batches and their union.
+    The loss is checked separately, by ``loss_weighting_warning``.
     """
 
     def summary(*batches: Any) -> dict[str, float]:

@@ -24,9 +24,10 @@ from weft.task import Task
 def make_model(
     task: Task, data: Data, device: torch.device, dtype: str, saved: Mapping[str, Sequence[int]] | None
 ) -> tuple[nn.Module, Casting, str]:
-    """Return the task's model on ``device``, its casting, and a warning about lost precision or "".
+    """Build and validate the task's model.
 
-    If given, ``saved`` maps names to the checkpoint shapes that the model must match.
+    Return the model on ``device``, the Casting applied to it, and a precision warning ("" if there is none). When
+    resuming, ``saved`` holds the checkpoint's tensor shapes by name, which the model must match.
     """
     name, model = type(task).__name__, task.model()
     if not isinstance(model, nn.Module):
@@ -86,7 +87,7 @@ def check_lazy(model: nn.Module, name: str) -> None:
 
 
 def choose_casting(task: Task, model: nn.Module, data: Data, asked: str) -> tuple[Casting, str]:
-    """Choose the casting from the first examples of the training and validation sets."""
+    """Decide which tensors to cast, using the first few training and validation examples. See ``dtypes.choose``."""
     train, test = BatchCollator(data.train, task), BatchCollator(data.test, task)
 
     def batches() -> tuple[Any, Any]:

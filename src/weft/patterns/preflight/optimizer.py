@@ -49,7 +49,11 @@ def check_schedule(schedule: Any, name: str) -> None:
 
 
 def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
-    """Return the metric in ``goals`` that a ReduceLROnPlateau with this ``mode`` monitors, or "" without a mode."""
+    """Return the name of the metric that the task's ReduceLROnPlateau should monitor.
+
+    ``mode`` is the scheduler's mode. If it is empty, the task has no such scheduler and the result is "". Raise
+    TaskError if no metric in ``goals`` fits.
+    """
     if not mode:
         return ""
     name, possible = type(task).__name__, ", ".join(goals)
@@ -74,7 +78,11 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
 def check_between_steps(
     optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern
 ) -> None:
-    """Reject an optimizer that relies on calls between steps that the run does not make. Call this after one step."""
+    """Raise Incompatible if the optimizer needs handling between steps that the run does not provide.
+
+    This covers ``train()`` and ``eval()`` modes that ``pattern`` does not support, and a custom ``zero_grad`` that
+    keeps gradients. Call this function after one optimizer step.
+    """
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:
         raise Incompatible(
@@ -92,7 +100,7 @@ def check_between_steps(
 
 
 def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Mapping[str, Any]) -> None:
-    """Reject a loss that needs attributes set by ``Task.optimizer`` or ``Task.schedule``.
+    """Raise Incompatible if the loss reads attributes that ``Task.optimizer`` or ``Task.schedule`` sets.
 
     When servers run the optimizer, workers call neither method. ``before`` holds the task's attributes from before
     those calls.
@@ -129,8 +137,9 @@ def momentum_before(
     total_steps: int,
     sparse: bool,
 ) -> tuple[float, bool] | str:
-    """Return ``plain_momentum`` if the pattern may apply momentum before the exchange, and otherwise the reason why
-    not.
+    """Check whether the optimizer's momentum can be applied to the gradients before they are exchanged.
+
+    Return the result of ``plain_momentum`` if it can, and otherwise a string that explains why not.
     """
     if sparse:
         return "some gradients are sparse"
@@ -144,9 +153,10 @@ def momentum_before(
 
 
 def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str:
-    """Return (factor, is a running mean) if the optimizer's momentum can be applied to the gradients in advance.
+    """Return the optimizer's momentum as ``(factor, is_mean)``, if it can be applied outside the optimizer.
 
-    This holds for plain SGD, Adam and AdamW with one factor for all parameters. Otherwise, return the reason why not.
+    This works for plain SGD, Adam and AdamW with one factor for all parameters. ``is_mean`` is True for Adam's running
+    mean, and False for SGD's running sum. For other optimizers, return a string that explains why not.
     """
     groups = optimizer.param_groups
     if type(optimizer) is torch.optim.SGD:
@@ -167,9 +177,10 @@ def plain_momentum(optimizer: torch.optim.Optimizer) -> tuple[float, bool] | str
 
 
 def scheduler_setting_momentum(task: Task, params: Parameters, other: float, total_steps: int) -> str | None:
-    """Return the scheduler's class name if it overwrites the momentum.
+    """Return the class name of the task's scheduler if it changes the momentum, or None.
 
-    ``other`` is the probe value that is set first.
+    The test sets the momentum to ``other``, steps the scheduler through the run, and checks whether that value is
+    overwritten.
     """
     for step, optimizer, schedule in scheduled(task, params, total_steps):
         if step == 0:
@@ -193,9 +204,10 @@ def find_lr_drop(task: Task, params: Parameters, total_steps: int) -> int | None
 def scheduled(
     task: Task, params: Parameters, total_steps: int
 ) -> Iterator[tuple[int, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler]]:
-    """Run a fresh scheduler ahead, and yield (step, optimizer, scheduler) as they are before each update.
+    """Create a new optimizer and scheduler, and step the scheduler through the run without training.
 
-    Nothing is yielded unless the task has a step-based scheduler.
+    Yield (step, optimizer, scheduler) before each update. Nothing is yielded unless the task has a step-based
+    scheduler.
     """
     optimizer = task.optimizer(params)
     schedule = task.schedule(optimizer, total_steps)
@@ -242,7 +254,7 @@ class StepSideEffects:
 
 
 def unsaved_state_warning(attributes: AttributeState, pattern: Pattern) -> str:
-    """Return a warning about changed ``attributes`` that a resumed run would reset, or ""."""
+    """Return a warning if training changes plain attributes that the pattern's checkpoints do not save, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
     if pattern.capabilities.saves_attributes:

@@ -1,6 +1,6 @@
-"""Timing of a step at two batch sizes, to separate its per-example cost from the fixed cost that every worker pays.
+"""Times a training step at two batch sizes, to separate its per-example cost from its fixed cost.
 
-The number of calls to the task depends only on sizes and settings, never on elapsed time.
+The number of calls to the task does not depend on the measured times, so the task's side effects are reproducible.
 """
 
 from __future__ import annotations
@@ -32,10 +32,11 @@ def measure_step_cost(
     config: Config,
     shares: int,
 ) -> StepCost | None:
-    """Time a step, or return None if this run is not timed.
+    """Estimate the fixed, per-example and optimizer time of a step.
 
-    A light model is timed repeatedly on a local and a global batch. A heavy one is timed once on a local batch, and on
-    a few examples.
+    A small model is timed several times at the local and the global batch size. A large model is timed at the local
+    batch size and on two examples. Return None if timing is skipped or fails. It is skipped for short, GPU, federated
+    and in-process runs, and if the batch is not split.
     """
     is_short = config.total_steps(facts.train_examples) < MIN_STEPS
     if (
@@ -67,7 +68,10 @@ def measure_step_cost(
 
 
 def fitted(seconds: dict[int, float], optimizer_s: float) -> StepCost:
-    """Fit a line through the ``seconds`` of two batch sizes. With only one size, assume that there is no fixed cost."""
+    """Fit fixed and per-example costs to ``seconds``, which maps one or two batch sizes to their times.
+
+    With only one batch size, the fixed cost is taken to be zero.
+    """
     few, many = min(seconds), max(seconds)
     example_s = seconds[many] / many
     if few < many:

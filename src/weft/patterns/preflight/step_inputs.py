@@ -19,7 +19,10 @@ CALLS, LOSS = "calls", "loss"  # the step depends on the number of loss calls, o
 
 
 class StepInputs:
-    """A probe that repeats an optimizer step with the same gradients, after computing the loss on different batches."""
+    """Tests whether an optimizer step depends on anything that the loss stores, besides the gradients.
+
+    The test repeats the step with identical gradients after computing the loss on different batches.
+    """
 
     def __init__(
         self,
@@ -29,14 +32,20 @@ class StepInputs:
         stepped: Mapping[str, nn.Parameter],
         attributes: AttributeState,
     ) -> None:
-        """Prepare the probe. ``stepped`` holds the parameters with a gradient, and ``attributes`` predates any loss."""
+        """Prepare the test.
+
+        Args:
+            stepped: The parameters that have a gradient, by name.
+            attributes: An attribute tracker created before the first call to the loss.
+        """
         self.task, self.model, self.optimizer = task, model, optimizer
         self.stepped, self.attributes = stepped, attributes
 
     def read(self, batch: Any, other: Any) -> str:
-        """Return CALLS or LOSS if the step depends on one of them, or else "".
+        """Return what the optimizer step depends on, besides the gradients.
 
-        ``other`` is a batch of the same size.
+        The result is ``LOSS`` if the step differs between ``batch`` and ``other``, a second batch of the same size. It
+        is ``CALLS`` if the step depends only on whether the loss was called, and "" if no dependency is found.
         """
         try:
             with preserve_host_rng(), torch.random.fork_rng(devices=[]):
@@ -80,18 +89,24 @@ class StepInputs:
 
 
 def check_step_inputs(found: str, kind: str, changed: Sequence[str], pattern: Pattern, task: str) -> None:
-    """Raise Incompatible if the pattern does not support the dependency ``found``. The loss writes to ``changed``."""
+    """Raise Incompatible if the optimizer step depends on the loss in a way that ``pattern`` does not support.
+
+    Args:
+        found: The result of ``StepInputs.read``.
+        kind: The optimizer's class name.
+        changed: The attributes that the training step changes.
+        task: The task's class name.
+    """
     if not found or found in pattern.capabilities.step_may_read:
         return
     if found == LOSS:
-        why, cure = "each worker has the value from its own local batch", "--pattern allreduce with one worker"
+        why = "each worker would store a different value, computed from its own local batch"
+        cure = "--pattern allreduce with one worker"
     else:
-        why, cure = (
-            "the process that runs the optimizer does not call the loss exactly once per step",
-            "--pattern allreduce",
-        )
+        why = "the process that runs the optimizer does not call the loss exactly once per step"
+        cure = "--pattern allreduce"
     raise Incompatible(
-        f"Each step of {kind} depends on what {task}.loss stores in {abbreviate_names(changed)}, but under pattern "
-        f"{pattern.name!r} {why}. Make it depend on the gradients or the step count (schedule(), or a counter in the "
-        f"optimizer), or use {cure}."
+        f"Each step of {kind} depends on what {task}.loss stores in {abbreviate_names(changed)}. Pattern "
+        f"{pattern.name!r} does not support this, because {why}. Make the optimizer step depend only on the "
+        f"gradients and the step count (through schedule() or a counter in the optimizer), or use {cure}."
     )

@@ -241,7 +241,10 @@ def preflight(
 def facts_before_step(
     pattern: Pattern, task: Task, model: nn.Module, casting: Casting, config: Config
 ) -> dict[str, Any]:
-    """Return the fields of Facts that the pattern derives from the untrained model, if it has such a hook."""
+    """Call the pattern's ``learn_before_step`` hook on the untrained model, and return the Facts fields it sets.
+
+    Return an empty dict if the pattern has no such hook.
+    """
     module = importlib.import_module(pattern.preflight) if pattern.preflight else None
     learn = getattr(module, "learn_before_step", None)
     return {} if learn is None else dict(learn(pattern, task, model, casting, config))
@@ -278,7 +281,7 @@ MAX_REPEATS, REPEAT_S = 3, 1.0
 
 
 def step_seconds(task: Task, model: nn.Module, batch: Any, optimizer: torch.optim.Optimizer) -> Seconds:
-    """Return the fastest of a few steps, since noise only adds time. A warm-up step must have run already."""
+    """Time a few training steps and return the timings of the fastest. A warm-up step must have run already."""
     found: list[Seconds] = []
     begin = time.perf_counter()
     while len(found) < MAX_REPEATS and time.perf_counter() - begin < REPEAT_S:

@@ -35,7 +35,10 @@ from weft.task import Task, count_examples
 
 
 class StepFindings(NamedTuple):
-    """The findings from a task's first step. Each string is a phrase for messages, or empty if it does not apply."""
+    """The findings from a task's first step.
+
+    The ``str`` fields describe a side effect for use in messages, and are empty if it did not occur.
+    """
 
     activation_bytes: int
     sparse: set[str]  # parameters with sparse gradients
@@ -61,11 +64,13 @@ def trial_step(
     missing: Callable[[Any], str],
     other: Callable[[], Any] | None = None,
 ) -> StepFindings:
-    """Run one update. Raise TaskError or Incompatible for behavior that a run does not support.
+    """Run one update, and return its activation memory and side effects.
+
+    Raise TaskError or Incompatible if the task does something that the run does not support.
 
     Args:
-        missing: Describes where a batch contains NaN.
-        other: Builds a batch such as another worker would have in the same step.
+        missing: Returns a description of where a batch contains NaN, or "".
+        other: Builds a second batch, like the one that another worker would get in the same step.
     """
     name, before = type(task).__name__, snapshot(params)
     others = {n: (p, p._version, p.data_ptr()) for n, p in model.named_parameters() if n not in params}
@@ -154,13 +159,13 @@ def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optim
 
 
 def describe_moved_parameter(who: str, params: Mapping[str, Tensor], pointers: Mapping[str, int]) -> str:
-    """Describe the first parameter whose data pointer differs from ``pointers``, or return "" if none does."""
+    """Describe the first parameter whose storage was replaced since ``pointers`` was recorded, or return ""."""
     name = next((n for n, p in params.items() if p.data_ptr() != pointers[n]), "")
     return f"{who} assigns a new tensor to parameter {name} (p.data = ...)" if name else ""
 
 
 def write_cause(model: nn.Module, parameter: str) -> str:
-    """Return a phrase that names max_norm as the cause of a write, if the parameter's module has that option."""
+    """Return a suffix for the message about a write to ``parameter`` if its module has ``max_norm`` set, or ""."""
     module = model.get_submodule(parameter.rpartition(".")[0])
     return " (by its max_norm)" if getattr(module, "max_norm", None) is not None else ""
 
@@ -186,9 +191,10 @@ def snapshot(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, Tensor]]:
 
 
 def written(tensors: Mapping[str, Tensor], before: Mapping[str, tuple[int, Tensor]]) -> list[str]:
-    """Return the names of the tensors written in place since ``before``.
+    """Return the names of the tensors that were written in place since the snapshot ``before``.
 
-    A write of identical values counts too, unless it went through ``.data``, which bypasses the version counter.
+    A write that leaves the values unchanged is also detected, unless it went through ``.data``, which bypasses the
+    version counter.
     """
     return [
         n

@@ -14,7 +14,7 @@ from weft.task import Task
 
 
 class TriedTask(NamedTuple):
-    """A task and its objects after one trial step."""
+    """A task with its model, optimizer and scheduler, as they are after the preflight's trial step."""
 
     task: Task
     config: Config

@@ -13,9 +13,10 @@ from weft.task import Task
 
 
 def parameter_write_warning(task: Task, new_model: Callable[[], nn.Module], one: Any, other: Any) -> str:
-    """Return a warning if the batches ``one`` and ``other`` leave different parameter values, or "".
+    """Return a warning if the loss writes batch-dependent values to a parameter, or "".
 
-    Each batch gets a new model, because a layer may write only once.
+    The test compares the parameters after the batches ``one`` and ``other``. Each batch runs on a new model, because
+    some layers write only on their first call.
     """
 
     def norms_after(batch: Any) -> dict[str, float]:

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 
 class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
-    """Hooks that count the bytes saved by autograd.
+    """A context manager that counts, in ``total``, the bytes that autograd saves for the backward pass.
 
-    Each storage counts once, and parameters and buffers are excluded.
+    Each storage is counted once. The model's parameters and buffers are excluded.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -28,7 +28,10 @@ class SavedBytes(torch.autograd.graph.saved_tensors_hooks):
 
 
 def unpack_unmodified(saved: tuple[Tensor, int]) -> Tensor:
-    """Unpack a saved tensor and check for in-place changes. Autograd skips that check when hooks are installed."""
+    """Return a saved tensor, or raise RuntimeError if it was modified in place since it was saved.
+
+    Autograd normally makes this check itself, but skips it when saved-tensor hooks are installed.
+    """
     tensor, version = saved
     if version_of(tensor) != version:
         raise RuntimeError(
@@ -43,7 +46,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def local_tensor(tensor: Any) -> Tensor:
-    """Return the plain local tensor: a DTensor's shard on this worker, or the result of an async collective."""
+    """Unwrap a DTensor or the result of an async collective to a plain local tensor."""
     if hasattr(tensor, "to_local"):
         tensor = tensor.to_local()
     part: Tensor = tensor.trigger_wait() if hasattr(tensor, "trigger_wait") else tensor

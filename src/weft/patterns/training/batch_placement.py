@@ -1,6 +1,7 @@
-"""Placement of a collated batch: move it to the device, cast its tensors, and record its number of examples.
+"""Moves batches and models to the device and casts their tensors.
 
-Containers keep their type, including dict subclasses, dataclasses, named tuples and simple objects.
+Each batch is also tagged with its number of examples. Containers keep their type, including dict subclasses,
+dataclasses, named tuples and simple objects.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ class BatchPlacer:
         )
 
     def _with(self, value: Any, parts: Mapping[Any, Any]) -> Any:
-        """Return a copy of ``value`` that holds ``parts``.
+        """Return a shallow copy of ``value`` with its items or attributes replaced by ``parts``.
 
-        Without parts, return ``value``, on the device if it has ``to``.
+        If ``parts`` is empty, return ``value`` itself, moved to the device if it has a ``to`` method.
         """
         if not parts:
             moves = self.device.type != "cpu" and not isinstance(value, type) and callable(getattr(value, "to", None))
@@ -85,9 +86,10 @@ class BatchPlacer:
         return made
 
     def _note(self, batch: Any, examples: int) -> None:
-        """Record the number of examples in a batch that has no tensor to carry it.
+        """Record the number of examples for a batch that contains no tensor to tag.
 
-        A batch that cannot be weakly referenced, such as a plain list of strings, is remembered until the next one.
+        If the batch cannot be weakly referenced, such as a plain list of strings, the record lasts only until the next
+        such batch.
         """
         key = id(batch)
         try:
@@ -99,7 +101,7 @@ class BatchPlacer:
 
 
 def item_name(k: int) -> str:
-    """Return the name of the list item at index ``k``."""
+    """Return the name of list item ``k`` in a tensor's dotted path. Items from ``MAX_LIST_NAMES - 1`` on share one."""
     return str(min(k, MAX_LIST_NAMES - 1))
 
 
@@ -147,9 +149,10 @@ def place_model(model: nn.Module, device: torch.device | None, casting: Casting)
 
 
 def enter_training(model: nn.Module) -> None:
-    """Call ``model.train`` if any module overrides it, for example to keep its norm layers in eval mode.
+    """Call ``model.train`` once if any module overrides it, so that the override takes effect.
 
-    Modules that the task put in eval mode stay in eval mode.
+    A model may use such an override to keep its norm layers in eval mode. Modules that the task put in eval mode stay
+    in eval mode.
     """
     modes = [(module, module.training) for module in model.modules()]
     if any(type(module).train is not nn.Module.train for module, _ in modes):
@@ -158,9 +161,9 @@ def enter_training(model: nn.Module) -> None:
 
 
 def set_modes(modes: Iterable[tuple[nn.Module, bool]]) -> None:
-    """Set each module's training mode; outer modules must come first.
+    """Set each module's training mode from (module, mode) pairs, which must list parents before their children.
 
-    A module that overrides ``train``, for example to unmerge adapters from its weights, has that method called.
+    If a module overrides ``train``, for example to unmerge adapters from its weights, that method is called.
     """
     for module, mode in modes:
         if module.training == mode:

@@ -1,4 +1,4 @@
-"""Loading, collating and placing of batches, and validation of a task's datasets and loss."""
+"""Builds batches from a task's datasets, and validates the datasets and the value that the loss returns."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class BatchLoader(BatchCollator):
         return self.place(self.collate(examples), len(examples))
 
     def missing(self, batch: Any) -> str:
-        """Describe where the latest batch contains NaN and how to fix it. Return "" if it has none."""
+        """Describe where ``batch``, the latest one loaded, contains NaN and how to fix that. Return "" without NaN."""
         found = (name for name, t in tensors_in(batch) if t.is_floating_point() and t.isnan().any())
         if (name := next(found, None)) is None:
             return ""
@@ -137,7 +137,7 @@ Groups = np.ndarray[Any, Any] | None
 
 
 def groups_of(dataset: Any, task: Task, partitioner: Partitioner) -> tuple[Groups, Groups]:
-    """Return (labels, keys) of the examples. Each is None unless the partitioner needs it."""
+    """Return the examples' labels and client keys. Either array is None if ``partitioner`` does not need it."""
     return (
         labels_of(dataset) if partitioner.needs_labels else None,
         keys_of(dataset, task) if partitioner.needs_keys else None,
@@ -174,7 +174,7 @@ def labels_of(dataset: Any) -> np.ndarray[Any, Any]:
 
 
 def table_advice(dataset: Any) -> str:
-    """Return advice for a table whose ``[i]`` is not an example, or "" for any other dataset."""
+    """Return advice if ``dataset`` is a DataFrame, Series or dict that cannot be indexed by position, or ""."""
     kind = type(dataset).__name__
     if hasattr(dataset, "iloc"):  # pandas
         if not hasattr(dataset, "columns"):

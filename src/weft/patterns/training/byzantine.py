@@ -22,7 +22,13 @@ LABEL_FLIP = "label_flip"
 
 
 class ByzantineWorkers:
-    """The attackers of a run, which are the last ``number`` of its ``members`` workers or clients."""
+    """The simulated attackers of a run.
+
+    Args:
+        attack: The name of the attack.
+        number: The number of attackers. They are the workers or clients with the highest indices.
+        members: The total number of workers or clients.
+    """
 
     def __init__(self, attack: str, number: int, members: int) -> None:
         self.attack, self.members = attack, frozenset(range(members - number, members))
@@ -37,12 +43,14 @@ class ByzantineWorkers:
     def apply_attack(
         self, given: Mapping[int, Tensor], origin: Tensor | None = None, receiver: int = -1
     ) -> dict[int, Tensor]:
-        """Return the received tensors by sender, with the attack applied and non-finite tensors dropped.
+        """Replace the attackers' tensors with malicious ones, and return the tensors by sender.
+
+        Tensors with non-finite values are left out of the result.
 
         Args:
-            given: The honest tensor of each sender.
-            origin: If given, the attack applies to the differences from this tensor.
-            receiver: The receiving process. An attacker does not corrupt its own copy.
+            given: The tensor that each sender would send if it were honest.
+            origin: If given, the attack is applied to each tensor's difference from ``origin``.
+            receiver: The receiving process. If it is an attacker, its own tensor is left intact.
         """
         received = dict(given)
         attackers = [member for member in received if member in self.members and member != receiver]

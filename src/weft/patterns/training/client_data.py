@@ -42,9 +42,9 @@ def all_clients_of(train: Any, task: Task, config: Config, number: int) -> list[
 
 
 def small_clients_warning(train: Any, task: Task, config: Config, number: int, least: int) -> str:
-    """Return a warning about clients with fewer than ``least`` examples, or "".
+    """Return a warning if some clients have fewer than ``least`` examples, or "".
 
-    Raise TaskError if all are too small.
+    Raise TaskError if every client has too few examples.
     """
     sizes = [len(own) for own in all_clients_of(train, task, config, number)]
     small = [client for client, size in enumerate(sizes) if size < least]
@@ -64,8 +64,8 @@ def validation_indices(
 ) -> list[Indices]:
     """Return the sorted validation indices of each client, or an empty list if they cannot be determined.
 
-    If Weft partitioned the training set, it partitions the validation set in the same way. Otherwise the task's
-    ``held_out_client_of`` assigns the examples.
+    If Weft partitioned the training set, the validation set is partitioned in the same way. Otherwise the task's
+    ``held_out_client_of`` assigns the examples. ``owned`` holds each client's training indices.
     """
     owner = np.full(len(train), -1)  # -1 marks the examples of excluded clients
     for client, own in enumerate(owned):

@@ -12,9 +12,11 @@ from weft.patterns.update import Dense, Entry, Rows, Update
 
 
 def collect_gradients(params: Mapping[str, nn.Parameter], sparse: Collection[str], into: Update) -> Update:
-    """Add the parameters' gradients to ``into`` without copying them. Those named in ``sparse`` become ``Rows``.
+    """Add the parameters' gradients to the update ``into``, and return that update.
 
-    A dense parameter without a gradient gets no entry, because AdamW would still update it if it had zeros.
+    Dense gradients are not copied. The parameters named in ``sparse`` get ``Rows`` entries. A dense parameter without a
+    gradient gets no entry instead of zeros, because optimizers such as AdamW update a parameter even if its gradient is
+    zero.
     """
     for name, p in params.items():
         if name in sparse:

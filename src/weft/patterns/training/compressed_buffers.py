@@ -1,4 +1,4 @@
-"""Flat buffers with a compressed all-reduce. Large tensors go through a codec, and small ones are sent as they are."""
+"""Flat buffers for a compressed all-reduce. Large tensors go through a codec, and small ones stay uncompressed."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ def make_buffers(
 
 
 def take_momentum(replica: WorkerModel) -> Momentum | None:
-    """Disable the optimizer's momentum and return it, to be applied before compression.
+    """Set the optimizer's momentum to zero and return the original setting, so it can be applied before compression.
 
-    Return None if that is not possible.
+    Return None and leave the optimizer unchanged if the preflight found that its momentum cannot be moved.
     """
     found = replica.ctx.facts.optimizer.momentum
     if found is None:
@@ -90,7 +90,7 @@ def check_momentum(optimizer: torch.optim.Optimizer) -> None:
 def extract_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str, Tensor], int]:
     """Return the optimizer's momentum buffers by parameter name, and its step count.
 
-    SGD's buffers are removed from it.
+    For SGD, the buffers are also removed from the optimizer's state.
     """
     result: dict[str, Tensor] = {}
     steps = 0
@@ -104,10 +104,14 @@ def extract_velocity(replica: WorkerModel, momentum: Momentum) -> tuple[dict[str
 
 
 def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: Sequence[Mapping[str, Any]]) -> Any:
-    """Return the ``optimizer`` state with the momentum that was applied before compression merged back in.
+    """Return a saved optimizer state with the momentum of a compressed run moved back into it.
 
-    ``saved`` is the shared state of a CompressedBuffers, and ``own`` holds each rank's local state. The codec's error
-    feedback is not included.
+    This lets a run resume without compression. The codec's error feedback is discarded.
+
+    Args:
+        optimizer: The optimizer state, keyed by parameter name.
+        saved: The result of ``CompressedBuffers.state``.
+        own: The result of ``CompressedBuffers.own_state`` on each rank.
     """
     if saved["momentum"] is None:
         return optimizer
@@ -129,8 +133,8 @@ def with_momentum(optimizer: Mapping[str, Any], saved: Mapping[str, Any], own: S
 class CompressedBuffers(FlatBuffers):
     """Flat buffers whose large tensors are compressed in the all-reduce.
 
-    After an exchange, ``state`` is identical on all ranks. ``replica_state`` is each rank's error feedback and
-    momentum.
+    After an exchange, ``state`` returns the same values on all ranks. ``own_state`` returns this rank's error feedback
+    and momentum.
     """
 
     def __init__(
@@ -195,7 +199,10 @@ class CompressedBuffers(FlatBuffers):
         return {name: view for name, view in self.by_name(flats).items() if name not in self.first}
 
     def begin_with(self, velocity: Mapping[str, Tensor], steps: int) -> None:
-        """Continue from the optimizer's momentum buffers. For compressed tensors, each rank gets an equal fraction."""
+        """Initialize the momentum from an optimizer's buffers, when resuming a run that was not compressed.
+
+        The momentum of compressed tensors is summed over the ranks, so each rank gets ``1 / world`` of it.
+        """
         own = self._velocity()
         for feedback in self.feedbacks:
             if isinstance(feedback, MomentumCorrection):
@@ -210,9 +217,9 @@ class CompressedBuffers(FlatBuffers):
         return {f"{k}": feedback.own_state_dict() for k, feedback in enumerate(self.feedbacks)}
 
     def load(self, resume: Resume) -> None:
-        """Load a checkpoint.
+        """Load the codec state from a checkpoint.
 
-        If the world size changed, divide the ranks' total error feedback evenly, so none is lost.
+        If the world size has changed, the saved ranks' error feedback is summed and divided evenly among the new ranks.
         """
         if not (state := resume.parts[COMMON_PART]["exchange"].get(STATE)):
             return  # the checkpoint was saved without this codec, so there is no state to load
@@ -223,7 +230,7 @@ class CompressedBuffers(FlatBuffers):
         self.restore(state, own)
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """Load the results of ``state`` and ``replica_state``."""
+        """Load values that ``state`` and ``own_state`` returned."""
         for k, feedback in enumerate(self.feedbacks):
             feedback.load_state_dict(state[f"{k}"], own[f"{k}"])
         for name, view in self._velocity().items():
@@ -233,10 +240,10 @@ class CompressedBuffers(FlatBuffers):
 
 
 def run_collectives(exchanging: Exchanging, link: Link, beside: list[Tensor]) -> list[Tensor]:
-    """Run the collectives that a codec requests on ``link``.
+    """Run the collectives that a codec's ``exchanging`` generator requests.
 
-    The tensors in ``beside`` are added to the first all-reduce. If the codec requests none, they are returned
-    unreduced.
+    The extra tensors in ``beside`` are included in the first all-reduce. Return those that still need to be reduced:
+    all of them if the codec requested no all-reduce, and otherwise an empty list.
     """
     asked = next(exchanging)
     while True:
@@ -262,7 +269,10 @@ def divide_evenly(states: Sequence[Any], world: int) -> Any:
 
 
 def mean_bytes(codec: Codec, numel: int, itemsize: int, steps: int, warmup: int) -> list[int]:
-    """Return the bytes of each of the codec's collectives, averaged over ``steps``, including ``warmup`` steps."""
+    """Return the payload size in bytes of each of the codec's collectives, averaged over a run of ``steps`` steps.
+
+    The first ``warmup`` steps compress less, which raises the average.
+    """
     final = codec.sums(numel, itemsize)
     if not warmup:
         return final

@@ -1,4 +1,7 @@
-"""The effect of ``compress`` on a plan's traffic, memory and notes. Only the byte counts import torch."""
+"""Predicts how the ``compress`` option affects traffic and memory, for display in the plan.
+
+Torch is imported only when byte counts are requested.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,13 @@ TOO_SMALL = "no tensor of this model is large enough to compress, so all are sen
 
 
 class CompressionPlan:
-    """The effect on a plan of the codec ``compress`` (not "none"), for a task with these ``facts``.
+    """The predicted traffic and memory of a codec on a task, and notes about it for the plan.
 
-    If ``of_gradients`` is false, deltas are compressed: the optimizer then keeps its momentum, and there is no warm-up.
+    Args:
+        compress: The codec specification. It must not be "none".
+        facts: The results of the preflight.
+        of_gradients: Whether the codec compresses gradients. If False, it compresses parameter deltas, so the optimizer
+            keeps its momentum and there is no warm-up.
     """
 
     def __init__(self, compress: str, facts: Facts, of_gradients: bool = True) -> None:

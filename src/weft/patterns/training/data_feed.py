@@ -33,31 +33,40 @@ class Feed(Protocol):
     """One rank's source of training batches. All ranks construct it the same way and call ``next`` in lockstep."""
 
     def next(self) -> Draw:
-        """Return this rank's part of the next global batch. Its ``total`` is known without communication."""
+        """Return the indices of this rank's part of the next global batch, and the size of that global batch."""
 
     def batch(self, indices: Indices) -> Any:
-        """Load ``indices``, which must come from the latest ``next``, as a batch on the device."""
+        """Load ``indices`` as a batch on the device. They must come from the latest call to ``next``."""
 
     def missing(self, batch: Any) -> str:
-        """Describe where the latest batch contains NaN and how to fix it. Return "" if it has none."""
+        """Describe where ``batch``, the latest one loaded, contains NaN and how to fix that. Return "" without NaN."""
 
     def companion(self, index: int) -> int:
-        """Return an example that ``batch`` can load together with ``index``, which is in the latest local batch."""
+        """Return the index of a second example to load with ``index``, for models that reject a batch of one.
+
+        ``index`` must be in the latest local batch.
+        """
 
     def spares(self) -> Iterator[Any]:
-        """Yield small filler batches, for a rank that has no examples but must take part in a joint computation."""
+        """Yield small filler batches, for a rank that has no examples but must still run the model with the others."""
 
     def cut(self, shares: Sequence[int]) -> None:
-        """Give rank r ``shares[r]`` examples of each full global batch from now on. This is not saved."""
+        """Set the local batch sizes, so that rank r gets ``shares[r]`` examples of each full global batch.
+
+        The sizes are not included in ``state_dict``.
+        """
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data. It is small, JSON-serializable and identical on all ranks."""
+        """Return the current position in the data, as a small JSON-serializable dict that is the same on all ranks."""
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resume at ``state``, possibly with another world size. Raise ConfigError if it is for different data."""
+        """Resume from the position in ``state``, which may have been saved with another world size.
+
+        Raise ConfigError if ``state`` was saved with different data or sampling settings.
+        """
 
     def stream_state(self) -> Any:
-        """Return the state_dict of a stateful stream, which is identical on all ranks, or None."""
+        """Return the state_dict of the training stream, or None if the dataset has no such state to save."""
 
     def load_stream_state(self, state: Any) -> None: ...
 
@@ -233,10 +242,11 @@ class StreamFeed:
 
 
 def weighted_batch(feed: Feed, indices: Indices, task: Task, least: int) -> tuple[Any, float]:
-    """Return the batch of these examples and its weight in the global batch.
+    """Load ``indices``, and return the batch with its weight from ``Task.num_examples``.
 
-    If the model needs ``least`` = 2 examples, a single one is loaded with a companion. The pair has the weight of the
-    single example, so the weights of all ranks still add up to that of the global batch.
+    ``least`` is the model's minimum batch size. If it is 2, as with BatchNorm, a lone example is padded with a second
+    one. The padding does not count toward the weight, so the weights of all ranks still add up to that of the global
+    batch.
     """
     batch = feed.batch(indices)
     weight = count_examples(task, batch)
@@ -261,7 +271,7 @@ def is_stateful(dataset: Any) -> bool:
 
 
 def as_indexable(dataset: Any, index: Index | None) -> Any:
-    """Return ``dataset`` in a form that supports indexing. Only Shards need to be opened for that."""
+    """Return a Reader if ``dataset`` is a ``Shards``, so that it can be indexed. Return other datasets unchanged."""
     if isinstance(dataset, Shards):
         assert index is not None
         return Reader(dataset, index)
@@ -269,7 +279,11 @@ def as_indexable(dataset: Any, index: Index | None) -> Any:
 
 
 def make_feed(train: Any, ctx: Context, taught: Any = None) -> Feed:
-    """Create this rank's training feed. If given, ``taught`` is a relabeled copy of ``train`` to load examples from."""
+    """Create this rank's training feed.
+
+    If ``taught`` is given, examples are loaded from it instead of ``train``. Label-flipping attackers pass their
+    relabeled copy of the training set here.
+    """
     config, index = ctx.config, ctx.facts.indexes.get("training")
     place = (
         ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world),

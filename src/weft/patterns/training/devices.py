@@ -23,10 +23,14 @@ class Choice(NamedTuple):
 
 
 def choose_device(config: Config, pattern: Pattern | None = None, workers: int = 1, shared: bool = True) -> Choice:
-    """Choose the device type for the ``workers`` workers on this host.
+    """Choose between CPU and GPU for the workers on this host.
 
-    An explicit request is honored or raises ConfigError. "auto" uses GPUs if every worker can have its own. ``shared``
-    is False if a launcher makes a different GPU visible to each process.
+    With ``device="auto"``, GPUs are used if the pattern and the transport support them and every worker can have its
+    own. Raise ConfigError if GPUs were requested but cannot be used.
+
+    Args:
+        workers: The number of workers on this host.
+        shared: Whether all of those workers see the same GPUs. It is False if a launcher assigns one to each.
     """
     is_needed = config.device == "cuda" or config.link == "nccl"
     if config.device == "cpu":
@@ -55,7 +59,7 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
 
 
 def _why_not_gpu(config: Config, pattern: Pattern | None, num: int, workers: int, shared: bool) -> str:
-    """Explain why "auto" does not use the available GPUs. Return "" if it uses them, or if there are none."""
+    """Return the reason why ``device="auto"`` cannot use this host's GPUs, or "" if it can or the host has none."""
     if not num:
         return ""
     if pattern is not None and not pattern.capabilities.supports_gpus:

@@ -18,10 +18,13 @@ TOLERANCE_EPS = 100  # the tolerance in machine epsilons, since processors round
 
 
 class DivergenceCheck:
-    """A comparison of the workers' parameters and hyperparameters by checksum, after 1, 2, 4, 8, ... updates."""
+    """Detects diverging workers by comparing checksums of their parameters and hyperparameters.
+
+    The checksums are compared after 1, 2, 4, 8, ... updates.
+    """
 
     def __init__(self, replica: Replica, has_copy: bool = True) -> None:
-        """Set ``has_copy`` to False if parameters are sharded or shared. Then only hyperparameters are compared."""
+        """Pass ``has_copy=False`` if the workers shard or share their parameters, to check only hyperparameters."""
         self.replica, self.has_copy, self.begun = replica, has_copy, replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
         self.has_warned = False
@@ -32,7 +35,10 @@ class DivergenceCheck:
 
     @torch.no_grad()
     def own(self) -> float:
-        """Return the sum of the hyperparameters and sampled parameter values, or 0 if no check is due."""
+        """Return this worker's checksum, or 0 if no check is due.
+
+        The checksum is the sum of the optimizer's hyperparameters and a sample of the parameter values.
+        """
         if not self.is_due():
             return 0.0
         options = [float(value) for each in options_of(self.replica.optimizer) for value in numeric_options(each)]
@@ -43,7 +49,10 @@ class DivergenceCheck:
         return float(numbers.sum())
 
     def compare(self, sums: Sequence[float]) -> None:
-        """Compare the ranks' checksums. A mismatch raises TaskError in the first updates, and warns once after that."""
+        """Compare the checksums of all ranks.
+
+        A mismatch within the first ``EARLY_UPDATES`` updates raises TaskError. A later mismatch emits one warning.
+        """
         rounding = max(torch.finfo(p.dtype).eps for p in self.replica.params.values()) if self.has_copy else 1e-12
         apart = max(sums) - min(sums)
         if (

@@ -1,4 +1,4 @@
-"""Validation metrics: checking a task's sums and counts, adding them over batches and ranks, and summarizing them."""
+"""Computes validation metrics by adding up the results of ``Task.evaluate`` over batches and ranks."""
 
 from __future__ import annotations
 
@@ -72,7 +72,10 @@ def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> dict[str, tuple[
 
 
 def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str, tuple[Tensor, float]], bool]:
-    """Run the first ``evaluate_batch`` of a task, and also return whether it needed gradients enabled."""
+    """Evaluate ``batch``, and retry with gradients enabled if the task turns out to need them.
+
+    Return the result of ``evaluate_batch`` and whether gradients were needed.
+    """
     try:
         with evaluating(model):
             return evaluate_batch(task, model, batch), False
@@ -84,7 +87,10 @@ def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[dict[str
 
 
 def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> dict[str, tuple[Tensor, float]]:
-    """Validate and convert ``parts``, the result of ``Task.evaluate``. Call ``loss`` if it has no "loss" entry."""
+    """Validate ``parts``, the result of ``Task.evaluate``, and convert its sums to float64 CPU tensors.
+
+    If ``parts`` has no "loss" entry, ``loss()`` is called to add one.
+    """
     who = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
         raise TaskError(
@@ -112,9 +118,9 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
 
 
 class Totals:
-    """Running totals of ``evaluate_batch`` results.
+    """Accumulates the results of ``evaluate_batch`` over a validation set.
 
-    They share one flat vector, so one collective combines all ranks.
+    All sums and counts are stored in one flat tensor, so that a single collective can combine them across ranks.
     """
 
     def __init__(self, task: Task, shapes: Mapping[str, tuple[int, ...]]) -> None:
@@ -146,7 +152,7 @@ class Totals:
         self.flat.copy_(torch.stack(link.all_gather(self.flat.to(device))).sum(0))
 
     def summary(self) -> dict[str, float]:
-        """Return the metrics from ``Task.summarise``. If they lack a loss, the mean loss is inserted first."""
+        """Return the metrics from ``Task.summarise``, with the mean loss as the first entry if "loss" is missing."""
         totals = {name: (total.clone(), float(self.counts[name])) for name, total in self.sums.items()}
         loss, count = totals["loss"]
         metrics = self.task.summarise(totals)

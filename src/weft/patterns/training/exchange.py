@@ -22,7 +22,10 @@ def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 class WorkerModel:
-    """The view of a worker's model that an Exchange uses, whether Weft (``Replica``) or a script runs the loop."""
+    """A worker's model and per-step bookkeeping, which an Exchange reads and updates.
+
+    The same interface serves Weft's own training loop (see ``Replica``) and user scripts that run their own loop.
+    """
 
     optimizer: torch.optim.Optimizer
     optimizer_state: Callable[[], dict[str, Any]]
@@ -42,7 +45,7 @@ class WorkerModel:
         self.late_buffers: Sequence[str] = ()
 
     def set_model(self, model: nn.Module, who: str) -> None:
-        """Attach ``model``. ``who`` names its creator in messages."""
+        """Attach ``model``. ``who`` is the name of the task or script, for use in error messages."""
         self.model, self.params = model, trainable(model)
         self.sparse = frozenset(p.name for p in self.ctx.facts.params if p.sparse)
         running = {b.name for b in self.ctx.facts.running}
@@ -55,9 +58,9 @@ class WorkerModel:
         return list(self.params)
 
     def non_finite_parameters(self) -> list[str]:
-        """Return the names of parameters with non-finite values.
+        """Return the names of this worker's trainable parameters that contain NaN or infinity.
 
-        All ranks call this together and get the same result.
+        Model-parallel replicas override this method with a collective that checks the shards of all ranks.
         """
         return [n for n, p in self.params.items() if not torch.isfinite(p).all()]
 
@@ -67,13 +70,19 @@ class WorkerModel:
         return self.optimizer_step_s + self.report.data_s + self.report.compute_s
 
     def rebalance(self, seconds: Sequence[float]) -> None:
-        """Adjust local batch sizes to each rank's ``seconds`` in this step. All ranks pass the same values."""
+        """Adjust the local batch sizes, given each rank's busy time in this step. The default does nothing.
+
+        All ranks must pass the same ``seconds``.
+        """
 
 
 class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing nothing is local training)
-    """The hooks through which a pattern synchronizes replicas. The defaults do nothing, which is local training.
+    """The hooks through which a pattern synchronizes its workers during training.
 
-    ``stop`` is True if the ranks agreed to stop in the last exchange.
+    The default hooks do not communicate, so each worker trains on its own.
+
+    Attributes:
+        stop: Whether the ranks agreed to stop in the last exchange.
     """
 
     stop: bool = False
@@ -85,15 +94,16 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         return update
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
-        """Yield (name, full dense gradient) on rank 0 for the result of ``gradients``, one parameter at a time.
+        """Yield (name, full dense gradient) for each parameter in ``update``, the result of ``gradients``.
 
-        All ranks must exhaust the iterator before they apply the update.
+        Overrides may gather shards with collectives and yield only on rank 0, so all ranks must exhaust the iterator
+        before they apply the update.
         """
         for name, entry in update.entries.items():
             yield name, dense(entry)
 
     def parameters(self, step: int) -> None:
-        """Exchange parameters, if needed. This is called after the optimizer step, when ``step`` updates are done."""
+        """Exchange parameters after the optimizer step, if needed. ``step`` is the number of completed updates."""
 
     def check_task(self, method: str) -> None:
         """Raise an error if the task's ``method`` has just written to memory that other workers read."""
@@ -106,18 +116,18 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         return {}
 
     def own_state(self) -> dict[str, Any]:
-        """Return the local state of a rank in ``writers``."""
+        """Return this rank's own state for a checkpoint. This is called only on the ranks in ``writers``."""
         return {}
 
     def close(self) -> None:
         """Stop any communication in progress. This is called at the end, and also after an error within a step."""
 
     def load(self, resume: Resume) -> None:
-        """Load the exchange's state from a checkpoint. The replica loads its own."""
+        """Load the exchange's state from a checkpoint. The model and optimizer are loaded separately."""
 
 
 class PeriodicExchange(Exchange):
-    """An exchange of parameters every few steps. A script's loop needs these additional operations."""
+    """An exchange that averages parameters every few steps, with the extra operations that user scripts need."""
 
     every: int | Literal["epoch"]
     #: Each round leaves all workers with the same model, and all measure their progress from it.
@@ -127,18 +137,21 @@ class PeriodicExchange(Exchange):
 
     @abstractmethod
     def is_due(self, step: int) -> bool:
-        """Return True if a round takes place in the update that completes ``step``."""
+        """Return True if parameters are exchanged in update number ``step``, counting from 1."""
 
     @abstractmethod
     def average(self) -> None:
-        """Give all workers the same model now."""
+        """Average the workers' models now, so that all of them hold the same parameters."""
 
     @abstractmethod
     def rebase(self) -> None:
-        """Measure progress from the current parameters, which were loaded and not trained."""
+        """Make the current parameters the reference point for the next parameter delta.
+
+        Call this after loading parameters, so that the change is not mistaken for training progress.
+        """
 
     def average_anchors(self) -> None:
-        """Agree on the point from which progress is measured, after some worker has called ``rebase``."""
+        """Average the workers' reference points, which may differ after a worker has called ``rebase``."""
 
     def announce_model(self) -> None:
-        """Tell the other workers about a model that all have just loaded, if they keep a copy of it."""
+        """Update the copies that workers keep of each other's models, if any, after all workers load a new model."""

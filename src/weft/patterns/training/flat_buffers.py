@@ -15,7 +15,10 @@ from weft.patterns.context import Resume
 
 
 def flat_buffer(link: Link, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Allocate zeros where the link reduces them fastest: in shared memory if it offers that, or else on ``device``."""
+    """Allocate a zero-filled flat tensor for collectives on ``link``.
+
+    On the CPU, the link allocates the tensor, so that it can use shared memory.
+    """
     return link.allocate(numel, dtype) if device.type == "cpu" else torch.zeros(numel, dtype=dtype, device=device)
 
 
@@ -54,13 +57,16 @@ class FlatBuffers:
         return result
 
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
-        """Sum the buffers and ``beside`` over all ranks in one call. ``number`` is the index of this exchange."""
+        """Sum the buffers over all ranks, together with the extra tensors in ``beside``.
+
+        ``number`` is the index of this exchange, which codecs use to seed their random choices.
+        """
         link.all_reduce([*self.buffers, *beside])
 
     def take_back(self, names: Iterable[str]) -> None:
-        """Keep the results for ``names`` for a later exchange, since this step cannot use them.
+        """Return the unused results for the parameters ``names`` to the error feedback, to be sent again later.
 
-        Only codecs need this.
+        Without compression, this does nothing.
         """
 
     def state(self) -> dict[str, Any]:
@@ -85,6 +91,6 @@ def all_finite(tensors: Iterable[Tensor]) -> bool:
 
 
 def movable(params: Mapping[str, nn.Parameter]) -> dict[str, nn.Parameter]:
-    """Return the parameters that can be moved to other storage, because they fill theirs and do not share it."""
+    """Return the parameters that are the sole users of their whole storage, and can therefore be moved safely."""
     places = Counter(p.untyped_storage().data_ptr() for p in params.values() if p.numel())
     return {n: p for n, p in params.items() if owns_storage(p) and places[p.untyped_storage().data_ptr()] <= 1}

@@ -1,8 +1,8 @@
-"""Weighted averaging of gradients across ranks, in a single all-reduce per step.
+"""Weighted averaging of gradients across ranks, normally in a single all-reduce per step.
 
-The all-reduce carries the gradients in flat buffers, running buffers such as BatchNorm statistics, and a small float64
-tail. The tail has a usage count per parameter and a row per rank (see ``NUM_COLUMNS``). Each rank writes only its own
-row, so summing the rows gathers them.
+The all-reduce carries the dense gradients, running buffers such as BatchNorm statistics, and a small float64 tensor
+called the tail. For each parameter, the tail counts the ranks that have a gradient. It also has one row of step
+statistics per rank (see ``NUM_COLUMNS``). Each rank fills in only its own row, so the sum gives every rank all rows.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class RunningBuffers:
-    """Synchronization of the buffers that a training step changes, such as BatchNorm statistics.
+    """Synchronizes the buffers that a training step changes, such as BatchNorm statistics.
 
     Floating-point buffers get the weighted mean over ranks, and integer buffers get the maximum.
     """
@@ -47,7 +47,12 @@ class RunningBuffers:
     def __init__(
         self, replica: WorkerModel, link: Link, elsewhere: Collection[str] = (), only: Collection[str] | None = None
     ) -> None:
-        """Track the replica's running buffers, or ``only`` those. Another worker computes the ones in ``elsewhere``."""
+        """Select the buffers to synchronize.
+
+        Args:
+            elsewhere: The buffers that another worker updates. This worker's copies do not contribute.
+            only: If given, only the running buffers with these names are synchronized.
+        """
         self.link = link
         joined = {n: b for n, b in replica.running.items() if only is None or n in only}
         self.number = len(joined)
@@ -71,7 +76,11 @@ class RunningBuffers:
         return self.staged
 
     def take(self, correction: float) -> None:
-        """Copy the reduced values back, and reduce the integer buffers. All ranks call this after the all-reduce."""
+        """Finish the synchronization after the all-reduce. All ranks must call this together.
+
+        The reduced floating-point values are multiplied by ``correction`` and copied into the model's buffers. Integer
+        buffers are reduced in a separate collective.
+        """
         if self.integers:
             if not self.has_examples:  # its values are from an earlier step
                 for buffer in self.integers:
@@ -84,9 +93,9 @@ class RunningBuffers:
 
 
 def sync_late_buffers(replica: WorkerModel, link: Link) -> list[str]:
-    """Start synchronizing the buffers that any worker has newly written, and return their names.
+    """Start synchronizing the buffers that any worker has just written for the first time, and return their names.
 
-    All ranks call this.
+    This is a collective, so all ranks must call it together.
     """
     names = sorted({name for told in all_gather_object(link, list(replica.late_buffers)) for name in told})
     add_running_buffers(replica, names)
@@ -109,9 +118,9 @@ def zero_weight_error(weight: float, when: str) -> TaskError:
 
 
 class GradientAllReduce(Exchange):
-    """The weighted mean of the gradients of all ranks of ``link``.
+    """An exchange that replaces each rank's gradients with their weighted mean over all ranks of ``link``.
 
-    These are the workers ``ranks``: all workers of the run, or one island of them.
+    If ``link`` connects only some of the run's workers, ``ranks`` gives their global ranks for error messages.
     """
 
     def __init__(
@@ -140,7 +149,10 @@ class GradientAllReduce(Exchange):
         return RunningBuffers(self.replica, self.link, only=only)
 
     def reduce_late_buffers(self, scale: float, correction: float) -> None:
-        """Synchronize newly written buffers in a separate all-reduce. Later steps include them in the main one."""
+        """Synchronize buffers that were first written in this step, using an extra all-reduce.
+
+        From the next step on, these buffers are sent with the gradients.
+        """
         late = self._make_running(sync_late_buffers(self.replica, self.link))
         if staged := late.stage(scale):
             self.link.all_reduce(staged)
@@ -242,7 +254,7 @@ class GradientAllReduce(Exchange):
             torch._foreach_copy_(target, source)
 
     def _touched(self, update: Update) -> Collection[str]:
-        """Return the names of the parameters that this worker's examples used."""
+        """Return the names of the parameters for which this worker has a gradient."""
         return update.entries
 
     def _to_copy(self, name: str) -> bool:
@@ -262,14 +274,15 @@ class GradientAllReduce(Exchange):
                 )
                 if self._overflowed()
                 else (
-                    f"A gradient of step {step} was not finite, although the loss was. Look for sqrt, log, norm or a "
-                    "division at 0 in the loss, lower the learning rate, or call "
+                    f"A gradient of step {step} was NaN or infinite, although the loss was finite at that step. Look "
+                    "for sqrt, log, norm or a division at 0 in the loss, lower the learning rate, or call "
                     "torch.autograd.set_detect_anomaly(True) in the task to find the operation."
                 )
             )
+            more = f" and {len(broken) - 1} more" if len(broken) > 1 else ""
             raise TaskError(
-                f"The loss is {losses[0]} at step {step + 1}, because parameters were already non-finite "
-                f"({broken[0]!r}, {len(broken)} in total). {why}"
+                f"The loss is {losses[0]} at step {step + 1}, because parameters were already non-finite before that "
+                f"step. This affects {broken[0]!r}{more}. {why}"
             )
         for rank, loss in zip(self.ranks, losses, strict=True):
             if not math.isfinite(loss):
@@ -286,9 +299,10 @@ class GradientAllReduce(Exchange):
             raise zero_weight_error(sum(weights), f"at step {step + 1}")
 
     def _overflowed(self) -> bool:
-        """Return True if every rank's last local gradients were finite, so the codec overflowed.
+        """Return True if the codec's reduced precision is to blame for the non-finite parameters.
 
-        All ranks call this.
+        That is the case if every rank's gradients in the previous step were finite before compression. This may run a
+        collective, so all ranks must call it together.
         """
         if self.last_local_update is None:
             return False

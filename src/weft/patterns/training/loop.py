@@ -1,10 +1,9 @@
 """The training loop that patterns share.
 
-Each step runs: sample a local batch -> compute gradients -> ``Exchange.gradients`` -> optimizer step ->
-``Exchange.parameters`` -> yield a safe point. A pattern supplies the replica and the Exchange.
+Each step computes the gradients of a local batch, calls ``Exchange.gradients``, steps the optimizer, calls
+``Exchange.parameters``, and yields a SafePoint. The pattern supplies the replica and the Exchange.
 
-The loop's overhead is about 30 us per step, which bench/step.py checks. Avoid per-tensor objects and expensive checks
-here.
+This is a hot path, so avoid per-tensor objects and expensive checks here. bench/step.py measures its overhead.
 """
 
 from __future__ import annotations

@@ -15,7 +15,10 @@ Replaced = list[tuple[dict[str, nn.Parameter | None], str, nn.Parameter]]
 
 
 def replace_parameters(model: nn.Module, others: Mapping[int, nn.Parameter]) -> Replaced:
-    """Replace parameters under all their names. ``others`` maps the id of each old parameter to its replacement."""
+    """Replace parameters in ``model``, including every use of a tied one, and return a record of the originals.
+
+    ``others`` maps the ``id`` of each old parameter to its replacement.
+    """
     replaced: Replaced = []
     for module in model.modules():
         for name, p in module._parameters.items():
@@ -28,9 +31,9 @@ def replace_parameters(model: nn.Module, others: Mapping[int, nn.Parameter]) -> 
 
 
 def copy_attributes(parameter: nn.Parameter, attributes: Mapping[str, object]) -> None:
-    """Copy custom ``attributes`` to ``parameter``.
+    """Set custom ``attributes`` on ``parameter``, except for those that it already has.
 
-    Tasks use them to build groups, as in ``p.no_weight_decay = True``.
+    Tasks use attributes such as ``p.no_weight_decay`` to build optimizer groups.
     """
     for key, value in attributes.items():
         vars(parameter).setdefault(key, value)
@@ -61,7 +64,10 @@ def optimizer_parameters(model: nn.Module) -> Parameters:
 
 
 def check_optimizer_uses_params(task: Task, model: nn.Module) -> None:
-    """Raise TaskError if ``Task.optimizer`` uses stored parameters, which become stale when the model is split."""
+    """Raise TaskError if ``Task.optimizer`` uses parameters that the task stored earlier instead of its argument.
+
+    Splitting the model replaces its parameters, so the stored ones would no longer be trained.
+    """
     others = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
     with replaced_parameters(model, others):
         params = optimizer_parameters(model)

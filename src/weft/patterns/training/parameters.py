@@ -26,11 +26,10 @@ class ParameterWatcher:
         self.unused = 0  # parameters without a gradient in the last step
 
     def check(self, step: int) -> None:
-        """Raise TaskError for an unfrozen or replaced parameter. Call this after the backward pass of ``step``
-        (1-based).
+        """Raise TaskError if a parameter was unfrozen or replaced.
 
-        A replaced parameter gets no gradient, so the search for one runs only when more gradients are missing than
-        before.
+        Call this after the backward pass of ``step``, counting from 1. A replaced parameter gets no gradient, so the
+        model is searched for one only when more gradients are missing than in the previous step.
         """
         if any(map(NEEDS_GRADIENT, self.frozen.values())):
             name = next(n for n, p in self.frozen.items() if p.requires_grad)
@@ -70,11 +69,11 @@ def check_no_outside_parameters(task: Task, model: nn.Module, loss: Tensor) -> N
             name = next((key for key, value in vars(task).items() if value is leaf), "")
             if not name:
                 continue  # a temporary that the loss differentiates with respect to
-            where = f"tensor self.{name}, which requires a gradient,"
+            where = f"tensor self.{name}"
         raise TaskError(
-            f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)} that is not in the model, so "
-            f"it would not be trained or saved. {PUT_INTO_MODEL} If it should stay constant, freeze it "
-            "(requires_grad_(False))."
+            f"{type(task).__name__}.loss depends on {where} of shape {tuple(leaf.shape)}. It requires a gradient but "
+            f"is not in the model, so it would not be trained or saved. {PUT_INTO_MODEL} If it should stay constant, "
+            "freeze it (requires_grad_(False))."
         )
 
 
@@ -119,10 +118,10 @@ def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
 
 
 def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bool) -> str:
-    """Return a warning if the model has a SyncBatchNorm, which does not synchronize without a torch process group.
+    """Return a warning if the model has a SyncBatchNorm layer and there are several workers, or "".
 
-    Patterns that split the model (``splits``) do have a process group. SyncBatchNorm then requires GPUs, so this raises
-    Incompatible.
+    The layer does not synchronize, because most patterns create no torch process group. Patterns that split the model
+    (``splits=True``) do create one, but the layer then requires GPUs, so Incompatible is raised instead.
     """
     name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
     if name is None or workers == 1:
@@ -158,9 +157,9 @@ def check_not_compiled(model: nn.Module, who: str) -> None:
 
 @contextmanager
 def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
-    """Add a note to any RuntimeError if the task has parameters outside the model.
+    """Add a hint to a RuntimeError raised in this context if the task holds parameters outside its model.
 
-    Those parameters are not moved or cast, which often causes the error.
+    Weft does not move or cast such parameters, which often causes device or dtype errors.
     """
     try:
         yield
@@ -176,7 +175,10 @@ def noting_outside_parameters(task: Task, model: nn.Module) -> Iterator[None]:
 
 
 def describe_foreign_parameter(parameter: Tensor) -> str:
-    """Describe a parameter that the optimizer holds but was not given. Return "" if its module is unknown."""
+    """Return sentences for an error message about an optimizer parameter that was not in the given ``params``.
+
+    Return "" if no module owns the parameter.
+    """
     module, name = find_owner(parameter)
     if module is None:
         return ""

@@ -124,7 +124,7 @@ class Replica(WorkerModel):
         return model
 
     def _broadcast_model(self) -> None:
-        """Broadcast rank 0's model. The seed is shared, but the task's code may still differ between processes."""
+        """Copy rank 0's model to all ranks, in case the task initializes it differently despite the shared seed."""
         self.link.broadcast([t.detach() for t in (*self.model.parameters(), *self.model.buffers())])
 
     # -- one step ------------------------------------------------------------------------------------------------
@@ -132,8 +132,9 @@ class Replica(WorkerModel):
     def gradients(self) -> Update:
         """Compute the gradients of this worker's next local batch.
 
-        They are the sum over its examples divided by the size of the global batch, so their sum over ranks is the
-        global gradient. If ranks train independently (``averaged_over`` is 1), they are the mean over the local batch.
+        The per-example gradients are summed and divided by the total size of the local batches that are averaged
+        together. Summing the result over those ranks therefore gives the mean gradient. If each rank trains
+        independently, the result is the mean over its local batch.
         """
         start = time.perf_counter()
         if (spans := self.spans) is not None:
@@ -189,10 +190,10 @@ class Replica(WorkerModel):
         return data_s, loss_sum, weight
 
     def load_weighted(self, indices: Indices) -> tuple[Any, float]:
-        """Load a batch and return it with its weight.
+        """Load a batch, and return it with its weight from ``Task.num_examples``.
 
-        The loss of a batch with weight 0 may be NaN. If this worker must compute anyway, it gets a spare batch instead,
-        still with weight 0.
+        If the weight is 0 but this worker must still run the model (``computes_jointly``), return a filler batch with
+        weight 0 instead. The loss of the original batch could be NaN.
         """
         least = self.ctx.facts.least_examples
         batch, weight = weighted_batch(self.feed, indices, self.task, least) if len(indices) else (None, 0.0)
@@ -213,7 +214,7 @@ class Replica(WorkerModel):
         self.late_buffers = [*self.late_buffers, *late]
 
     def _uncounted_loss(self, batch: Any) -> Tensor:
-        """Compute the loss of a spare batch, and discard its changes to running buffers."""
+        """Compute the loss of a filler batch without changing running buffers such as BatchNorm statistics."""
         with discard_writes(self.buffers.running_places):
             return self._loss(batch)
 
@@ -274,7 +275,7 @@ class Replica(WorkerModel):
             emit_picture(self.ctx, self.task, self.model)
 
     def evaluate_part(self, share: int, shares: int) -> Totals:
-        """Return the metric totals of part ``share`` of the validation set, which is split into ``shares`` parts."""
+        """Split the validation set into ``shares`` parts, and return the metric totals of part ``share``."""
         ctx = self.ctx
         size = max(1, EVAL_BATCH_FACTOR * math.ceil(ctx.config.batch / self.shares / self.pieces))
         totals = Totals(self.task, ctx.facts.sums)
@@ -301,7 +302,7 @@ class Replica(WorkerModel):
         return totals
 
     def state(self) -> dict[str, Any]:
-        """Return the common state for a checkpoint. All ranks must call this together."""
+        """Return the checkpoint state that rank 0 saves for all workers. All ranks must call this together."""
         own = host_rng_state().to(self.ctx.device)
         return {
             "host_random": [state.cpu() for state in self.link.all_gather(own)],  # by rank
@@ -357,7 +358,11 @@ def check_inputs(replica: Replica, loss: float, batch: Any) -> None:
 
 
 def make_balancer(config: Config, shares: int, normalises: bool) -> Balancer | None:
-    """Create the balancer for ``--balance auto``. With BatchNorm (``normalises``), local batches get a minimum size."""
+    """Create the balancer for ``--balance auto``, or return None without that option.
+
+    Pass ``normalises=True`` if the model has running buffers, such as BatchNorm statistics. The balancer then keeps
+    local batches above a minimum size.
+    """
     if config.balance != "auto":
         return None
     return Balancer(config.batch, shares, max(2, config.batch // shares // 4) if normalises else 1)
@@ -372,9 +377,10 @@ def late_buffer_error(buffer: str, step: int, task: Task, why_late: str) -> Task
 
 
 def restore_host_rng(state: Mapping[str, Any], ctx: Context) -> None:
-    """Restore Python's and NumPy's generators, if the ranks use the same random streams as when ``state`` was saved.
+    """Restore the state of Python's and NumPy's global generators from a checkpoint.
 
-    Otherwise two ranks that share a local batch could resume with different generator states.
+    Nothing is restored if the assignment of random streams to ranks has changed (see ``rng_streams``), because ranks
+    that share a local batch could otherwise resume with different generator states.
     """
     kept = state.get("host_random", [])
     if kept and state.get("draws", [*range(len(kept))]) == rng_streams(ctx.pattern, ctx.world):
@@ -382,7 +388,10 @@ def restore_host_rng(state: Mapping[str, Any], ctx: Context) -> None:
 
 
 def split_microbatches(indices: Indices, pieces: int, least: int) -> list[Indices]:
-    """Split evenly into micro-batches of at least ``least`` examples. The last ones may be empty."""
+    """Split ``indices`` evenly into ``pieces`` micro-batches.
+
+    If a micro-batch would have fewer than ``least`` examples, fewer micro-batches are filled and the rest are empty.
+    """
     if pieces == 1:
         return [indices]
     filled = min(pieces, max(1, len(indices) // least))
@@ -390,7 +399,10 @@ def split_microbatches(indices: Indices, pieces: int, least: int) -> list[Indice
 
 
 def rng_streams(pattern: Pattern, world: int) -> list[int]:
-    """Return each rank's Python and NumPy random stream: its local batch index or, with clients, the rank."""
+    """Return, for each rank, the ID of its Python and NumPy random stream.
+
+    Ranks that share a local batch share a stream. In federated runs, every rank has its own.
+    """
     return [
         rank if pattern.workload.num_clients is not None else pattern.workload.local_batch_of(rank, world)
         for rank in range(world)
@@ -398,21 +410,21 @@ def rng_streams(pattern: Pattern, world: int) -> list[int]:
 
 
 def first_names(model: nn.Module) -> dict[str, str]:
-    """Map every parameter and buffer name to the first name of the same tensor."""
+    """Map each parameter and buffer name to its canonical name, which for tied tensors is the first one."""
     first: dict[int, str] = {}
     everything = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     return {n: first.setdefault(id(t), n) for n, t in everything}
 
 
 def retie_weights(state: Mapping[str, Any], first: Mapping[str, str]) -> dict[str, Any]:
-    """Make all names of a tied parameter refer to one tensor, even if each name was gathered separately."""
+    """Return ``state`` with all names of a tied tensor pointing to one object. ``first`` is from ``first_names``."""
     return {name: state[first.get(name, name)] for name in state}
 
 
 def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> None:
-    """Load the ``saved`` (class name, state) pairs into ``chain``.
+    """Load the ``saved`` (class name, state) pairs into the matching transforms of ``chain``.
 
-    Raise CheckpointError if one matches no transform.
+    Raise CheckpointError if a saved state has no matching transform.
     """
     left = [each for each in saved if each]
     for transform in chain:
@@ -428,5 +440,8 @@ def load_chain(chain: Sequence[Transform], saved: Iterable[Sequence[Any]]) -> No
 
 
 def indices_for_rank(n: int, rank: int, world: int, neighbours: bool) -> np.ndarray[Any, np.dtype[np.int64]]:
-    """Return a rank's part of range(n): a contiguous block if ``neighbours``, or else every ``world``-th index."""
+    """Return the indices in ``range(n)`` that belong to ``rank``.
+
+    The indices are contiguous if ``neighbours`` is True, and interleaved across ranks otherwise.
+    """
     return np.arange(n * rank // world, n * (rank + 1) // world) if neighbours else np.arange(rank, n, world)

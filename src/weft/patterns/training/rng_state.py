@@ -1,7 +1,7 @@
 """Seeding and checkpointing of a worker's random number generators.
 
-Torch's generators are reseeded at each step from the seed, the rank and the step, so their state is never saved.
-Reseeding Python's and NumPy's generators would cost 20 us per step, so they are seeded once and checkpointed.
+Torch's generators are reseeded at each step from the run's seed, the local batch index and the step, so their state is
+never saved. Python's and NumPy's generators are slower to reseed, so they are seeded once and saved in checkpoints.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ def preserve_host_rng() -> Iterator[None]:
 def optimizer_step_rng(seed: int, step: int, *part: str | int) -> Iterator[None]:
     """Seed the generators for an optimizer step that samples random numbers, as in Langevin dynamics.
 
-    Every process that makes this ``step`` on the same ``part`` of the model gets the same numbers.
+    Processes that pass the same arguments get the same numbers, which keeps their copies of the parameters identical.
+    ``part`` identifies the part of the model being updated.
     """
     with preserve_host_rng():
         seed_everything(key_int(seed, "update", step, *part))

@@ -17,7 +17,7 @@ BufferSlot = tuple[dict[str, Tensor | None], str]
 
 
 def buffer_slots(model: nn.Module, names: Collection[str]) -> dict[str, list[BufferSlot]]:
-    """Return the locations of each named buffer. A buffer that several modules share has several."""
+    """Return the locations of each named buffer. A shared buffer has one location per module that holds it."""
     of = {id(b): n for n, b in model.named_buffers() if n in names}
     found: dict[str, list[BufferSlot]] = {n: [] for n in of.values()}
     for module in model.modules():
@@ -41,7 +41,7 @@ def discard_writes(buffers: Sequence[BufferSlot]) -> Iterator[None]:
 
 
 def saved_buffers(model: nn.Module) -> set[str]:
-    """Return the names of the persistent buffers. The others are treated as per-worker caches."""
+    """Return the names of the model's persistent buffers, which are the ones included in its state_dict."""
     found = set()
     for prefix, module in model.named_modules(remove_duplicate=False):
         own = (key for key, buffer in module._buffers.items() if buffer is not None)
@@ -50,7 +50,7 @@ def saved_buffers(model: nn.Module) -> set[str]:
 
 
 def fill_lowest(buffer: Tensor) -> None:
-    """Fill an integer or boolean buffer with the value that has no effect on a maximum."""
+    """Fill an integer or boolean buffer with its dtype's lowest value, so that it does not affect a max reduction."""
     buffer.fill_(False if buffer.dtype == torch.bool else torch.iinfo(buffer.dtype).min)
 
 
@@ -68,7 +68,12 @@ class ModelBuffers:
     """
 
     def __init__(self, model: nn.Module, running: Collection[str], who: str) -> None:
-        """Track the buffers. ``running`` names those that the first step writes, and ``who`` names the task."""
+        """Start tracking the buffers of ``model``.
+
+        Args:
+            running: The names of the buffers that training is known to change.
+            who: The task's name, for use in error messages.
+        """
         self.who = who
         saved, named = saved_buffers(model), dict(model.named_buffers())
         held = [TrackedBuffer(n, at, named[n]) for n, at in buffer_slots(model, named.keys()).items()]
@@ -81,7 +86,10 @@ class ModelBuffers:
         return [place for each in self.running for place in each.places]
 
     def after_step(self) -> Sequence[str]:
-        """Restore reassigned buffers after a step. Return the names of newly written ones, which become ``running``."""
+        """Put the original tensors back into any buffers that the step reassigned, with their new values.
+
+        Return the names of the buffers that were written for the first time. From now on, they count as ``running``.
+        """
         for _, at, tensor in self.running:
             for of, key in at:
                 if of.get(key) is not tensor:
@@ -106,7 +114,7 @@ class ModelBuffers:
         self._versions = [each.tensor._version for each in self.static]
 
     def follow(self, names: Collection[str]) -> None:
-        """Mark ``names`` as running, because this worker or another one has written to them."""
+        """Treat the buffers ``names`` as changed by training from now on, because some worker has written to them."""
         self.running += [each for each in self.static if each.name in names]
         self.static = [each for each in self.static if each.name not in names]
         self.begin()
@@ -135,7 +143,7 @@ class ModelBuffers:
 
 
 def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -> None:
-    """Raise TaskError unless the newly assigned tensor ``now`` can be copied into the buffer ``before``."""
+    """Raise TaskError if a buffer was reassigned a value that cannot be copied into its original tensor."""
     if now is None:
         raise TaskError(
             f"{who} removes buffer {name!r} from the model during training. Keep it, because workers synchronize it "
@@ -162,7 +170,11 @@ class BufferWriteDetector:
         self.values = [(b._version, b.detach().clone()) for _, _, b in self.buffers.running]
 
     def written(self) -> set[str]:
-        """Return the names of the buffers written so far. Non-persistent ones that changed shape count as caches."""
+        """Return the names of the buffers written so far.
+
+        Non-persistent buffers that changed shape are treated as caches and left out. Raise TaskError if the task added
+        a persistent buffer.
+        """
         if new := sorted(saved_buffers(self.model) - self.saved):
             raise TaskError(
                 f"{self.who} adds buffer {new[0]!r} to the model in its first training step, but only buffers created "

@@ -9,9 +9,9 @@ from weft.patterns.context import StepReport
 
 
 class Meter:
-    """A meter of a process's traffic and waiting time per step.
+    """Measures a process's traffic and waiting time in each step.
 
-    The byte counts run from the end of the previous step, so they include any evaluation or checkpoint in between.
+    Bytes are counted from the end of the previous step, so they include any evaluation or checkpoint in between.
     """
 
     def __init__(self, links: Mapping[str, Link], aside: Collection[str] = ()) -> None:

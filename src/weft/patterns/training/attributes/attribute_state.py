@@ -54,7 +54,7 @@ SAVED, NO_STATE, UNSEEN, STATE_DICT = "saved", "no state", "not looked through",
 
 
 class Snapshot(NamedTuple):
-    """A snapshot of a value. Two snapshots are equal if the value did not change between them."""
+    """A comparable summary of a value. Comparing two snapshots shows whether the value changed between them."""
 
     kind: Any
     content: Hashable = None
@@ -72,11 +72,17 @@ class Location(NamedTuple):
 
 
 class NotSaved(Exception):
-    """Raised for a value that cannot be saved or restored. An empty message means that no warning is needed."""
+    """Raised for a value that cannot be saved in a checkpoint.
+
+    The message names the value for a warning, and is empty if the value can be skipped silently.
+    """
 
 
 class AttributeState:
-    """A tracker of changed attributes. Create it after the model and optimizer, but before loading a checkpoint."""
+    """Tracks changes to the plain attributes of a task, model and optimizer, so that checkpoints can include them.
+
+    Create the tracker after the model and optimizer, but before loading a checkpoint.
+    """
 
     def __init__(
         self,
@@ -132,7 +138,7 @@ class AttributeState:
     # -- saving
 
     def state(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the changes in the format of ``load``, and the names of the values that cannot be saved."""
+        """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved."""
         found: dict[str, Any] = {}
         lost: list[str] = []
         for name, now in self._snapshots().items():
@@ -163,7 +169,10 @@ class AttributeState:
         return found, lost
 
     def _encode_change(self, value: Any, was: Snapshot | None, now: Snapshot, path: str) -> Any:
-        """Encode the change from ``was`` to ``now`` for ``_apply_change``. Return None if there is nothing to save."""
+        """Encode how ``value`` changed between two snapshots, or return None if there is nothing to save.
+
+        ``_apply_change`` applies the result.
+        """
         if was == now or now.kind == NO_STATE:
             return None
         if now.kind == UNSEEN:
@@ -204,7 +213,7 @@ class AttributeState:
         return ["parts", type(value).__name__, changes, gone]
 
     def _encode_key(self, key: Any, path: str) -> list[Any]:
-        """Encode a dict key. Parameters and their ids differ between processes, so they are stored by name."""
+        """Encode a dict key. A key that is a model tensor, or the ``id`` of one, is stored as the tensor's name."""
         if id(key) in self.own:
             return ["own", self.own[id(key)]]
         if type(key) is int and key in self.own:
@@ -231,7 +240,7 @@ class AttributeState:
             set_child(holder, key, value)
 
     def _apply_change(self, value: Any, change: Any) -> Any:
-        """Return ``value`` with ``change`` applied, in place if possible, because other objects may reference it."""
+        """Return ``value`` with ``change`` applied. Modify it in place if possible, to keep other references valid."""
         kind, saved, *more = change
         if kind == "own":
             return self.tensors[saved]
@@ -303,7 +312,7 @@ def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
 
 
 def reset_state_warning(names: Sequence[str]) -> str:
-    """Return a warning about state that is missing from the checkpoint of another pattern or an older version."""
+    """Return a warning that attributes were reset because the checkpoint being resumed does not contain them."""
     return (
         f"Training changes {abbreviate_names(names)}, which was reset because the checkpoint that this run resumed "
         "from does not contain it."
@@ -315,7 +324,7 @@ def abbreviate_names(names: Sequence[str]) -> str:
 
 
 class SnapshotWalker:
-    """A traversal that takes a snapshot of everything reachable from the roots, and visits each object once."""
+    """Takes snapshots of the objects reachable from an AttributeState's roots, and visits each object only once."""
 
     def __init__(self, state: AttributeState) -> None:
         self.state = state
@@ -324,7 +333,7 @@ class SnapshotWalker:
     def at_root(self, thing: Any) -> Snapshot:
         """Take a snapshot of a root object.
 
-        The state_dict of a module or optimizer is saved separately and not read.
+        For a module or optimizer, only the plain attributes are included, because its state_dict is saved separately.
         """
         is_asked = has_state_dict(thing) and not isinstance(thing, nn.Module | torch.optim.Optimizer)
         return self._from_state_dict(thing) if is_asked else Snapshot(type(thing), None, self._parts(thing, 0))
@@ -384,7 +393,7 @@ def fingerprint_state(state: Any) -> Any:
 
 
 def changed_locations(was: Snapshot | None, now: Snapshot, at: Location) -> Iterator[Location]:
-    """Yield the innermost locations under ``at`` whose values have changed."""
+    """Yield the most deeply nested locations under ``at`` that differ between two snapshots."""
     if was == now or now.kind == NO_STATE:
         return
     if now.parts and (was is None or was.parts is not None):
@@ -435,7 +444,10 @@ def has_numeric_state(mark: Snapshot) -> bool:
 
 
 def fingerprint(tensor: Tensor) -> Hashable:
-    """Return a value that changes with the tensor. Large tensors are only sampled, so their version is included."""
+    """Return a hashable summary of a tensor, for detecting changes.
+
+    Only a sample of a large tensor is checksummed, so its version counter is included as well.
+    """
     whole = tensor.detach() if tensor.layout is torch.strided else tensor.detach().to_dense()
     version = tensor._version if whole.nbytes > LARGE and not tensor.is_inference() else 0
     return tuple(tensor.shape), str(tensor.dtype), version, checksum(whole)

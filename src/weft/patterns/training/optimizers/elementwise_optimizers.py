@@ -34,10 +34,10 @@ def has_hooks(optimizer: optim.Optimizer) -> bool:
 
 
 def unwrapped_step(optimizer: optim.Optimizer) -> Callable[[], Any]:
-    """Return the optimizer's ``step``, which must be called under no_grad.
+    """Return a low-overhead equivalent of ``optimizer.step``. The result must be called under ``torch.no_grad()``.
 
-    For a built-in optimizer that has no hooks yet, this bypasses torch's wrappers (a profiler label and a dynamo graph
-    break). On a small model, they take twice as long as the step itself.
+    For a built-in elementwise optimizer without hooks, the result bypasses torch's profiler and dynamo wrappers, which
+    dominate the step time of a small model.
     """
     if type(optimizer) not in ELEMENTWISE or optimizer.defaults["differentiable"]:
         return optimizer.step

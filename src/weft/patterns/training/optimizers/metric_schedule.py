@@ -15,7 +15,7 @@ from weft.task import Task
 
 
 class MetricSchedule:
-    """A wrapper that steps the scheduler once per evaluation, even if the evaluation is repeated after a failure."""
+    """A wrapper that steps a ReduceLROnPlateau once per evaluation, even if a failure repeats the evaluation."""
 
     def __init__(self, schedule: ReduceLROnPlateau, metric: str) -> None:
         self.schedule, self.metric = schedule, metric
@@ -41,9 +41,10 @@ class MetricSchedule:
 
 
 def make_schedule(task: Task, optimizer: torch.optim.Optimizer, total_steps: int, metric: str) -> Any:
-    """Return the task's scheduler, to be stepped after every update, or None.
+    """Create the task's scheduler, or return None if it has none.
 
-    ``metric`` is ``Facts.schedule_metric``.
+    The caller can step the result after every update. A ReduceLROnPlateau is wrapped in a MetricSchedule, which ignores
+    those calls and monitors ``metric`` instead.
     """
     schedule = task.schedule(optimizer, total_steps)
     return MetricSchedule(schedule, metric) if isinstance(schedule, ReduceLROnPlateau) else schedule

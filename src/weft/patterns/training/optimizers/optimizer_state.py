@@ -36,7 +36,10 @@ def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
 
 
 def custom_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return an optimizer state_dict's custom entries that can be saved, and an error message for each that cannot."""
+    """Collect the entries of an optimizer's state_dict other than "state" and "param_groups".
+
+    Return the entries that can be saved, and an error message for each of the rest.
+    """
     saved, lost = {}, []
     for key in state.keys() - {"state", "param_groups"}:
         try:
@@ -127,7 +130,7 @@ def _load_inner(
     names: Mapping[int, str],
     saved: Mapping[str, Mapping[str, Any]],
 ) -> None:
-    """Load a nested optimizer's state. Where it saved none, it shares the state of the outer optimizer."""
+    """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
     for p in (p for group in inner.param_groups for p in group["params"] if id(p) in names):
         own = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
         if own:
@@ -186,5 +189,5 @@ def plain(value: Any) -> Any:
 
 
 def scalar(kind: Any) -> Any:
-    """Reverse ``plain``."""
+    """Convert a value that ``plain`` returned back into optimizer state."""
     return torch.tensor(kind[0], dtype=getattr(torch, kind[1])) if isinstance(kind, list) else kind

@@ -1,4 +1,4 @@
-"""The ``outer`` option, which applies the workers' mean parameter delta. This module does not import torch."""
+"""The settings of local SGD's outer optimizer (the ``outer`` option). This module does not import torch."""
 
 from __future__ import annotations
 
