@@ -85,9 +85,9 @@ class Combine:
         return self.least_without(0)
 
     def bears(self, members: int) -> int:
-        """Return how many of ``members`` participants may be Byzantine.
+        """Return how many Byzantine participants the rule tolerates in a group of size ``members``.
 
-        This is ``f`` if it is set, otherwise the largest minority. It is 0 for the mean.
+        The mean tolerates none. A robust rule tolerates ``f``, or just under half of the group if ``f`` is not set.
         """
         return (self.f or (members - 1) // 2) if self.robust else 0
 

@@ -1,7 +1,6 @@
-"""Byzantine-robust aggregation rules, as pure functions from updates (K, N) to an aggregate (N,).
+"""Byzantine-robust aggregation rules. Each takes K updates as the rows of a (K, N) tensor and returns a tensor (N,).
 
-The caller must remove non-finite rows first. Every rule weights rows equally and works regardless of their order and
-scale.
+The caller must remove non-finite rows first. All rows count equally, and no rule assumes a particular scale.
 """
 
 from __future__ import annotations
@@ -22,9 +21,11 @@ def median(rows: Tensor) -> Tensor:
 
 
 def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
-    """Return the coordinate-wise mean without the ``liars`` largest and smallest values (Yin et al. 2018).
+    """Return the mean of each coordinate after dropping its most extreme values (Yin et al. 2018).
 
-    Requires more than ``2 * liars`` rows.
+    Args:
+        rows: Updates of shape (K, N). K must exceed ``2 * liars``.
+        liars: Number of Byzantine updates to tolerate. This many values are dropped at each end.
     """
     if len(rows) <= 2 * liars:
         raise ValueError(f"{len(rows)} rows are too few to trim the {liars} largest and {liars} smallest values.")
@@ -32,10 +33,14 @@ def trimmed_mean(rows: Tensor, liars: int) -> Tensor:
 
 
 def krum(rows: Tensor, liars: int, chosen: int = 1) -> Tensor:
-    """Return the mean of the ``chosen`` rows with the lowest Krum score (Blanchard et al. 2017, arXiv 1703.02757).
+    """Average the updates that are closest to their neighbors (Krum; Blanchard et al. 2017, arXiv 1703.02757).
 
-    A row's score is the sum of squared distances to its ``K - liars - 2`` nearest neighbors. Requires at least ``2 *
-    liars + 3`` rows.
+    Each row is scored by the sum of squared distances to its ``K - liars - 2`` nearest neighbors.
+
+    Args:
+        rows: Updates of shape (K, N). K must be at least ``2 * liars + 3``.
+        liars: Number of Byzantine updates to tolerate.
+        chosen: Number of lowest-scoring rows to average.
     """
     near = len(rows) - liars - 2
     if len(rows) < 2 * liars + 3:
@@ -75,17 +80,17 @@ def centered_clip(rows: Tensor, radius: float = 1.0) -> Tensor:
 
 
 def nearest_neighbor_mixing(rows: Tensor, liars: int) -> Tensor:
-    """Replace each row with the mean of its ``K - liars`` nearest rows, including itself.
+    """Replace each of the K rows with the mean of its nearest rows, leaving out the ``liars`` most distant ones.
 
-    This is nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772). It brings together honest updates that
-    differ because their data differs.
+    This is nearest-neighbor mixing (Allouah et al. 2023, arXiv 2302.01772). It reduces the spread of honest updates
+    when workers train on different data.
     """
     near = distances(rows, rows).argsort(dim=1, stable=True)[:, : len(rows) - liars]
     return torch.stack([rows[each.sort().values].mean(0) for each in near])
 
 
 def distances(points: Tensor, rows: Tensor) -> Tensor:
-    """Return the pairwise distances, of shape (P, K).
+    """Return the Euclidean distances between ``points`` (P, N) and ``rows`` (K, N), as a (P, K) tensor.
 
     The matrix multiplication shortcut is disabled because it is inaccurate for nearby rows with large norms.
     """

@@ -18,7 +18,7 @@ from torch import Tensor
 
 
 class Keys(NamedTuple):
-    """The source of randomness for exchange ``number`` of a run, either private to ``rank`` or shared by all ranks."""
+    """The random seeds that a codec uses in one exchange, derived from the run's seed, exchange number and rank."""
 
     seed: int
     number: int
@@ -53,9 +53,9 @@ Segments = Sequence[tuple[str, torch.Size]]  # the (name, shape) of each paramet
 
 
 class Codec(ABC):
-    """A compression scheme for flat tensors (numel,) of one floating-point dtype.
+    """The base class of codecs, which compress flat floating-point tensors.
 
-    It may keep scratch memory, but no state that a resumed run would miss.
+    Any state that must survive a resume belongs in ``state_dict``.
     """
 
     name: ClassVar[str]
@@ -65,14 +65,17 @@ class Codec(ABC):
 
     @abstractmethod
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        """Compress ``x`` into a flat payload of ``nbytes(len(x))`` bytes, which is valid until the next call.
+        """Compress ``x`` into a flat payload of the size that ``nbytes`` reports.
 
-        The payload is uint8, or has a summable dtype if the codec is linear.
+        The payload is uint8, or has a summable dtype if the codec is linear. The next call may overwrite it.
         """
 
     @abstractmethod
     def add_to(self, out: Tensor, payload: Tensor, keys: Keys, alpha: float = 1.0) -> None:
-        """Compute ``out += alpha * decoded``. ``keys`` must match those used for encoding, except for the rank."""
+        """Decode ``payload``, scale the result by ``alpha`` and add it to ``out``.
+
+        ``keys`` must have the seed and exchange number that were used for encoding.
+        """
 
     @abstractmethod
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
@@ -89,8 +92,7 @@ class Codec(ABC):
     def encode_with_feedback(self, x: Tensor, residual: Tensor, keys: Keys) -> Tensor:
         """Encode ``residual + x`` and store the compression error in ``residual``. ``x`` is not modified.
 
-        This is the reference implementation. Codecs that work in cache-sized chunks fuse the three passes, which
-        otherwise take three times as long as encoding alone.
+        Subclasses may override this with a faster, fused implementation.
         """
         payload = self.encode(residual.add_(x), keys)
         self.add_to(residual, payload, keys, alpha=-1.0)
@@ -99,17 +101,17 @@ class Codec(ABC):
     def decode_sum(self, payloads: Sequence[Tensor], out: Tensor, keys: Keys) -> None:
         """Write the sum of all ranks' decoded payloads to ``out``.
 
-        They are added in rank order, so every rank gets the same bits. This is the unoptimized default.
+        The payloads are added in rank order, so the result is bit-identical on all ranks.
         """
         out.zero_()
         for payload in payloads:
             self.add_to(out, payload, keys)
 
     def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
-        """Replace ``x`` with the sum over ranks of the compressed ``x + residual``, and update ``residual``.
+        """Sum ``x`` over all ranks in place, sending it in compressed form.
 
-        With a residual, every codec preserves the total up to rounding: the new ``x`` plus all new residuals equals the
-        sum of ``x + residual`` over all ranks.
+        This generator yields communication requests, which the caller performs. If ``residual`` is given, it is added
+        to ``x`` before compression and then overwritten with the new compression error.
         """
         payload = self.encode(x, keys) if residual is None else self.encode_with_feedback(x, residual, keys)
         if self.linear:
@@ -121,9 +123,9 @@ class Codec(ABC):
         self.decode_sum(payloads, x, keys)
 
     def warm_up(self, done: float) -> None:
-        """Set the warm-up progress, from 0 to 1.
+        """Set the progress of the compression warm-up, from 0 (start) to 1 (finished).
 
-        Aggressive codecs compress less at first, which ``nbytes`` reflects.
+        Codecs that support a warm-up compress less at first, so ``nbytes`` changes with the progress.
         """
 
     def state_dict(self) -> dict[str, Any]:
@@ -135,7 +137,7 @@ class Codec(ABC):
 
 
 class Scratch:
-    """Reusable named buffers. Allocating a new 100 MB buffer costs more than the work done in it."""
+    """A cache of named scratch buffers, which avoids allocating large tensors in every step."""
 
     def __init__(self) -> None:
         self._held: dict[str, Tensor] = {}

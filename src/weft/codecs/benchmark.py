@@ -21,9 +21,10 @@ MAX_RUNS = 9
 
 
 class CodecSpeed(NamedTuple):
-    """A codec's encoding and decoding times.
+    """A codec's encoding and decoding times, in seconds.
 
-    If ``gathers`` is True, each rank's payload takes ``decode_s``. Otherwise a single summed payload is decoded.
+    ``decode_s`` is the time for one payload. If ``gathers`` is True, an exchange decodes one payload per rank.
+    Otherwise it decodes a single summed payload.
     """
 
     encode_s: float
@@ -32,7 +33,7 @@ class CodecSpeed(NamedTuple):
 
 
 def sample_segments(shapes: Sequence[tuple[str, Sequence[int]]], max_numel: int) -> Segments:
-    """Return ``shapes``, with dim 0 scaled down if necessary so that they hold about ``max_numel`` elements at most."""
+    """Shrink the parameter shapes along dim 0 to about ``max_numel`` elements in total, if they exceed that."""
     share = min(1.0, max_numel / max(1, sum(math.prod(shape) for _, shape in shapes)))
     return [
         (name, torch.Size((max(1, round(share * shape[0])), *shape[1:])) if shape else torch.Size(()))
@@ -51,10 +52,13 @@ def measure(
     budget_s: float = 0.05,
     agree: Callable[[float], float] = lambda seconds: seconds,
 ) -> CodecSpeed:
-    """Return the median times of a few runs on heavy-tailed values that resemble gradients.
+    """Time a codec on random values that resemble gradients, and return the medians of a few runs.
 
-    ``agree`` returns the maximum of its argument over all workers. It is called before each run, so that all workers
-    encode at the same time and stop after the same number of runs.
+    Args:
+        compress: Codec spec, such as "topk:0.01".
+        budget_s: Time after which no further run starts. At least two runs are made.
+        agree: Function that returns the maximum of a number over all workers. It is called before each run, so that all
+            workers encode at the same time and stop after the same number of runs.
     """
     spec = parse(compress)
     given = _values(sum(shape.numel() for _, shape in segments), dtype, device)

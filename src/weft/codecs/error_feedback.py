@@ -40,7 +40,10 @@ class CodecWrapper:
         yield from self.codec.exchange(x, keys, world)
 
     def take_back(self, name: str, share: Tensor) -> None:
-        """Return this rank's ``share`` of an unused result for parameter ``name`` to the residual, if there is one."""
+        """Add ``share`` to the residual of parameter ``name``, so that an unused gradient is sent again later.
+
+        This base class has no residual and does nothing.
+        """
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that is the same on all ranks."""
@@ -83,7 +86,10 @@ class ErrorFeedback(CodecWrapper):
         return {"residual": by_name(self.residual, self.segments)}
 
     def load_state_dict(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
-        """Restore the state. The residual is zero if ``own`` is empty."""
+        """Restore the shared state from ``state`` and this rank's residual from ``own``.
+
+        If ``own`` is empty, the residual is reset to zero.
+        """
         self.exchanges = int(state.get("exchanges", 0))
         self._warm_up()
         super().load_state_dict(state, own)
@@ -94,9 +100,11 @@ class ErrorFeedback(CodecWrapper):
 
 @dataclass(frozen=True)
 class Momentum:
-    """An optimizer's first-moment rule, where m is ``factor``.
+    """The settings of an optimizer's momentum.
 
-    SGD uses u = m u + x. Adam (``is_mean``) uses u = m u + (1 - m) x, divided by 1 - m^t.
+    Attributes:
+        factor: Decay factor, such as SGD's ``momentum`` or Adam's ``beta1``.
+        is_mean: True for Adam's bias-corrected moving average of the gradients, and False for SGD's decaying sum.
     """
 
     factor: float
@@ -117,15 +125,15 @@ class RunningMomentum:
 
 
 class MomentumCorrection(ErrorFeedback):
-    """Error feedback in which each rank applies momentum before compression. The optimizer must not apply it again.
+    """Error feedback in which each rank applies momentum before compression, instead of the optimizer afterward.
 
-    The residual then accumulates momentum, so delayed values do not arrive at once on top of the optimizer's own
-    momentum. This is Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any codec. With sign, it
-    follows the order of 1-bit Adam (Tang et al. 2021) without its frozen variance.
+    This keeps delayed gradients from being amplified by the optimizer's momentum when they finally arrive. It is the
+    momentum correction of Deep Gradient Compression (Lin et al. 2018, eq. 4 and 5), generalized to any codec. With the
+    sign codec, it resembles 1-bit Adam (Tang et al. 2021) without the frozen variance.
 
-    With a sparsifier, sending an element that had a nonzero residual resets its momentum (momentum factor masking).
-    fp16 rounding also leaves a residual, so nearly all elements sent as fp16 are reset, as in the paper. If nothing is
-    rounded or delayed, the momentum equals the optimizer's.
+    With a sparsifier, an element's momentum is reset when the element is sent after having had a nonzero residual
+    (momentum factor masking). Rounding to fp16 also leaves a residual, so nearly all elements sent as fp16 are reset,
+    as in the paper.
     """
 
     def __init__(self, codec: Codec, momentum: Momentum, warmup: int, segments: Segments, like: Tensor) -> None:

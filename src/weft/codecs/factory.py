@@ -1,4 +1,4 @@
-"""Construction of a codec and its error feedback from a ``Spec``."""
+"""Functions that build a codec, with its error feedback, from a parsed codec spec."""
 
 from __future__ import annotations
 

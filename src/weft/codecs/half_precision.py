@@ -1,4 +1,4 @@
-"""Half-precision codecs, which send 2 bytes per element and are linear up to the rounding of the sum."""
+"""Half-precision codecs, which send each element as bfloat16 or float16 and are summed with an all-reduce."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ PIECE = 1 << 17  # elements per chunk, sized to stay in the cache
 
 
 class Cast(Codec):
-    """A cast to bf16 or fp16.
+    """A codec that casts tensors to bf16 or fp16.
 
     bf16 has float32's range and 8 bits of precision. fp16 has 11 bits, overflows above 65504 and underflows below 6e-8.
     Values are not scaled, because agreeing on a scale across ranks would take another collective.

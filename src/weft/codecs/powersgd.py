@@ -1,9 +1,8 @@
-"""PowerSGD (Vogels et al. 2019, 1905.13727), a low-rank approximation of each gradient matrix M of shape (n, m).
+"""PowerSGD (Vogels et al. 2019, arXiv 1905.13727), which sends a rank-r approximation of each gradient matrix.
 
-Each exchange is one step of subspace iteration from the previous Q: all-reduce P = M Q, orthonormalize P, then
-all-reduce Q = M' P. This is linear in M and sends r (n + m) elements in total. One all-reduce carries the P of all
-matrices and another carries all Q. Torch's own hook instead starts them from callbacks, whose order can differ between
-ranks and cause hangs.
+For a matrix M of shape (n, m), an exchange starts from the previous Q. It all-reduces P = M Q, orthonormalizes P, and
+then all-reduces Q = M^T P, for r (n + m) elements in total. One all-reduce carries the P of all matrices and a second
+carries their Q, so the order of collectives is the same on every rank.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ class Matrix(NamedTuple):
 
 
 class PowerSgd(Codec):
-    """The PowerSGD codec. It views each tensor in ``segments`` as a matrix of dim 0 by the remaining dims.
+    """The PowerSGD codec. It treats each tensor in ``segments`` as a matrix by flattening all dims after the first.
 
-    Tensors that would not shrink are sent uncompressed, which includes all of them at the start of the warm-up. Both
-    factors are stored transposed, as P (r, n) and Q (r, m), which makes BLAS twice as fast.
+    Tensors that the approximation would not shrink are sent uncompressed, as are all tensors at the start of the
+    warm-up. The factors are stored transposed for speed, as P (r, n) and Q (r, m).
     """
 
     name = "powersgd"
@@ -63,7 +62,10 @@ class PowerSgd(Codec):
             start += numel
 
     def warm_up(self, done: float) -> None:
-        """Lower the rank. Keep the rows of Q with the largest norms, which approximate the singular values."""
+        """Set the approximation rank for the warm-up progress ``done``.
+
+        When the rank drops, the rows of Q with the largest norms are kept, because they contribute the most.
+        """
         rank = round(warmup_value(max(self.numel, self.rank), self.rank, done))
         before = list(self.matrices)
         self._lay_out(dict.fromkeys((name for name, _ in self.segments), rank))
@@ -137,10 +139,10 @@ class PowerSgd(Codec):
         return first, first[: self._p_numel], first[self._p_numel :], self._q
 
     def exchange(self, x: Tensor, keys: Keys, world: int, residual: Tensor | None = None) -> Exchanging:
-        """Run Algorithms 1 and 2 of the paper.
+        """Replace ``x`` with a low-rank approximation of its sum over all ranks (Algorithms 1 and 2 of the paper).
 
-        The shared approximation is not a sum of per-rank approximations, so each rank's residual is the difference
-        between its own gradient and the mean approximation.
+        All ranks compute one approximation together, so each rank's residual is its own input minus the approximated
+        mean.
         """
         given = x if residual is None else residual.add_(x)
         first, p, whole, q = self._buffers(given)
@@ -165,9 +167,9 @@ class PowerSgd(Codec):
                 residual[part].sub_(x[part], alpha=1 / world)
 
     def encode(self, x: Tensor, keys: Keys) -> Tensor:
-        """Encode ``x`` locally, without other ranks, as P, the uncompressed tensors, then Q.
+        """Compress ``x`` without communicating. The payload holds P, the uncompressed tensors and Q, in that order.
 
-        The warm start is left unchanged.
+        The stored Q, from which the next exchange starts, is not modified.
         """
         first, p, whole, q = self._buffers(x)
         payload = self._scratch("payload", len(first) + len(q), x.dtype, x.device)
@@ -189,7 +191,7 @@ class PowerSgd(Codec):
             out[part].add_(whole[place], alpha=alpha)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return Q by parameter name, which is the same on every rank. It is empty before the first exchange."""
+        """Return the Q factor of each compressed parameter, keyed by name, or {} before the first exchange."""
         if self._q is None:
             return {}
         return {m.name: q for m, q in zip(self.matrices, self._each_q(self._q, self.matrices), strict=True)}
@@ -215,8 +217,7 @@ def orthonormalise_(rows: Tensor) -> None:
     """Orthonormalize ``rows`` of shape (r, n), where r <= n, in place with Householder QR.
 
     The paper uses Gram-Schmidt, which loses orthogonality when rows are nearly dependent, as in a low-rank gradient.
-    The approximation then has a larger norm than the gradient. Gram-Schmidt also leaves a zero row at zero in all later
-    steps, whereas QR gives it a new direction.
+    Gram-Schmidt also never recovers from a zero row, whereas QR gives that row a new direction.
     """
     columns = rows.T.float() if rows.dtype in (torch.float16, torch.bfloat16) else rows.T
     rows.copy_(torch.linalg.qr(columns).Q.T)

@@ -1,7 +1,7 @@
-"""Quantization codecs: int8 and QSGD with one scale per block, and sign with scales per row and column.
+"""Quantization codecs, which send each element with fewer bits: int8, QSGD and sign.
 
-Blocks are small, so an outlier affects few other elements, and layers of very different scales can share a flat tensor.
-All passes run on one cache-sized chunk at a time, which is six times faster than on whole tensors.
+Int8 and QSGD use one scale per small block, so that an outlier affects few other elements. Sign uses scales per row and
+column. For speed, tensors are processed in chunks that fit in the CPU cache.
 """
 
 from __future__ import annotations
@@ -73,7 +73,11 @@ class Blocks(Codec):
         return self._encode(residual, x, keys)
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: Keys) -> Tensor:
-        """Encode ``x``, or ``x + plus`` if ``plus`` is given; in that case ``x`` is overwritten with the residual."""
+        """Encode ``x`` and return the payload.
+
+        For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and
+        ``x`` is overwritten with the compression error.
+        """
         payload, work = self.payload(len(x), x.device), self.work(x)
         scales, codes = self.parts(payload, len(x))
         noise = self._noise(keys, x.device)
@@ -97,9 +101,9 @@ class Blocks(Codec):
         self._decode(out, [payload], None)
 
     def _decode(self, out: Tensor, payloads: Sequence[Tensor], alpha: float | None) -> None:
-        """Add ``alpha`` times each decoded payload to ``out``.
+        """Decode ``payloads`` and add ``alpha`` times their sum to ``out``.
 
-        If ``alpha`` is None, overwrite ``out`` with their sum.
+        If ``alpha`` is None, overwrite ``out`` with the sum instead.
         """
         work, parts = self.work(out), [self.parts(payload, len(out)) for payload in payloads]
         for values, blocks, width in self.pieces(len(out)):
@@ -116,17 +120,24 @@ class Blocks(Codec):
 
     @abstractmethod
     def _quantize(self, given: Tensor, now: Tensor, scales: Tensor, codes: Tensor, noise: Noise | None) -> None:
-        """Quantize ``given`` (blocks, width) into ``scales`` (blocks,) and ``codes``, with ``now`` as scratch."""
+        """Quantize one chunk.
+
+        Args:
+            given: Input of shape (blocks, width).
+            now: Scratch buffer of the same shape.
+            scales: Output for the scale of each block.
+            codes: Output for the quantized elements.
+        """
 
     @abstractmethod
     def _levels(self, codes: Tensor, now: Tensor) -> None:
-        """Write the unscaled values of ``codes`` to ``now`` (blocks, width)."""
+        """Unpack ``codes`` into the buffer ``now`` of shape (blocks, width), without applying the scales."""
 
 
 class Int8(Blocks):
-    """Rounding to -127..127 in steps of the block's largest magnitude / 127 (Dettmers 2016).
+    """A codec that scales each block to the range -127 to 127 and rounds to 8-bit integers (Dettmers 2016).
 
-    The error is at most half a step.
+    An element's error is at most 1/254 of the largest magnitude in its block.
     """
 
     name = "int8"
@@ -153,10 +164,9 @@ def largest_magnitudes(rows: Tensor, work: Tensor) -> Tensor:
 
 
 class Noise:
-    """Uniform noise in [-1/2, 1/2) for stochastic rounding.
+    """A source of uniform noise in [-1/2, 1/2) for stochastic rounding.
 
-    On the CPU, it has 16 bits of resolution. That is five times faster than 24 bits, and a float32 sum of up to 127 has
-    no more fractional precision.
+    On the CPU, the noise has only 16 bits of resolution, which is faster to generate and enough for 127 levels.
     """
 
     def __init__(self, seed: int, device: torch.device) -> None:
@@ -172,10 +182,10 @@ class Noise:
 
 
 class Qsgd(Blocks):
-    """QSGD, which rounds stochastically to a multiple of the block's L2 norm / ``levels``.
+    """The QSGD codec, which rounds each element stochastically to a multiple of its block's L2 norm / ``levels``.
 
-    See Alistarh et al. 2017, eq. 3. The codec is unbiased. With few levels it is not a contraction, so error feedback
-    would diverge and is not used.
+    The rounding is unbiased (Alistarh et al. 2017, eq. 3). Error feedback is not used, because with few levels the
+    error can exceed the input and the residual would diverge.
     """
 
     name = "qsgd"
@@ -211,9 +221,9 @@ class Qsgd(Blocks):
 
 
 class MatrixLayout(NamedTuple):
-    """A tensor viewed as a matrix, with its number of row and column scales.
+    """The matrix shape that the sign codec uses for one tensor, and the number of row and column scales.
 
-    Rows and columns get their own scales only if each scale covers at least WORTH elements.
+    Rows and columns get their own scales only if each scale covers at least ``MIN_ELEMENTS_PER_SCALE`` elements.
     """
 
     start: int  # offset in the flat tensor
@@ -261,14 +271,14 @@ class Part(NamedTuple):
 
 
 class Sign(Codec):
-    """One sign bit per element (Seide et al. 2014), scaled by a magnitude estimated from its row and column.
+    """A codec that sends each element's sign (Seide et al. 2014), and a scale for each row and column.
 
-    Gradient magnitudes are nearly rank one (Adafactor, Shazeer & Stern 2018). The estimate is r_i c_j / total, where r
-    and c are the row and column sums of magnitudes. It is multiplied by the least-squares factor, so the error never
-    exceeds the input's norm.
+    An element's magnitude is estimated as its row's sum of magnitudes times its column's, divided by the total, as in
+    Adafactor (Shazeer & Stern 2018). The estimate is rescaled by least squares, so the norm of the error does not
+    exceed that of the input.
 
-    One scale per block of 1024 would inflate small elements next to large ones. Adam, which normalizes each element,
-    would then follow that noise as strongly as a real gradient.
+    One scale per block would inflate small elements next to large ones. Adam, which normalizes each element, would then
+    follow that noise as strongly as a real gradient.
     """
 
     name = "sign"
@@ -323,7 +333,7 @@ class Sign(Codec):
         return payload
 
     def _best(self, part: Part, rows: Tensor, columns: Tensor) -> Tensor:
-        """Return the least-squares factor <a, |x|> / <a, a>, where a = outer(rows, columns) / len(columns)."""
+        """Return the least-squares factor that best fits the estimated magnitudes to the actual ones."""
         found = torch.zeros_like(rows)
         for place, values, _ in part.pieces():
             torch.mv(torch.abs(values, out=self._work(values)), columns, out=found[place])

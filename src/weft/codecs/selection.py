@@ -1,8 +1,7 @@
 """Pure functions that decide from measurements whether compression is worthwhile on a link.
 
-An exchange in which a worker sends n bytes in r rounds takes r alpha + n beta plus the codec's compute time. Here alpha
-is the link's latency and 1 / beta its bandwidth (the Hockney model). A codec is worthwhile if sending the bytes that it
-saves would take longer than running it, which is true below its break-even bandwidth.
+The time of an exchange is modeled as ``rounds * latency + bytes / bandwidth`` (the Hockney model), plus the codec's
+compute time. A codec is worthwhile if it saves more transfer time than it takes to run.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class LinkRow(msgspec.Struct, frozen=True, kw_only=True):
-    """The measured speed between two workers, or per worker while all of ``members`` communicate at once."""
+    """The measured latency and bandwidth among the workers in ``members``, which are one pair or all workers."""
 
     members: list[int]
     latency_s: float
@@ -77,7 +76,10 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
 def choose(
     whole: ExchangeOption, ways: Sequence[ExchangeOption], speed: LinkSpeed, nbytes: int, between_s: float = 0.0
 ) -> Choice:
-    """Choose a codec. Each candidate must make a step MIN_GAIN times faster than the best option before it.
+    """Choose a codec, or no compression, for a link with the given ``speed``.
+
+    A more aggressive codec is chosen only if it makes a step at least ``MIN_GAIN`` times faster than the best option so
+    far.
 
     Args:
         whole: Cost without compression.
@@ -101,9 +103,13 @@ def choose(
 
 
 def break_even(whole: ExchangeOption, way: ExchangeOption, latency_s: float) -> float:
-    """Return the bandwidth, in bytes per second, below which ``way`` is faster than ``whole``.
+    """Return the bandwidth, in bytes per second, below which a codec is faster than no compression.
 
-    The result is 0 if it is never faster, and infinity if it always is.
+    The result is 0 if the codec saves no bytes, and infinity if it is faster at any bandwidth.
+
+    Args:
+        whole: Cost without compression.
+        way: Cost with the codec.
     """
     saved = whole.bytes_sent - way.bytes_sent
     costs = way.encode_s + way.decode_s + (way.rounds - whole.rounds) * latency_s

@@ -41,11 +41,10 @@ class Sparsifier(Codec):
 
 
 class TopK(Sparsifier):
-    """Exact top-k sparsification by magnitude, with k = ceil(ratio * numel) (Aji & Heafield 2017; Lin et al. 2018).
+    """A codec that sends the ceil(ratio * numel) elements of largest magnitude (Aji & Heafield 2017; Lin et al. 2018).
 
-    The payload holds the values, their count in each block of 65,536, a float32 scale, and their offsets within the
-    blocks. Values are sent as fp16 of x / scale, for 4 bytes per entry, or unchanged if ``full`` is True. NaN counts as
-    the largest magnitude, so that it is not hidden.
+    Each element takes a 2-byte offset within its block of 65,536, plus its value as scaled fp16. If ``full`` is True,
+    values keep their dtype. NaN counts as the largest magnitude, so that compression cannot hide it.
     """
 
     name = "topk"
@@ -84,7 +83,11 @@ class TopK(Sparsifier):
         return self._encode(residual, x)
 
     def _encode(self, x: Tensor, plus: Tensor | None) -> Tensor:
-        """Encode ``x``, or ``x + plus`` if ``plus`` is given; in that case ``x`` is overwritten with the residual."""
+        """Encode ``x`` and return the payload.
+
+        For error feedback, pass the residual as ``x`` and the new input as ``plus``. Their sum is then encoded, and
+        ``x`` is overwritten with the compression error.
+        """
         payload = self._scratch("payload", self.nbytes(len(x), x.element_size()), torch.uint8, x.device)
         values, counts, scale, offsets = self._parts(payload, x)
         if not len(values):
@@ -126,10 +129,10 @@ def wide(dtype: torch.dtype) -> torch.dtype:
 
 
 def fitting_scale(values: Tensor) -> Tensor:
-    """Return the power of two that, as a divisor, brings the largest magnitude into [16,384, 32,768).
+    """Return a power of two by which to divide ``values`` so that they fit in fp16 with the most precision.
 
-    The division is exact, and fp16 then keeps 11 bits for values down to 4e-9 times the largest. The scale is always a
-    normal float32, but is arbitrary if ``values`` has non-finite elements.
+    The division brings the largest magnitude into [16,384, 32,768). The scale is always a normal float32, but is
+    arbitrary if ``values`` has non-finite elements.
     """
     low, high = values.aminmax()
     exponent = torch.frexp(torch.maximum(-low, high).nan_to_num_(posinf=1.0)).exponent - 15
@@ -137,15 +140,15 @@ def fitting_scale(values: Tensor) -> Tensor:
 
 
 def scaled(values: Tensor, scale: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return ``values`` in ``dtype``, multiplied by ``scale`` unless that is empty."""
+    """Cast ``values`` to ``dtype`` and multiply them by ``scale``. An empty ``scale`` means no scaling."""
     return values.to(wide(dtype)).mul_(scale).to(dtype) if len(scale) else values.to(dtype)
 
 
 def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array]:
-    """Return the sorted indices and the values of the k largest magnitudes, after adding ``plus`` to ``x`` in place.
+    """Return the indices, in ascending order, and the values of the ``k`` elements of ``x`` with the largest magnitude.
 
-    A threshold is estimated from a sample, and only the elements above it are ranked. Except for ties, the indices
-    equal ``sorted(np.argsort(-abs(x))[:k])``.
+    If ``plus`` is given, it is first added to ``x`` in place. For speed, only the elements above a threshold estimated
+    from a sample are ranked.
     """
     n = len(x)
     every = slice(None, None, max(1, n // SAMPLE))
@@ -172,7 +175,10 @@ def largest(x: Array, k: int, plus: Array | None = None) -> tuple[Indices, Array
 
 
 def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indices, Array]:
-    """Return the indices and values where ``x`` is NaN or |x| > threshold, after adding ``plus`` to ``x`` in place."""
+    """Return the indices and values of the elements of ``x`` that are NaN or exceed ``threshold`` in magnitude.
+
+    If ``plus`` is given, it is first added to ``x`` in place.
+    """
     at_most, below = np.empty(PIECE, np.bool_), np.empty(PIECE, np.bool_)
     chosen, values = [], []
     for start in range(0, len(x), PIECE):
@@ -192,9 +198,8 @@ def above(x: Array, threshold: float, plus: Array | None = None) -> tuple[Indice
 def where_true(mask: np.ndarray[Any, np.dtype[np.bool_]]) -> Indices:
     """Return ``np.flatnonzero(mask)``, computed faster for sparse masks.
 
-    Numpy mispredicts a branch at every hit unless more than a tenth of the elements are True. This function keeps both
-    of its searches above that density. It first finds the nonzero 8-byte words, in a mask padded with True. It then
-    searches those words, in which at least an eighth of the bytes are True.
+    NumPy's search is slow unless more than a tenth of the elements are True. This function therefore makes two denser
+    searches: one for the nonzero 8-byte words, padded with True, and one for the True bytes within those words.
     """
     num_words = len(mask) // 8
     if num_words * 8 != len(mask) or not num_words:
@@ -214,9 +219,10 @@ def _largest_on_device(x: Tensor, k: int) -> Tensor:
 
 
 class RandomK(Sparsifier):
-    """Random-k sparsification (Stich et al. 2018): one value from each of ceil(ratio * numel) equal segments.
+    """A codec that splits the tensor into ceil(ratio * numel) segments and sends one element of each.
 
-    The position in a segment starts at random and then cycles, so every value is sent in turn and none waits long.
+    This is a variant of random-k (Stich et al. 2018). The position in each segment starts at random and advances with
+    every exchange, so all elements are sent in turn.
     """
 
     name = "randomk"
@@ -244,10 +250,10 @@ class RandomK(Sparsifier):
 
 
 class RandomBlocks(Sparsifier):
-    """Sparsification by random contiguous blocks, of which ceil(ratio * blocks) are sent in each exchange.
+    """A codec that splits the tensor into contiguous blocks and sends a random fraction ``ratio`` of them.
 
-    It reads only those blocks, which makes it by far the fastest codec. The blocks are sent in a random order that is
-    reshuffled after each full cycle.
+    Encoding is fast because only those blocks are read. The blocks are sent in a random order that is reshuffled after
+    each full cycle.
     """
 
     name = "blocks"

@@ -103,12 +103,18 @@ class Spec:
         return CODECS[self.name]
 
     def dropped(self, of: str) -> str:
-        """Return the plan note for a resume that discards the residual of ``of``, or "" if the codec has none."""
+        """Return the note shown when a resumed run discards this codec's error-feedback residual.
+
+        The note is empty if the codec does not use error feedback.
+
+        Args:
+            of: What the codec compresses, such as "gradients" or "client updates".
+        """
         return f"the {self.name} error-feedback residual of {of} is dropped" if self.choice.biased else ""
 
     @property
     def takes_momentum(self) -> bool:
-        """Whether momentum should be applied before this codec. That has no benefit at ratio 1."""
+        """Whether momentum should be applied before compression. This is False if the codec sends every element."""
         return self.choice.wants_momentum and self.arguments.get("ratio", 0) != 1
 
     def warmup(self, steps: int) -> int:
@@ -139,16 +145,24 @@ WARMUP = 0.2
 
 
 def warmup_value(whole: float, final: float, done: float) -> float:
-    """Return ``final / done``, capped at ``whole``, for a warm-up progress ``done`` from 0 to 1.
+    """Return the value of a compression setting, such as the top-k ratio, at a point in the warm-up.
 
-    The schedule starts without compression because delayed updates hurt most in the first steps, when gradients change
-    direction quickly. In total, a warm-up sends 1 + log(whole / final) times as much as it would at ``final``.
+    The value falls in inverse proportion to the progress. It starts without compression because delayed updates hurt
+    most in the first steps, when gradients change direction quickly.
+
+    Args:
+        whole: Initial value, at which nothing is compressed.
+        final: Value after the warm-up.
+        done: Progress of the warm-up, from 0 to 1.
     """
     return max(final, min(whole, final / done)) if 0 < done < 1 else (whole if done <= 0 else final)
 
 
 def usages(of_gradients: bool = True) -> list[str]:
-    """Return the codecs' usage strings. For deltas (``of_gradients=False``), omit the codecs that need momentum."""
+    """Return the syntax of each codec's spec, such as "randomk:RATIO".
+
+    If ``of_gradients`` is False, codecs that require the optimizer's momentum are omitted.
+    """
     return [choice.usage(name) for name, choice in CODECS.items() if of_gradients or not choice.needs_momentum]
 
 

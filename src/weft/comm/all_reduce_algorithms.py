@@ -28,7 +28,15 @@ NOTHING: Span = (0, 0)
 
 
 class Step(NamedTuple):
-    """A simultaneous send and receive. The received data is added to ours if ``adds`` is True, else replaces it."""
+    """One step of a schedule, in which a rank sends and receives at the same time.
+
+    Attributes:
+        to: Rank to send to, or ``NO_RANK``.
+        gives: Byte range to send.
+        source: Rank to receive from, or ``NO_RANK``.
+        takes: Byte range to receive.
+        adds: Whether the received data is reduced into the local data instead of replacing it.
+    """
 
     to: int
     gives: Span
@@ -38,7 +46,7 @@ class Step(NamedTuple):
 
     @property
     def overlaps(self) -> bool:
-        """Whether the received span overlaps the sent span, which must not change while it is in flight."""
+        """Whether the step receives into bytes that it is also sending."""
         both = self.to != NO_RANK and self.source != NO_RANK
         return both and max(self.gives[0], self.takes[0]) < min(self.gives[1], self.takes[1])
 
@@ -68,16 +76,16 @@ def halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def tree(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """Yield the steps of recursive doubling, in which every rank is the root of its own binomial tree.
+    """Yield the steps of recursive doubling, in which a rank swaps its whole buffer with a new partner in each step.
 
-    A single tree followed by a broadcast would send fewer bytes in total, but take 2 log2(p) steps. Its root would
-    still send log2(p) n bytes, and the number of steps dominates for small messages.
+    A reduce followed by a broadcast would send fewer bytes in total but take twice as many steps, and the number of
+    steps dominates for small messages.
     """
     return _folded(rank, world, nbytes, _doubling)
 
 
 def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """Yield the steps of halving and doubling for a power-of-two world. The nearest ranks exchange the most data."""
+    """Yield the steps of recursive halving and doubling. ``world`` must be a power of two."""
     bounds = chunk_bounds(nbytes, world)
     # Reduce-scatter by vector halving and distance doubling. This rank still has to sum the chunks lo to hi.
     lo, hi, halves = 0, world, list[tuple[int, int, int]]()
@@ -96,10 +104,7 @@ def _halving(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
-    """Yield the steps of recursive doubling for a power-of-two world.
-
-    Both partners add the same two sums, with the lower ranks' first, so they get the same bits.
-    """
+    """Yield the steps of recursive doubling. ``world`` must be a power of two."""
     distance = 1
     while distance < world:
         yield Step(rank ^ distance, (0, nbytes), rank ^ distance, (0, nbytes), adds=True)
@@ -107,9 +112,9 @@ def _doubling(rank: int, world: int, nbytes: int) -> Iterator[Step]:
 
 
 def _folded(rank: int, world: int, nbytes: int, within: Schedule) -> Iterator[Step]:
-    """Extend the power-of-two algorithm ``within`` to any world size (Thakur et al. 2005, 4.4).
+    """Run the schedule ``within``, which needs a power-of-two world size, for any size (Thakur et al. 2005, 4.4).
 
-    Among the first ranks, each odd one sends its data to the preceding rank, sits out, and receives the result.
+    Each surplus rank sends its data to the preceding rank, sits out the schedule, and then receives the result.
     """
     size = 1 << (world.bit_length() - 1)
     num_aside, whole = world - size, (0, nbytes)
@@ -136,16 +141,16 @@ SCHEDULES: dict[str, Schedule] = {"ring": ring, "halving": halving, "tree": tree
 
 
 def bytes_sent(algorithm: str, rank: int, world: int, nbytes: int) -> int:
-    """Return the exact bytes that ``rank`` sends in an all-reduce of ``nbytes``. ``cost`` has the mean over ranks."""
+    """Return the exact number of bytes that ``rank`` sends in an all-reduce of ``nbytes``."""
     if algorithm == "direct":
         return (world - 1) * nbytes
     return sum(step.gives[1] - step.gives[0] for step in SCHEDULES[algorithm](rank, world, nbytes))
 
 
 def broadcast_tree(rank: int, world: int, root: int) -> tuple[int, list[int]]:
-    """Return the parent and children of ``rank`` in a binomial tree, largest subtree first.
+    """Return the parent and the children of ``rank`` in a binomial broadcast tree.
 
-    The root's parent is NOBODY.
+    Children with larger subtrees come first. The parent of the root is ``NO_RANK``.
     """
     place = (rank - root) % world
     lowest = place & -place if place else 1 << (world - 1).bit_length()

@@ -1,8 +1,7 @@
-"""All-reduces that overlap with compute by running in order on a background thread.
+"""All-reduces that run in order on a background thread, so that they overlap with compute.
 
-A link may be used by only one thread at a time. The background thread owns it from a step's first ``all_reduce`` until
-``join``. The thread exists only for that period, so it cannot outlive an error or the run. Starting it takes about 60
-us. A transport with its own queues, such as NCCL's streams, could offer the same calls without a thread.
+A link may be used by only one thread at a time. The background thread owns the link from a step's first ``all_reduce``
+until ``join``, and exits after that.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ class AsyncAllReduce:
         return OverlappedTime(share * (traffic.busy_s - self._before[0]), share * (traffic.wait_s - self._before[1]))
 
     def close(self) -> None:
-        """Discard queued all-reduces after a caller's error, and wait for the running one to finish or time out."""
+        """Discard the queued all-reduces, and wait for the running one to finish or time out."""
         self._dropped = True
         self._end()
 

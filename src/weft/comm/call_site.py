@@ -1,4 +1,4 @@
-"""The call site of a collective, which is the first stack frame outside weft.comm."""
+"""Lookup of the source line that called a collective, for use in error messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MAX_SITES = 10_000  # bounds the cache if code objects are created repeatedly
 
 
 def call_site() -> str:
-    """Return the call site, such as "train.py:12". A cached lookup takes half a microsecond."""
+    """Return the file and line of the nearest caller outside ``weft.comm``, such as "train.py:12"."""
     frame = sys._getframe(1)
     while True:
         code = frame.f_code

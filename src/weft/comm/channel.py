@@ -1,12 +1,12 @@
 """One-way asynchronous message channels between two processes.
 
 A thread at each end transfers messages in order over a dedicated two-rank link. A message is a list of tensors with a
-tag of plain data. The receiver asks for messages by tag, and early arrivals are buffered, up to the number announced
-with ``expect``.
+tag that identifies it. The receiver announces how many messages to receive with ``expect``, and retrieves each by its
+tag with ``take``.
 
-The link itself has practically no timeout, because an announced message may only come at the end of a long step.
-Instead, ``take`` and ``flush`` time out after ``deadline_s`` without progress. A message counts as sent once the
-transport has it, even if the receiver does not yet.
+The link itself has practically no timeout, because a message may arrive only at the end of a long step. Instead,
+``take`` and ``flush`` time out after ``deadline_s`` without progress. A message counts as sent once it has been handed
+to the transport.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ Message = Sequence[torch.Tensor]
 
 
 class Channel:
-    """The sending end (if ``sends``) or the receiving end of a channel to ``peer``.
+    """One end of a one-way channel to ``peer``. It is the sending end if ``sends`` is True.
 
-    An error in the background thread is raised by the owner's next call.
+    An error in the background thread is raised by the next call that sends or waits.
     """
 
     def __init__(self, link: Link, sends: bool, peer: int, deadline_s: float) -> None:
@@ -61,7 +61,7 @@ class Channel:
         self._begin(number, number)
 
     def take(self, tag: Tag) -> Message:
-        """Wait for the message with ``tag`` and return it. It must have been announced with ``expect``."""
+        """Wait for the message with ``tag`` and return it. Call ``expect`` first."""
         found: Message = self._wait(lambda: self._arrived.pop(tag, None), f"the transfer of message {tag}")
         return found
 
@@ -76,13 +76,16 @@ class Channel:
             self._change.notify_all()
 
     def stop(self, why: CommError) -> None:
-        """Drop all pending messages. A peer that is waiting for this end raises ``why``."""
+        """Stop the channel and drop all pending messages.
+
+        A peer that is waiting for a message raises the error ``why``.
+        """
         self.fail(CommError("This channel is closed."))
         self._why = why if self._under_way else None
         self.link.interrupt(why)
 
     def join(self, until: float) -> None:
-        """Wait for the thread, which owns the link, to exit. ``until`` is a ``time.monotonic`` value."""
+        """Wait for the background thread to exit, at most until the ``time.monotonic`` timestamp ``until``."""
         if self._thread is not None:
             with contextlib.suppress(queue.Full):
                 self._queue.put(None, timeout=max(0.0, until - time.monotonic()))
@@ -152,7 +155,7 @@ class Channel:
 def fail_together(channels: Sequence[Channel]) -> None:
     """Make an error on any of ``channels`` fail them all.
 
-    They have one owner, which waits on one channel at a time and would otherwise be slow to notice another's error.
+    The caller waits on one channel at a time, and would otherwise not notice an error on another until later.
     """
 
     def tell(error: BaseException) -> None:
@@ -164,7 +167,7 @@ def fail_together(channels: Sequence[Channel]) -> None:
 
 
 def close_all(channels: Sequence[Channel], why: CommError) -> None:
-    """Stop the channels and wait at most JOIN_S for their threads. Peers that are still waiting raise ``why``."""
+    """Stop the channels and wait at most ``JOIN_S`` for their threads. Waiting peers raise the error ``why``."""
     for channel in channels:
         channel.stop(why)
     until = time.monotonic() + JOIN_S

@@ -1,8 +1,8 @@
-"""Collectives over any ``Endpoint``, with the all-reduce algorithm chosen by message size and link speed.
+"""Collectives that run over any ``Endpoint``.
 
-One loop executes the schedules of all_reduce_algorithms.py. Small messages among few ranks are instead sent directly to
-every rank and summed in rank order. The summation order depends only on sizes and ranks, and every rank gets the same
-bits.
+By default, the all-reduce algorithm is chosen from the message size, world size and link speed. It is either a schedule
+from all_reduce_algorithms.py or a direct exchange between all ranks. Every rank gets a bit-identical result, but
+different algorithms sum in different orders and may round differently.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ BLOCK_BYTES = 512 << 10  # data is received and summed in blocks of this size, w
 
 
 class Run(NamedTuple):
-    """A range of one dtype in a byte stream, beginning at byte ``start``."""
+    """The part of a byte stream that holds elements of one dtype, beginning at byte offset ``start``."""
 
     start: int
     tensor: torch.Tensor  # flat
@@ -149,7 +149,10 @@ class RingLink(Link):
         stream[:] = view[rows[0]]
 
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
-        """Exchange with neighbors only, and sum each chunk while it is still in the cache."""
+        """Replace each buffer with a weighted sum of the neighbors' buffers. See ``Link.mix``.
+
+        Contiguous CPU buffers are exchanged with the neighbors only, instead of being all-gathered.
+        """
         import torch
 
         if self.world == 1 or any(b.device.type != "cpu" or not b.is_contiguous() for b in buffers):
@@ -164,7 +167,7 @@ class RingLink(Link):
                     _add_up(piece, {k: theirs[n] for k, theirs in came.items()} | {self.rank: piece}, takes)
 
     def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        """Exchange with neighbors only."""
+        """Return the tensors of the ranks in ``takes``. CPU tensors are exchanged with the neighbors only."""
         import torch
 
         if self.world == 1 or tensor.device.type != "cpu":
@@ -177,7 +180,7 @@ class RingLink(Link):
         return came
 
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Send directly to every rank, which takes one step and as many bytes as a ring."""
+        """Gather every rank's tensor by sending this rank's tensor directly to all the others."""
         mine = tensor.detach().cpu().contiguous()
         gathered = {self._ids[self.rank]: tensor.detach().clone()}
         others = [k for k in range(self.world) if k != self.rank]
@@ -187,7 +190,10 @@ class RingLink(Link):
         return [gathered[k].to(tensor.device) for k in self._ids]
 
     def send(self, tensor: torch.Tensor) -> None:
-        """Send without an acknowledgment, which on a slow link would queue behind the peer's own messages."""
+        """Send ``tensor`` to the other rank without waiting for an acknowledgment.
+
+        On a slow link, an acknowledgment would be delayed by the peer's own messages.
+        """
         self._check_two()
         with self._call(f"message of rank {self.rank}", [tensor], ragged=True) as call:
             self._endpoint.look(self._others, call)
@@ -215,10 +221,7 @@ class RingLink(Link):
             self._step(call, {k: [as_bytes(mine.detach())] for k in others}, receives)
 
     def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """Send each row directly to the rank that sums it.
-
-        This takes one step per chunk and as many bytes as a ring.
-        """
+        """Reduce-scatter by sending each row of ``given`` directly to the rank that sums that row."""
         if mine.device.type != "cpu" or self.world == 1:
             super().reduce_scatter(mine, given)
             return
@@ -237,7 +240,10 @@ class RingLink(Link):
                     _add(total, each, total)
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:
-        """Broadcast directly or along a binomial tree. All other pairs exchange empty frames to detect mismatches."""
+        """Broadcast ``buffers`` from ``root``, either directly or along a binomial tree.
+
+        Ranks that have no data for each other exchange empty frames, so that mismatched calls are detected.
+        """
         if not 0 <= root < self.world:
             raise ValueError(f"root={root} is invalid. Use a rank from 0 to {self.world - 1}.")
         with self._call(f"broadcast from {root}", buffers) as call, self._staging.staged(buffers) as (stream, _):
@@ -283,7 +289,7 @@ class RingLink(Link):
 
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[_Call]:
-        """Number, describe and time a call. If it fails, notify the other ranks."""
+        """Track one collective call. If the call fails, close the link and notify the other ranks."""
         if self._error is not None:
             raise self._error
         self._seq += 1
@@ -327,15 +333,15 @@ class RingLink(Link):
         return [self._endpoint.isend(self._ids[k], call.seq, call.encoded, views) for k, views in sends.items()]
 
     def _wait(self, call: _Call, receiving: list[Receiving], sending: list[Sending], begin: float) -> None:
-        """Wait for all transfers. The time until the last frame starts to arrive counts as waiting, not as work."""
+        """Wait for the transfers to finish. The time until the last frame begins to arrive is recorded as idle time."""
         self._endpoint.wait([*receiving, *sending], call.until, watch=self._others, doing=call)
         came = max((r.began for r in receiving), default=begin)
         self.traffic.waited(begin, max(begin, came))
 
     def _see_unclaimed(self, peer: int, head: Head) -> None:
-        """Check an unexpected frame, which belongs either to the peer's next call or to a mismatched call.
+        """Raise Mismatch if a frame that no receive expects shows that its sender is in a different collective.
 
-        A mismatch must be raised here, because that peer may be waiting for us while we wait for a third rank.
+        Without this check, the sender could wait for this rank while this rank waits for a third one.
         """
         if self._now is not None and head.seq == self._now.seq:
             self._now.check(head)
@@ -361,7 +367,7 @@ class _Call:
         return place
 
     def expect_any_length(self, dtype: torch.dtype, into: dict[int, torch.Tensor]) -> Place:
-        """Like ``expect``, but allocate a tensor of the sender's length and store it in ``into[sender]``."""
+        """Return a callback that receives a tensor of any length and stores it in ``into``, keyed by sender."""
         import torch
 
         def place(head: Head) -> list[memoryview]:
@@ -383,7 +389,7 @@ class _Call:
         return place
 
     def check(self, head: Head) -> Meta:
-        """Return the frame's metadata. Raise Mismatch if it belongs to another call. Call sites may differ."""
+        """Return the frame's metadata. Raise Mismatch if its sequence number, op, shapes or dtypes differ from ours."""
         if head.seq == self.seq and head.meta == self.encoded:
             return self.meta
         their = decode_meta(head.meta)
@@ -395,7 +401,7 @@ class _Call:
         return their
 
     def _compared(self, meta: Meta) -> tuple[object, ...]:
-        """Return the fields that must match across ranks. A ragged call leaves out the length in dim 0."""
+        """Return the fields that must match across ranks. For a ragged call, the size of dim 0 is omitted."""
         shapes = tuple((len(s), s[1:]) for s in meta.shapes) if self.ragged else meta.shapes
         return meta.op, meta.dtypes, shapes
 
@@ -423,7 +429,7 @@ def _frames(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 
 def _add_up(total: torch.Tensor, values: Mapping[int, torch.Tensor], weights: Mapping[int, float]) -> None:
-    """Write the weighted sum, computed in rank order, to ``total``, which may be one of ``values``."""
+    """Write the weighted sum of ``values`` to ``total``, adding in rank order. ``total`` may be one of the values."""
     import torch
 
     first, *rest = sorted(weights)
@@ -449,7 +455,7 @@ class _ReusableBuffer:
 
     @contextmanager
     def staged(self, buffers: Sequence[torch.Tensor]) -> Iterator[tuple[memoryview, list[Run]]]:
-        """Yield the buffers as one byte stream, grouped by dtype, and copy it back on exit.
+        """Yield ``buffers`` as one byte stream, grouped by dtype, and copy the stream back into them on exit.
 
         A single contiguous CPU buffer is used in place.
         """
@@ -508,7 +514,7 @@ _COMBINE: dict[Op, Combine] = {"sum": _add, "max": _max}
 def _combine_bytes(
     combine: Combine, runs: Sequence[Run], start: int, block: torch.Tensor, theirs_first: bool = False
 ) -> None:
-    """Reduce ``block``, which belongs at byte ``start`` of the stream, into the ``runs`` that it overlaps."""
+    """Reduce the received bytes ``block`` into the local data, beginning at byte offset ``start`` of the stream."""
     for run in runs:
         lo, hi = max(start, run.start), min(start + block.numel(), run.end)
         if lo < hi:

@@ -1,15 +1,14 @@
 """Point-to-point messaging with peers that may join and leave. Servers, gossip peers and collectives build on it.
 
-There is no hidden buffering. A payload stays with its sender until the receiver provides a destination with ``irecv``
-or ``recv_any``. Sends and receives make progress inside any blocking call. Use an endpoint from one thread only.
+A payload is not read until the receiver provides a destination with ``irecv`` or ``recv_any``. Until then, the frame is
+called unclaimed. Sends and receives make progress inside any blocking call. Use an endpoint from one thread only.
 
-A dead peer is reported immediately as ``Lost``. A frozen peer keeps its connection, so only missing heartbeats reveal
-it. Heartbeats are sent by blocking calls, because a heartbeat thread would keep running while its process is stuck. A
-peer without heartbeats is therefore either frozen or computing, which is an error only after the timeout.
+A dead peer is reported immediately as ``Lost``. A frozen peer keeps its connection open, so it is detected only by
+missing heartbeats. Heartbeats are sent from blocking calls, because a heartbeat thread would keep running while its
+process is stuck. A peer that is busy computing also sends none, so silence is an error only after the timeout.
 
-``wait`` sends heartbeats to the ``watch`` peers unprompted, because a request could be stuck behind an unclaimed frame.
-Its timeout error names the peers that sent none. ``recv_any`` instead sends a PING to peers that have been quiet, and
-reports those that do not reply as ``Silent``.
+``wait`` sends heartbeats regularly to the peers in the same operation, and its timeout error names the peers that sent
+none. ``recv_any`` instead pings quiet peers, and reports those that do not reply as ``Silent``.
 """
 
 from __future__ import annotations
@@ -56,7 +55,10 @@ class Joined:
 
 @dataclass(frozen=True)
 class Lost:
-    """A disconnected peer. ``left`` is True if it sent a goodbye, and ``error`` is the error it reported, if any."""
+    """The event that a peer has disconnected.
+
+    ``left`` is True if the peer closed its endpoint deliberately. ``error`` is the error that it reported, if any.
+    """
 
     peer: int
     incarnation: int
@@ -67,7 +69,7 @@ class Lost:
 
 @dataclass(frozen=True)
 class Silent:
-    """A peer that has not answered for ``seconds``, past its timeout. It is still connected and may recover."""
+    """The event that a connected peer has not responded within its timeout. The peer may still recover."""
 
     peer: int
     incarnation: int
@@ -88,8 +90,8 @@ class Sending:
 class Receiving:
     """A pending receive.
 
-    ``began`` is the ``time.monotonic`` at which the frame arrived. ``filled(i)`` is called as soon as ``views[i]`` is
-    full.
+    ``began`` is the ``time.monotonic`` timestamp at which the frame began to arrive. The callback ``filled(i)`` is
+    called as soon as ``views[i]`` is full.
     """
 
     def __init__(self, peer: int, place: Place, filled: Callable[[int], None] | None = None) -> None:
@@ -188,15 +190,18 @@ class Endpoint(ABC):
         """Send peers a goodbye, with ``error`` if given, and release all resources. Safe to call twice."""
 
     def memory(self, nbytes: int) -> memoryview:
-        """Return a zeroed send buffer that stays valid as long as this endpoint.
+        """Allocate a zeroed send buffer that stays valid for the lifetime of this endpoint.
 
-        It is in shared memory if the transport has room there. Peers then read it in place, and a send that starts with
-        it is not ``done`` until they have finished.
+        The buffer is in shared memory if the transport has room there. Peers then read it in place, and a send from the
+        buffer completes only after they have finished reading.
         """
         return np.zeros(nbytes, np.uint8).data
 
     def reach(self, peers: Iterable[int], wait_s: float = 0.0) -> set[int]:
-        """Connect to ``peers``. Return those that refuse or, if ``wait_s`` is set, do not answer within that time."""
+        """Connect to ``peers`` and return the IDs of those that could not be reached.
+
+        If ``wait_s`` is nonzero, wait that long for the handshakes, and also return the peers that have not answered.
+        """
         return set()
 
     @property
@@ -205,9 +210,10 @@ class Endpoint(ABC):
         return {}
 
     def learn(self, addresses: Mapping[int, tuple[str, int]]) -> set[int]:
-        """Record the addresses of other processes, which may now connect to this one and be reached from it.
+        """Record the addresses of other processes, so that this endpoint can connect to them and accept them.
 
-        Returns those of them that joined after the run began.
+        Returns:
+            The IDs in ``addresses`` that belong to processes that joined after the run began.
         """
         return set()
 
@@ -218,9 +224,14 @@ class Endpoint(ABC):
     # Messages
 
     def isend(self, peer: int, seq: int, meta: bytes, payload: Sequence[Buffer] = ()) -> Sending:
-        """Start a send. The payload must not change until it is ``done``. ``meta`` comes from ``Meta.encode``.
+        """Start sending a frame to ``peer`` and return a handle to pass to ``wait``.
 
-        A send to a lost peer never completes, and ``wait`` raises the reason.
+        Do not modify ``payload`` until the handle's ``done`` is True. If the peer is lost, the send never completes and
+        ``wait`` raises an error.
+
+        Args:
+            seq: Sequence number of the frame.
+            meta: Metadata, encoded with ``Meta.encode``.
         """
         if peer in self._lost:
             return Sending(peer)
@@ -231,7 +242,10 @@ class Endpoint(ABC):
         return self._send(peer, head, views)
 
     def irecv(self, peer: int, place: Place, filled: Callable[[int], None] | None = None) -> Receiving:
-        """Start receiving the next frame from ``peer`` into the memory that ``place(head)`` returns."""
+        """Start receiving the next frame from ``peer`` and return a handle to pass to ``wait``.
+
+        The callback ``place`` is given the frame's header and returns the memory to receive the payload into.
+        """
         receiving = Receiving(peer, place, filled)
         self._posted.setdefault(peer, deque()).append(receiving)
         return receiving
@@ -239,15 +253,19 @@ class Endpoint(ABC):
     def send(
         self, peer: int, seq: int, meta: Meta, payload: Sequence[Buffer] = (), deadline_s: float | None = None
     ) -> None:
-        """Send a frame and wait until its memory may be reused. The peer may not have read it yet."""
+        """Send a frame and block until ``payload`` may be reused. The peer may not have read the frame yet."""
         until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
         self.wait([self.isend(peer, seq, meta.encode(), payload)], until, doing=f"the sending of {meta}")
 
     def recv_any(self, deadline_s: float | None = None, place: Place = allocate) -> Event:
         """Return the next event: a frame from any peer, or a peer that joined, was lost or went silent.
 
-        ``place`` provides the memory for a payload, and allocates it by default. If it raises CommError, as the default
-        does when out of memory, the sender is disconnected. Raises DeadlineExceeded if no event occurs in time.
+        Args:
+            deadline_s: Timeout in seconds. Defaults to the endpoint's timeout.
+            place: Callback that returns the memory for a payload. If it raises CommError, the sender is disconnected.
+
+        Raises:
+            DeadlineExceeded: If no event occurs in time.
         """
         until = time.monotonic() + (self.deadline_s if deadline_s is None else deadline_s)
         self._place_any = place
@@ -317,8 +335,8 @@ class Endpoint(ABC):
 
         Args:
             until: The ``time.monotonic`` value at which to raise DeadlineExceeded.
-            watch: Peers in the same operation. They are sent heartbeats, and their death is an error even if no handle
-                involves them. A timeout names the peers that sent no heartbeat, not those that are also waiting.
+            watch: Peers that take part in the same operation. They are sent heartbeats, and the death of any of them is
+                an error. A timeout error names the ones whose heartbeats have stopped.
             doing: Description of the operation, for error messages.
         """
         handles = list(handles)
@@ -376,15 +394,15 @@ class Endpoint(ABC):
                 raise lost.error
 
     def interrupt(self, error: CommError) -> None:
-        """Make the current ``wait`` or ``recv_any``, and every later one, raise ``error`` within half a second.
+        """Make the current ``wait`` or ``recv_any``, and every later one, raise ``error``.
 
-        Call this from another thread.
+        Call this from another thread. A blocked call notices the error the next time it wakes up.
         """
         self._interruption = error
 
     @property
     def _heartbeat_interval_s(self) -> float:
-        """The heartbeat interval. A peer is silent only after four intervals, because a busy machine delays some."""
+        """The time between heartbeats, in seconds."""
         return min(0.5, self.deadline_s / 8)
 
     def _send_heartbeats(self, watch: Collection[int]) -> None:
@@ -462,9 +480,10 @@ class Endpoint(ABC):
 
 
 def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> None:
-    """Raise for the most informative loss in ``gone``, if any.
+    """Raise the error that best explains the loss of the peers in ``gone``.
 
-    A reported error takes priority, then a peer that died, then a ``needed`` peer that left cleanly.
+    An error that a peer reported takes priority over a peer that died. A peer that left cleanly is an error only if it
+    is in ``needed``.
     """
     for lost in gone:
         if lost.error is not None:
@@ -477,7 +496,7 @@ def raise_for(gone: Sequence[Lost], needed: Collection[int], doing: object) -> N
 
 
 def ask_after_s(patience_s: float) -> float:
-    """Return how long a peer may be quiet before it is pinged, which is also the time allowed for its reply."""
+    """Return the seconds of silence after which a peer is pinged. The peer then has the same time to reply."""
     return min(1.0, patience_s / 4)
 
 

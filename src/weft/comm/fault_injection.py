@@ -123,7 +123,7 @@ def delay(rank: int, seconds: float, step: int | None = None) -> Fault:
 
 
 def drop(rank: int, step: int) -> Fault:
-    """Return a fault that breaks a rank's link. The rank raises PeerLost, and the others see it as gone.
+    """Return a fault that breaks a rank's link. That rank raises PeerLost, and the other ranks see it disconnect.
 
     Args:
         rank: Rank to disconnect.
@@ -321,7 +321,10 @@ STRIKES_ENDPOINT = ("kill", "freeze", "delay", "drop", "raise_error", "throttle"
 
 
 def strike(endpoint: Endpoint, faults: Sequence[Fault], step: Callable[[], int]) -> None:
-    """Patch ``endpoint`` to inject its process's faults, each at the first frame sent in or after the fault's step."""
+    """Patch ``endpoint`` to inject the faults that target its process.
+
+    A fault triggers at the first frame sent in or after its step. The callback ``step`` returns the current step.
+    """
     own = [fault for fault in faults if fault.rank == endpoint.member]
     for fault in own:
         if fault.kind == "throttle":

@@ -1,7 +1,6 @@
 """A record of each process's latest communication call, which stays readable if the process hangs or dies.
 
-Each process writes the start and end of every call to a page that it shares with its supervisor. This costs 3 us per
-call.
+Each process writes the start and end of every call to memory that it shares with its supervisor.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ _decode = msgspec.msgpack.Decoder(LastCall).decode
 
 
 class CallBoard:
-    """Shared memory with one page per process. Create it before forking."""
+    """Shared memory in which each process records its latest communication call. Create it before forking."""
 
     def __init__(self, members: Sequence[int]) -> None:
         self.members = tuple(members)
@@ -52,7 +51,7 @@ class CallBoard:
         self._memory[start : start + 2 + len(data)] = len(data).to_bytes(2, "little") + data
 
     def read(self, member: int) -> LastCall | None:
-        """Return the process's last call, or None if it made none or was stopped while writing the record."""
+        """Return the latest call of process ``member``, or None if its record is empty or incomplete."""
         start = PAGE * self.members.index(member)
         length = int.from_bytes(self._memory[start : start + 2], "little")
         try:

@@ -70,10 +70,11 @@ def decode_meta(data: bytes) -> Meta:
 
 
 class Head(NamedTuple):
-    """A frame without its payload. ``meta`` stays encoded, so that calls can be compared as bytes.
+    """The header and metadata of a frame. ``meta`` stays encoded, so that calls can be compared as bytes.
 
-    ``lent`` is the start of the payload in the sender's shared memory, if any. A receiver that uses this view as its
-    first destination reads it without a copy. The loan ends when all references to the view are dropped.
+    If the sender passed the first part of the payload through shared memory, ``lent`` is a view of that part. The
+    receiver can use this view as its first destination to avoid a copy. The sender may reuse the memory once all
+    references to the view are dropped.
     """
 
     kind: Kind
@@ -95,7 +96,7 @@ def encode_head(head: Head) -> bytes:
 
 
 def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
-    """Return the ``Head``, still without its metadata, and the length of the metadata."""
+    """Parse a frame's fixed-size header. Return a ``Head`` with empty metadata, and the metadata's length in bytes."""
     magic, version, kind, sender, incarnation, meta_bytes, seq, payload_bytes = _HEADER.unpack(data)
     if magic != MAGIC:
         raise CommError(f"Not a Weft frame: it begins with {bytes(magic)!r}, not {MAGIC!r}.")
@@ -115,10 +116,11 @@ def decode_header(data: bytes | bytearray | memoryview) -> tuple[Head, int]:
 
 
 class Reader:
-    """An incremental frame parser that provides the buffer for the next read, so that payloads need no copy.
+    """An incremental frame parser that lets the caller read payloads directly into their destination.
 
-    Read into ``space()`` and call ``advance`` with the number of bytes read. When ``space()`` returns None, ``head`` is
-    complete, and ``place`` must supply the payload's destination. Continue until ``complete``, then call ``reset``.
+    Repeatedly read into ``space()`` and pass the number of bytes read to ``advance``. When ``space()`` returns None,
+    the header is available as ``head``, and the caller must call ``place`` with the payload's destination. Continue
+    reading until ``complete`` is True, and then call ``reset``.
     """
 
     def __init__(self) -> None:
@@ -166,9 +168,10 @@ class Reader:
         self._space = None
 
     def place(self, views: Sequence[memoryview], filled: Callable[[int], None] | None = None) -> None:
-        """Set the payload's destination.
+        """Set ``views`` as the destination of the payload.
 
-        ``filled(i)`` is called once ``views[i]`` is full, so views may share memory.
+        The callback ``filled(i)`` runs when ``views[i]`` is full and before the next view is written, so the views may
+        share memory.
         """
         assert self.head is not None
         assert sum(len(v) for v in views) == self.head.payload_bytes

@@ -162,7 +162,7 @@ class HierarchicalLink(Link):
             raise
 
     def _leaders(self) -> Link | None:
-        """Return the leaders' link with its timeout set for the second phase, or None if this rank is not in it."""
+        """Return the link between hosts with its timeout updated, or None if this rank has no such link."""
         if self._outer is not None:
             self._outer.deadline_s = self._left(1)
         return self._outer
@@ -191,9 +191,16 @@ def join_hosts(
     collective: str = AUTO,
     speed: LinkSpeed | None = None,
 ) -> HierarchicalLink:
-    """Rendezvous through ``store`` and return the link. Raise DeadlineExceeded if a rank does not arrive.
+    """Connect to the other ranks through ``store`` and return this rank's hierarchical link.
 
-    This host listens on ``address`` without authentication. ``members`` are the process IDs used in error messages.
+    Args:
+        hosts: Ranks of each host. The first is its leader.
+        address: Address on which this host's leader listens, without authentication.
+        nbytes: Size of each rank's shared-memory heap.
+        members: Process IDs in rank order, for error messages.
+
+    Raises:
+        DeadlineExceeded: If a rank does not join within ``deadline_s``.
     """
     names = tuple(members) or tuple(range(sum(map(len, hosts))))
     here = next(ranks for ranks in hosts if rank in ranks)
@@ -209,7 +216,7 @@ def join_hosts(
 def meet_in_memory(
     rank: int, here: Sequence[int], store: Store, nbytes: int, deadline_s: float, names: Sequence[int]
 ) -> Link:
-    """Create the link within a host. The leader creates a memfd, which the others open through /proc."""
+    """Create the shared-memory link of one host. The leader creates a memfd, which the others open through /proc."""
     from weft.comm.shm import Region, ShmLink
 
     key = f"memory/{here[0]}"

@@ -1,4 +1,4 @@
-"""Endpoints for threads of one process, for notebooks, tests and debugging. Each payload is copied twice."""
+"""Endpoints that connect threads of one process, for use in notebooks, tests and debugging."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Baton(Protocol):
-    """A lock held by the one thread that is computing. A thread releases it while it waits."""
+    """A lock that lets only one worker thread compute at a time. A thread releases it while waiting for messages."""
 
     def acquire(self, *, timeout: float = -1) -> bool: ...
 
@@ -29,7 +29,10 @@ class Baton(Protocol):
 def inproc_endpoints(
     num_members: int, *, baton: Baton | None = None, deadline_s: float = DEADLINE_S
 ) -> list[InprocEndpoint]:
-    """Return ``num_members`` fully connected endpoints, one per thread. A thread holds ``baton`` while it computes."""
+    """Return ``num_members`` fully connected endpoints, one per thread.
+
+    If the lock ``baton`` is given, each thread must hold it when calling its endpoint, which releases it while waiting.
+    """
     members = [InprocEndpoint(k, baton, deadline_s) for k in range(num_members)]
     for endpoint in members:
         endpoint._connect(members)
@@ -80,7 +83,7 @@ class InprocEndpoint(Endpoint):
             self._wake()
 
     def _send_heartbeats(self, watch: Collection[int]) -> None:
-        """Record a heartbeat directly, because sending a frame would wake every peer."""
+        """Update the peers' heartbeat timestamps directly, because sending frames would wake their threads."""
         now = time.monotonic()
         for peer in self._others.keys() & watch:
             self._others[peer]._heard[self.member] = now
@@ -120,7 +123,7 @@ class InprocEndpoint(Endpoint):
                 )
 
     def _deliver(self, peer: int) -> bool:
-        """Deliver the next frame from ``peer``. Return False, leaving it queued, if no receive claims it."""
+        """Deliver the next frame from ``peer``. If no receive claims the frame, leave it queued and return False."""
         inbox = self._inbox[peer]
         head, payload = inbox[0]
         if head.kind is not Kind.DATA:

@@ -34,7 +34,7 @@ def name_ranks(ranks: Sequence[int]) -> str:
 def timeout_error(
     ranks: Sequence[int], deadline_s: float, doing: object, why: str = "stopped, stuck, or much slower than the others"
 ) -> DeadlineExceeded:
-    """Return the timeout error that all transports raise for ``ranks`` that keep the others waiting."""
+    """Return the error for a timeout while waiting for ``ranks``. ``doing`` describes the operation."""
     return DeadlineExceeded(
         f"Timed out after {deadline_s:g} s waiting for {name_ranks(ranks)} in {doing} ({why}). Check what it is "
         "doing, or use a longer deadline.",
@@ -61,7 +61,7 @@ class Traffic:
             self.on_wait(begin, end)
 
     def call(self, number: int, what: object | None) -> None:
-        """Record the start of a call with the hashable description ``what``, or its end if ``what`` is None."""
+        """Report the start of call ``number`` to ``on_call``, or its end if the description ``what`` is None."""
         if self.on_call is not None:
             self.on_call(number, what)
 
@@ -97,19 +97,23 @@ class Link(ABC):
         return torch.zeros(numel, dtype=dtype)
 
     def views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
-        """Return every rank's copy of a buffer from ``allocate``, in rank order, or [] if memory is not shared.
+        """Return views of all ranks' buffers that correspond to ``buffer``, which must come from ``allocate``.
 
-        A write is visible to other ranks after the next collective. The caller must prevent data races.
+        The views are in rank order, and the list is empty if the buffer is not in shared memory. A write is visible to
+        other ranks after the next collective. The caller must prevent data races.
         """
         return []
 
     @abstractmethod
     def all_reduce(self, buffers: Sequence[torch.Tensor], op: Op = "sum") -> None:
-        """Reduce each buffer over all ranks, in place. Buffers of any number and dtype share a single exchange."""
+        """Reduce each buffer over all ranks, in place. The buffers may have different shapes and dtypes."""
 
     @abstractmethod
     def all_gather(self, tensor: torch.Tensor) -> list[torch.Tensor]:
-        """Return every rank's tensor, in rank order. Only the length in dim 0, which may be 0, can differ."""
+        """Return every rank's tensor, in rank order.
+
+        The tensors may differ only in the size of dim 0, which may be 0.
+        """
 
     def mix(self, buffers: Sequence[torch.Tensor], takes: Mapping[int, float], gives: Collection[int]) -> None:
         """Replace each buffer with a weighted sum of some ranks' buffers.
@@ -131,9 +135,12 @@ class Link(ABC):
             buffer.detach().copy_(total.view(buffer.shape))
 
     def collect(self, tensor: torch.Tensor, takes: Collection[int], gives: Collection[int]) -> dict[int, torch.Tensor]:
-        """Return the tensors of the ranks in ``takes``, keyed by rank.
+        """Return the tensors of selected ranks, keyed by rank. All ranks must call this together.
 
-        All ranks call this together with tensors of the same shape. ``gives`` lists the ranks that receive this one's.
+        Args:
+            tensor: This rank's tensor. It must have the same shape on all ranks.
+            takes: Ranks whose tensors this rank receives.
+            gives: Ranks that receive this rank's tensor.
         """
         every = self.all_gather(tensor.detach().reshape(1, -1))
         return {rank: every[rank].view(tensor.shape) for rank in sorted(takes)}
@@ -143,9 +150,11 @@ class Link(ABC):
         """Overwrite every rank's buffers with those of ``root``."""
 
     def all_gather_into(self, whole: torch.Tensor, mine: torch.Tensor) -> None:
-        """Copy each rank's ``mine`` (n,) into that rank's row of ``whole`` (world, n).
+        """Gather every rank's tensor into a preallocated output. Both tensors must be contiguous.
 
-        Both must be contiguous. ``mine`` may be a view of this rank's row.
+        Args:
+            whole: Output of shape (world, n), with one row per rank.
+            mine: This rank's input of shape (n,). It may be a view of this rank's row of the output.
         """
         for part in self._pieces(mine):
             for row, piece in zip(
@@ -154,9 +163,11 @@ class Link(ABC):
                 row[part].copy_(piece[0])
 
     def reduce_scatter(self, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """Sum ``given`` (world, n) over all ranks, and write this rank's row of the sum to ``mine`` (n,).
+        """Sum a tensor over all ranks and give each rank one row of the sum. Both tensors must be contiguous.
 
-        Both must be contiguous. ``given`` is not modified.
+        Args:
+            mine: Output of shape (n,), which receives this rank's row.
+            given: Input of shape (world, n). It is not modified.
         """
         for part in self._pieces(mine):
             held = given[:, part].clone()
@@ -164,7 +175,7 @@ class Link(ABC):
             mine[part].copy_(held[self.rank])
 
     def send(self, tensor: torch.Tensor) -> None:
-        """Send flat bytes to the other rank of a two-rank link. Return when the tensor's memory may be reused."""
+        """Send a flat uint8 tensor to the other rank of a two-rank link. Block until the tensor may be reused."""
         self._check_two()
         if self.all_gather(tensor)[1 - self.rank].numel():
             raise Mismatch(
@@ -172,7 +183,7 @@ class Link(ABC):
             )
 
     def receive(self) -> torch.Tensor:
-        """Receive flat bytes of any length from the other rank of a two-rank link."""
+        """Receive a flat uint8 tensor of any length from the other rank of a two-rank link."""
         import torch
 
         self._check_two()
@@ -186,9 +197,11 @@ class Link(ABC):
         raise Incompatible(f"Link {self.transport!r} supports only collectives.")
 
     def fetch(self, like: Sequence[torch.Tensor], wait_s: float = 0.0) -> list[Posted]:
-        """Return the posted messages that have arrived, waiting at most ``wait_s`` if there are none.
+        """Return the messages that other ranks sent with ``post``, in the order in which each rank sent them.
 
-        Each sender's messages stay in order. A message has either no tensors or tensors shaped as in ``like``.
+        Args:
+            like: Tensors with the shapes and dtypes to expect. A message may also contain no tensors.
+            wait_s: How long to wait at most if no message has arrived.
         """
         raise Incompatible(f"Link {self.transport!r} supports only collectives.")
 
@@ -197,10 +210,7 @@ class Link(ABC):
             raise CommError(f"send and receive require a link of two ranks, but this one has {self.world}.")
 
     def _pieces(self, mine: torch.Tensor) -> Iterator[slice]:
-        """Yield slices that split ``mine``, which has the same size on every rank, into chunks.
-
-        One chunk from every rank together takes at most PIECE_BYTES.
-        """
+        """Yield slices that split a flat tensor into chunks, so that gathering one takes at most ``PIECE_BYTES``."""
         step = max(1, PIECE_BYTES // (self.world * mine.element_size()))
         for start in range(0, max(1, mine.numel()), step):
             yield slice(start, min(start + step, mine.numel()))
@@ -212,7 +222,7 @@ class Link(ABC):
 
     @abstractmethod
     def all_reduce_bytes(self, nbytes: int) -> int:
-        """Return the bytes that this rank sends in an all-reduce of ``nbytes``. This must agree with ``traffic``."""
+        """Return the number of bytes that an all-reduce of ``nbytes`` adds to this rank's ``traffic.bytes_sent``."""
 
     def pace(self, bytes_per_s: float) -> None:
         """Limit the sending rate to each peer, to simulate a slower network."""
@@ -230,7 +240,7 @@ class Link(ABC):
 
 
 class WrappedLink(Link):
-    """The base class of link wrappers. It delegates everything except the exchanges, which subclasses implement."""
+    """The base class of link wrappers. Subclasses implement the collectives, and other methods are delegated."""
 
     def __init__(self, link: Link) -> None:
         self.rank, self.world, self.deadline_s = link.rank, link.world, link.deadline_s

@@ -1,8 +1,8 @@
-"""Measurement of a link's latency and bandwidth. All ranks get the same result.
+"""A benchmark of a link's latency and bandwidth. All ranks get the same result.
 
-The benchmark uses ordinary collectives, so it works for any transport and world size. Latency comes from small
-exchanges. For bandwidth, the transfer size n grows until its time stands out from noise. The time difference between n
-and n/2 bytes then cancels both the latency and the initial burst that a token bucket allows after each pause.
+It uses ordinary collectives, so it works for any transport. Latency is measured with small messages. Bandwidth comes
+from the time difference between a large transfer and one of half the size, which cancels out both the latency and any
+initial burst that a rate limiter allows.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ if TYPE_CHECKING:
 
 
 class Effort(NamedTuple):
-    """The budget of a measurement.
+    """The limits on the time and memory that a link benchmark uses.
 
-    ``latency_s`` is the time for the small exchanges. The large transfer grows until it takes ``transfer_s`` or reaches
-    ``max_bytes``.
+    Attributes:
+        latency_s: Approximate time to spend on each latency measurement.
+        transfer_s: Duration at which the transfer that measures bandwidth stops growing.
+        max_bytes: Maximum size of that transfer.
     """
 
     latency_s: float

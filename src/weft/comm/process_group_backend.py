@@ -32,7 +32,10 @@ _LINKS: dict[tuple[int, ...], Link] = {}
 
 
 class LinkGroup(dist.ProcessGroup):
-    """One rank's process group. ``links`` holds the links of all of its groups, keyed by their global ranks."""
+    """A torch process group that runs its collectives on a Weft link.
+
+    ``links`` maps the global ranks of each available group to its link, and ``ranks`` selects this group's.
+    """
 
     def __init__(self, links: Mapping[tuple[int, ...], Link], ranks: tuple[int, ...]) -> None:
         self.link, self.links = links[ranks], links
@@ -53,7 +56,7 @@ class LinkGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> str:
-        """The name by which functional collectives find this group. Torch's implementation needs a C++ backend."""
+        """The name by which functional collectives find this group. The inherited property requires a C++ backend."""
         return str(dist.distributed_c10d._world.pg_names[self])
 
     def allreduce(self, tensors: Sequence[Tensor], opts: Any = None) -> Any:
@@ -120,7 +123,7 @@ class LinkGroup(dist.ProcessGroup):
         return done(list(tensors))
 
     def scatter(self, outputs: Sequence[Tensor], inputs: Sequence[Sequence[Tensor]], opts: Any = None) -> Any:
-        """Scatter by broadcasting all parts. This is rare and never part of a training step."""
+        """Scatter by broadcasting all parts to every rank. This is inefficient, but training steps do not use it."""
         root, (output,) = opts.rootRank if opts is not None else 0, outputs
         numel = output.numel()
         whole = output.new_empty(self.link.world * numel)
@@ -148,10 +151,16 @@ def _make(store: Any, rank: int, world: int, timeout: Any) -> LinkGroup:
 
 @contextmanager
 def process_groups(world: Link, groups: Mapping[tuple[int, ...], Link] | None = None) -> Iterator[None]:
-    """Install ``world`` as torch's default process group within the block, with ``groups`` available as subgroups.
+    """Install the link ``world`` as torch's default process group for the duration of the block.
 
-    The default group is global to the process. Nesting with the same ``world`` reuses it, and any other existing
-    default group raises CommError.
+    Nested blocks with the same link reuse the group.
+
+    Args:
+        world: Link among all ranks.
+        groups: Links for subgroups, keyed by their global ranks.
+
+    Raises:
+        CommError: If this process already has a different default group.
     """
     if dist.is_initialized() and getattr(dist.group.WORLD, "link", None) is world:
         yield

@@ -36,16 +36,16 @@ MEET_S = 1.0  # how long to wait for a process that another one has announced
 
 
 class PeerGroup(NamedTuple):
-    """A numbered group. ``members`` holds its process IDs in rank order."""
+    """A group of processes that a rendezvous agreed on. ``members`` holds the process IDs in rank order."""
 
     number: int
     members: tuple[int, ...]
 
 
 class GroupLink(RingLink):
-    """The link of one group, on an endpoint that outlives it.
+    """A link among the processes of one ``PeerGroup``. Closing it leaves the endpoint open for the next group.
 
-    It raises PeerLost when a peer is lost or any process requests a new group.
+    Its calls raise PeerLost when a peer is lost or any process requests a new group.
     """
 
     def __init__(self, endpoint: Endpoint, group: PeerGroup, deadline_s: float = DEADLINE_S) -> None:
@@ -136,17 +136,22 @@ def calls(head: Head) -> bool:
 def regroup(endpoint: Endpoint, last: PeerGroup | None, patience_s: float) -> PeerGroup:
     """Run a rendezvous and return the new group, which is the same on all of its processes.
 
-    ``last`` is this process's previous group, or None if it is new. ``patience_s`` is how long to wait for a connected
-    but silent peer. Raises CommError if the processes cannot agree.
+    Args:
+        last: This process's previous group, or None for a process that is joining.
+        patience_s: How long to wait for a peer that is connected but silent.
+
+    Raises:
+        CommError: If the processes cannot agree.
     """
     return _Rendezvous(endpoint, last, patience_s).form()
 
 
 class RendezvousMessage(NamedTuple):
-    """The body of a rendezvous message.
+    """The body of a CALL or FORM message.
 
-    ``members`` is the sender's previous group in a CALL, and the new group in a FORM. ``there`` holds the addresses of
-    the peers that the sender can reach.
+    Attributes:
+        members: The sender's previous group in a CALL, or the new group in a FORM.
+        there: Addresses of the sender and its connected peers.
     """
 
     members: tuple[int, ...]
@@ -162,7 +167,7 @@ class _Rendezvous:
         self._call((last.number if last is not None else 0) + 1)
 
     def _call(self, number: int) -> None:
-        """Start the rendezvous for group ``number``. ``form`` then sends the CALLs."""
+        """Reset the state to begin the rendezvous for group ``number``."""
         self.number = number
         self.heard: dict[int, tuple[int, ...]] = {self.endpoint.member: self.own}  # each caller's previous group
         self.told = set[int]()
@@ -185,9 +190,10 @@ class _Rendezvous:
         return formed
 
     def _formed(self) -> PeerGroup | None:
-        """Advance the rendezvous. Return the new group once it is announced and all of its processes have called.
+        """Advance the rendezvous, and return the new group if it is complete or None otherwise.
 
-        The caller with the lowest ID announces it when all connected peers have called or the timeout has expired.
+        The process with the lowest ID announces the group once all connected peers have sent a CALL or the timeout has
+        expired.
         """
         lost = {event.peer for event in self.endpoint.take_events() if isinstance(event, Lost)}
         waits_in_vain = self.proposed is not None and not self._all_proposed_called() and time.monotonic() > self.until
@@ -242,10 +248,10 @@ class _Rendezvous:
             self._call(number + 1)
 
     def _reach(self, there: Mapping[int, tuple[str, int]]) -> None:
-        """Dial the late joiners in ``there`` that are not connected yet. In each pair, the lower ID dials.
+        """Connect to the processes in the address map ``there`` that joined late and are not connected yet.
 
-        A restarted process connects by itself. If both sides dialed at once, each might keep the connection that the
-        other drops.
+        In each pair, only the process with the lower ID dials. If both dialed at once, each might keep the connection
+        that the other drops. A restarted process connects by itself.
         """
         joined = self.endpoint.learn(there)
         if unknown := {peer for peer in joined if peer > self.endpoint.member} - {*self.endpoint.peers}:
@@ -254,7 +260,10 @@ class _Rendezvous:
 
 
 def in_order(heard: Mapping[int, tuple[int, ...]]) -> tuple[int, ...]:
-    """Order processes by their previous group, largest first, keeping each group's order. New ones come last."""
+    """Return the process IDs of the new group in rank order, given each process's previous group in ``heard``.
+
+    Members of the largest previous group come first and keep their order. New processes come last.
+    """
     # Groups that differ only in lost processes count as one, so that rank 0 keeps its rank.
     heard = {member: tuple(each for each in last if each in heard) for member, last in heard.items()}
     come = Counter(heard.values())

@@ -12,7 +12,10 @@ Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
 class SendBufferPool:
-    """A buffer pool that grows on demand. A buffer in flight to a lost peer is not reused, as it may still be read."""
+    """A pool of send buffers that grows on demand.
+
+    A buffer that was being sent to a lost peer is not reused, because that peer may still be reading it.
+    """
 
     def __init__(self, endpoint: Endpoint, nbytes: int) -> None:
         self._endpoint, self._nbytes = endpoint, nbytes

@@ -179,7 +179,11 @@ class TcpEndpoint(Endpoint):
         return {connection.expected for connection in self._unidentified}
 
     def _dial(self, peer: int, address: Address, until: float, patient: bool) -> bool:
-        """Connect to ``peer``. On failure, retry if ``patient`` (it may not be listening yet), or else return False."""
+        """Connect to ``peer`` and return whether that succeeded.
+
+        If ``patient`` is True, retry until the time ``until`` and then raise DeadlineExceeded, because the peer may not
+        be listening yet.
+        """
         while True:
             try:
                 sock = socket.create_connection(address, timeout=max(0.001, until - time.monotonic()))
@@ -340,7 +344,10 @@ class TcpEndpoint(Endpoint):
         return True
 
     def _receiving(self, peer: int, head: Head) -> Receiving | None:
-        """Return the receive that claims this frame, if any. A frame that ``recv_any`` rejects ends the connection."""
+        """Return the receive that claims this frame, or None.
+
+        Reset the connection if ``recv_any`` rejects the frame.
+        """
         by_name = bool(self._posted.get(peer))
         try:
             return self._claim_frame(peer, head)

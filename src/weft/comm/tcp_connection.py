@@ -26,7 +26,7 @@ LOOK_S = 0.0005  # polling interval while flushing, because the kernel gives no 
 
 
 class Queued:
-    """An outgoing frame, with its unsent views and the handle to mark as done."""
+    """A frame in the send queue, with its unsent bytes and the ``Sending`` handle that tracks it."""
 
     def __init__(self, views: Sequence[memoryview], sending: Sending, is_data: bool) -> None:
         self.views = deque(views)
@@ -43,7 +43,7 @@ class Queued:
 
 
 class Connection:
-    """A socket and its transfers in progress. ``peer`` is None until its HELLO arrives."""
+    """A socket to one peer, with its pending sends and receives. ``peer`` is None until the peer identifies itself."""
 
     def __init__(self, sock: Stream, expected: int | None) -> None:
         sock.setblocking(False)
@@ -136,7 +136,7 @@ class Connection:
 
 
 def _up_to(views: Iterable[memoryview], num_bytes: int) -> list[memoryview]:
-    """Return the leading views, limited to ``num_bytes`` in total and to 64 views for one system call."""
+    """Return a prefix of ``views`` that fits in one system call: at most ``num_bytes`` bytes and 64 views."""
     batch: list[memoryview] = []
     for view in islice(views, 64):
         batch.append(view[:num_bytes])
@@ -147,9 +147,9 @@ def _up_to(views: Iterable[memoryview], num_bytes: int) -> list[memoryview]:
 
 
 def flush(connections: set[Connection], deadline_s: float) -> None:
-    """Wait until the peers have acknowledged all queued data.
+    """Wait until the peers have acknowledged all queued data, giving up on a timeout or when progress stops.
 
-    Incoming data is read and discarded, because closing a socket with unread data drops its undelivered data.
+    Incoming data is read and discarded, because closing a socket with unread input also drops its unsent output.
     """
     until = time.monotonic() + deadline_s
     quiet_since, left = time.monotonic(), -1

@@ -76,9 +76,10 @@ class _PinnedSocket(ssl.SSLSocket):
 
 @cache
 def context_of(path: str, server_side: bool) -> ssl.SSLContext:
-    """Return a context that trusts only the first certificate in the key file, and no authority that follows it.
+    """Return a TLS context that trusts only the first certificate in the key file at ``path``.
 
-    Raises ConfigError if the file cannot be used.
+    Raises:
+        ConfigError: If the file cannot be read or is not a valid key file.
     """
     context = _PinnedContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -128,7 +129,7 @@ class SecureSocket:
         self._timeout_s = seconds
 
     def _verify(self) -> None:
-        """Continue the handshake. Reads and writes would do so implicitly, but without comparing the certificates."""
+        """Run the handshake explicitly, because an implicit one would skip the certificate comparison."""
         if not self._verified:
             self._ssl.do_handshake()
             self._verified = True

@@ -27,9 +27,14 @@ FLUSH_S = 0.2
 
 
 class Clock(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The information needed to align a process's clock with others. Processes with the same ``boot`` share a clock.
+    """The information needed to align one process's clock with the others in a trace.
 
-    ``offset_s`` is this clock minus that of the boot ``over``, accurate to ``error_s``. It is None if not measured.
+    Attributes:
+        boot: Boot ID of the host. Processes with the same ID share a clock.
+        wall_minus_clock_s: Wall-clock time minus this clock's time.
+        over: Boot ID of the reference host.
+        offset_s: This clock minus the reference host's clock, or None if it was not measured.
+        error_s: Error bound of that offset.
     """
 
     boot: str
@@ -62,12 +67,12 @@ def local_clock() -> Clock:
 
 
 def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[float, float]]) -> tuple[float, float]:
-    """Return the offset of our clock from theirs and its error bound, estimated from rounds of barriers.
+    """Estimate how far this process's clock is ahead of another's, and return the offset and its error bound.
 
-    A round is one side's (entry time, exit time). Neither side exits before both have entered, so each round proves
-    ``own_in - their_out <= offset <= own_out - their_in``. These intervals are intersected (Marzullo 1984). The
-    midpoint is the estimate and the half width bounds its error, regardless of delays. If clock drift or a jump leaves
-    the intersection empty, the midpoint and half width of the gap are used.
+    ``own`` and ``theirs`` hold the times at which each process entered and left the same barriers. Neither process can
+    leave a barrier before both have entered, so each barrier bounds the offset from both sides. The result is the
+    midpoint and half width of the intersection of these intervals (Marzullo 1984). If clock drift leaves the
+    intersection empty, the gap between the bounds is used instead.
     """
     if not own or len(own) != len(theirs):
         raise ValueError(
@@ -79,9 +84,10 @@ def clock_offset(own: Sequence[tuple[float, float]], theirs: Sequence[tuple[floa
 
 
 class Spans:
-    """A recorder for the spans of one process.
+    """A recorder that writes one process's timed spans to trace files.
 
-    New spans belong to ``step``. ``on_error`` is called once, with a message, if recording has to stop.
+    Each span is labeled with the current value of ``step``. If a write fails, recording stops and ``on_error`` is
+    called once with a message.
     """
 
     def __init__(

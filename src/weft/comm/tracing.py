@@ -1,4 +1,4 @@
-"""A link wrapper that records exchanges as spans, and measurement of the clock offsets between ranks."""
+"""Tracing of communication: records each call on a link as a timed span, and aligns the clocks of the ranks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROUNDS = 8
 
 
 def measure_clock(link: Link, device: torch.device, own: Clock, now: Callable[[], float] = clock) -> Clock:
-    """Return ``own`` with its offset from rank 0's clock. This is a collective, so all ranks must call it."""
+    """Return a copy of the clock ``own`` with its offset from rank 0's clock filled in. All ranks must call this."""
     import torch
 
     if link.world == 1:

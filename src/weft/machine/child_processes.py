@@ -1,4 +1,4 @@
-"""Helpers that tie a process's lifetime to its parent's, and that load other cores during a measurement."""
+"""Helpers for child processes: exiting with the parent, ignoring SIGTERM, and generating background CPU load."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ SETTLE_S = 0.1  # time for the background processes to start computing
 
 
 def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
-    """Have Linux send ``by`` to this process when the thread that created it ends.
+    """Make Linux send the signal ``by`` to this process when the parent thread that created it exits.
 
-    ``parent`` is the expected parent's pid, in case it has died already.
+    If the parent, whose PID is ``parent``, has already died, this process exits immediately.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, by, 0, 0, 0)
@@ -28,8 +28,8 @@ def die_with_parent(parent: int, by: signal.Signals = signal.SIGKILL) -> None:
 def survive_sigterm() -> None:
     """Make this process, its forks and their ``multiprocessing`` children ignore SIGTERM.
 
-    Slurm and systemd signal every process of a job, and the launcher needs all of them to save a checkpoint.
-    Programs started through ``subprocess`` keep the default behavior, because exec resets a handler.
+    Slurm and systemd signal every process of a job, but the workers must stay alive long enough to save a checkpoint.
+    Programs started through ``subprocess`` keep the default behavior, because exec resets signal handlers.
     """
     from multiprocessing.popen_fork import Popen
     from multiprocessing.process import BaseProcess

@@ -15,9 +15,9 @@ MAX_POLL_MS = 2**31 - 1  # poll() takes a C int
 
 
 def wait_ready(files: Iterable[File], timeout_s: float, write: bool = False) -> list[File]:
-    """Wait until some of ``files`` can be read (or written) or are disconnected, and return those.
+    """Wait until any of ``files`` is readable or disconnected, and return the ready ones, or [] on a timeout.
 
-    Use this instead of ``select.select``, which rejects descriptors above 1023. Returns [] after the timeout.
+    If ``write`` is True, wait for writability instead. Unlike ``select.select``, this supports descriptors above 1023.
     """
     by_number = {file if isinstance(file, int) else file.fileno(): file for file in files}
     poll = select.poll()

@@ -1,4 +1,4 @@
-"""Measurement of this process's CPU, memory and GPU usage. A sample takes about 20 us."""
+"""Measurement of this process's CPU, memory and GPU usage."""
 
 from __future__ import annotations
 
@@ -64,10 +64,10 @@ class Usage:
 
 
 class PeakMemory:
-    """The peak memory between calls of ``begin`` and ``end``, in bytes above the usage at construction.
+    """A tracker of peak memory usage between calls to ``begin`` and ``end``, relative to the usage at construction.
 
-    On a CPU, this is the kernel's high-water mark without mapped files, plus a proportional part of shared memory (a
-    page shared by n processes counts 1/n). It includes allocator fragmentation. On a GPU, it counts torch's tensors.
+    On a CPU, it measures resident memory without mapped files, and a page shared by n processes counts as 1/n of a
+    page. On a GPU, it measures the memory allocated to tensors.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -140,10 +140,10 @@ KEPT_BYTES, NEVER = 32 << 20, (1 << 31) - 1
 
 
 def release_large_blocks(alone_bytes: int) -> None:
-    """Make glibc return freed blocks of at least ``alone_bytes`` to the kernel.
+    """Make glibc return freed blocks of at least ``alone_bytes`` bytes to the kernel.
 
-    By default, glibc soon keeps them between live blocks, which wastes about a fifth of a sharded worker's memory. This
-    has no effect with other allocators.
+    By default, glibc keeps such blocks in its heap, which inflates a sharded worker's memory usage. This function has
+    no effect with other allocators.
     """
     _set_allocator(alone_bytes, TOP_BYTES)  # trimming the heap after every small tensor would be slow
 
@@ -151,8 +151,8 @@ def release_large_blocks(alone_bytes: int) -> None:
 def retain_freed_memory() -> None:
     """Make glibc keep freed memory for reuse. Call this after all long-lived memory has been allocated.
 
-    By default, glibc returns much of it between steps, and the kernel has to zero it again. That costs a pipeline
-    worker with 16M parameters 60 ms per step.
+    By default, glibc returns freed memory to the kernel between steps, and faulting it back in slows down the next
+    step.
     """
     _set_allocator(KEPT_BYTES, NEVER)
 

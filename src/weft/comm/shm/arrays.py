@@ -33,7 +33,7 @@ class Arrays(NamedTuple):
 
 
 class _Scratch(threading.local):
-    """An accumulator for each thread, because workers can be threads of one process."""
+    """A thread-local scratch array for reductions. Workers may be threads of one process, so they cannot share one."""
 
     def __init__(self, make: Callable[[], Array]) -> None:
         self.array = make()
@@ -114,7 +114,7 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
 
 
 def flat_of(tensor: torch.Tensor) -> Array:
-    """Return a flat view of the tensor, or a flat copy if it is not contiguous."""
+    """Return the CPU tensor as a flat NumPy array or tensor. The result may be a copy if it is not contiguous."""
     if not tensor.is_cpu:
         raise ValueError(f"Shared memory requires CPU tensors, but this one is on {tensor.device}. Use --link nccl.")
     return arrays_of(tensor.dtype).flat(tensor.detach() if tensor.requires_grad else tensor)

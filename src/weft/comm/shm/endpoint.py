@@ -1,8 +1,8 @@
-"""Same-host endpoints that use TCP sockets, but pass payloads allocated with ``memory`` by reference.
+"""Endpoints for processes on one host, which send headers over TCP and large payloads through shared memory.
 
-The sender lends the payload by sending its location in the sender's heap. The receiver reads it in place or copies it
-directly to its destination. The send is done when the receiver returns the loan. A loan to a lost peer stays open,
-because that process may still be alive and reading. The region is anonymous, so a crash leaves nothing behind.
+For a payload allocated with ``memory``, the sender transmits only its location. This is called a loan. The send
+completes when the receiver has finished reading and returns the loan. A loan to a lost peer stays open, because that
+process may still be alive and reading.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ _NUMBER = struct.Struct("!Q")
 
 
 class ShmEndpoint(TcpEndpoint):
-    """An endpoint that lends large payloads through ``region``, which must be created before forking.
+    """An endpoint that passes large payloads through the shared ``region``, which must be created before forking.
 
-    ``ranks`` maps process IDs to their heaps in the region. Payloads for other peers are sent through sockets.
+    ``ranks`` maps each process ID to its rank in the region. Payloads for processes that are not in ``ranks`` are sent
+    through sockets.
     """
 
     def __init__(
@@ -89,14 +90,18 @@ class ShmEndpoint(TcpEndpoint):
         return sending
 
     def _place_of(self, view: memoryview) -> int | None:
-        """Return the view's offset in our heap, or None if it is too small to lend or outside the heap."""
+        """Return the offset of ``view`` in this process's heap, or None if the view cannot be lent."""
         if len(view) < MIN_LOAN_BYTES:
             return None
         offset = np.frombuffer(view, np.uint8).ctypes.data - self._begin
         return offset if 0 <= offset <= len(self._heap) - len(view) else None
 
     def _returned_with(self, peer: int) -> int:
-        """Pop a return to piggyback on a loan to ``peer``, which saves a frame. Return 1 + its number, or 0."""
+        """Take a finished loan from ``peer`` off the queue, so that the next outgoing frame can return it.
+
+        Returns:
+            The loan's number plus 1, or 0 if the next loan in the queue is not from this peer.
+        """
         if not self._returns or peer not in self._connected:
             return 0
         to, incarnation, number = self._returns[0]
@@ -164,9 +169,9 @@ class ShmEndpoint(TcpEndpoint):
         return True
 
     def _borrow(self, peer: int, incarnation: int, told: Head) -> Head:
-        """Convert a LENT header to a DATA header.
+        """Convert a LENT header to a DATA header that holds a view of the sender's shared memory.
 
-        The loan is returned when the last reference to its memory is gone.
+        The loan is returned when the last reference to that view is dropped.
         """
         if len(told.meta) < _LOAN.size:
             raise ConnectionResetError("its LENT frame has no location")
@@ -195,12 +200,12 @@ class ShmEndpoint(TcpEndpoint):
         super()._drop(connection, reason, left, error)
 
     def _on_peer_lost(self, lost: Lost) -> None:
-        """Keep the lost peer's loans open, because it may only be disconnected and still be reading them."""
+        """Keep the loans to a lost peer open, because the peer may still be alive and reading the memory."""
         self._kept_by[lost.peer] += [self._lent.pop(key) for key in list(self._lent) if key[0] == lost.peer]
         super()._on_peer_lost(lost)
 
     def _on_peer_joined(self, peer: int, incarnation: int) -> None:
-        """Close the loans of the peer's previous incarnation, which has exited."""
+        """Complete the sends that were still on loan to a restarted peer, whose old process has exited."""
         for sending in self._kept_by.pop(peer, ()):
             sending.done = True
         super()._on_peer_joined(peer, incarnation)

@@ -32,10 +32,13 @@ MAX_PLANS = 256
 
 
 class ShmLink(Link):
-    """The link of ``rank`` on ``region``. Create it in the rank's own process, and make one call at a time.
+    """A link that runs collectives through the shared memory ``region``.
 
-    ``members`` are the process IDs used in error messages, 0 to world-1 by default. A failing rank writes its error to
-    the region, and all ranks raise it. The buffers in flight are then undefined, and the link is unusable.
+    Create it in the rank's own process, and make one call at a time. If a rank fails, all ranks raise its error. The
+    contents of the call's buffers are then undefined, and the link cannot be used again.
+
+    Args:
+        members: Process IDs in rank order, for error messages. Defaults to 0 to world-1.
     """
 
     transport = "shm"
@@ -139,9 +142,9 @@ class ShmLink(Link):
         return self._planned((self._ranks.calls & 1, text), lambda: Plan(text))
 
     def all_reduce_bytes(self, nbytes: int) -> int:
-        """Return the bytes that this rank moves in an all-reduce, in which it reads and writes p-1 copies of its slice.
+        """Return the number of bytes that this rank reads from and writes to other ranks' memory in an all-reduce.
 
-        That is 2(p-1)/p of ``nbytes``, and the sum over ranks equals that of a ring (Patarasuk & Yuan 2009).
+        For p ranks, this is about 2(p-1)/p of ``nbytes``, the same as in a ring (Patarasuk & Yuan 2009).
         """
         first, last = nbytes * self.rank // self.world, nbytes * (self.rank + 1) // self.world
         return 2 * (self.world - 1) * (last - first)
@@ -195,7 +198,7 @@ class ShmLink(Link):
     def _all_reduce_cached(self, kept: CachedAllReduce) -> None:
         """Run a cached all-reduce. This inlines ``_exchange``, because Python overhead dominates small calls.
 
-        Only waits longer than GLANCES polls are timed, plus the remaining work of a call with two syncs.
+        For the same reason, very short waits and the work of a single-sync call are not timed.
         """
         words, traffic, ranks = self._words, self.traffic, self._ranks
         parity = ranks.calls & 1

@@ -23,7 +23,7 @@ OUTSIDE, SCATTERED = -1, -2  # offsets of buffers that are outside the heap, and
 
 
 class Copy(NamedTuple):
-    """A copy between a call's ``arrays[buffer][part]`` and ``stage``."""
+    """A planned copy between the slice ``part`` of a call's buffer number ``buffer`` and the array ``stage``."""
 
     copy: Callable[[Array, Array], Any]
     buffer: int
@@ -32,7 +32,11 @@ class Copy(NamedTuple):
 
 
 class Block(NamedTuple):
-    """A reduction of ``parts`` into ``mine``, which is then copied to each of ``theirs``."""
+    """A planned reduction of one cache-sized block.
+
+    The inputs ``parts`` are reduced into the array ``mine``. The result is then copied to the other ranks' arrays,
+    ``theirs``.
+    """
 
     combine: Combine
     parts: Sequence[Array]  # in rank order
@@ -43,7 +47,10 @@ class Block(NamedTuple):
 
 @dataclass
 class Round:
-    """The stages of one round, in order of execution. The first sync follows ``fill``."""
+    """The copies and reductions that move one portion of a collective's data.
+
+    The fields are listed in order of execution. All ranks synchronize after the copies in ``fill``.
+    """
 
     fill: list[Copy] = field(default_factory=list)  # copies into our staging area
     blocks: list[Block] = field(default_factory=list)
@@ -54,7 +61,7 @@ class Round:
 
 @dataclass
 class Plan:
-    """The plan of one call. ``text`` describes everything that must match across ranks."""
+    """The precomputed steps of one collective call. Its description, ``text``, must be the same on all ranks."""
 
     text: str
     rounds: list[Round] = field(default_factory=list)
@@ -91,7 +98,14 @@ def make_plan(
 
 
 class CachedCall(NamedTuple):
-    """A cached all-reduce: copy ``home`` to ``stage``, sync, run ``work``, and sync again if ``second_sync``."""
+    """Precomputed views and operations that let a repeated all-reduce run with little Python overhead.
+
+    Attributes:
+        stage: Shared slot into which a small buffer is copied before the ranks synchronize. Empty for a large buffer.
+        home: The buffer's own memory, which is the source of that copy.
+        work: Reductions and copies to run once all ranks have arrived.
+        second_sync: Whether the ranks must synchronize again after that work.
+    """
 
     plan: Plan
     signature: int
@@ -107,9 +121,9 @@ CachedCalls = tuple[CachedCall, CachedCall]  # for even and for odd calls
 
 
 class CachedAllReduce(NamedTuple):
-    """The cached all-reduce of one buffer in the heap.
+    """The cache entry for repeated all-reduces of one buffer in the shared heap.
 
-    ``twin`` aliases the buffer's original memory, to detect whether the buffer has since been pointed elsewhere.
+    ``twin`` is an alias of the buffer's original storage. It is used to detect that the buffer's storage was replaced.
     """
 
     buffer: torch.Tensor  # held so that its ID cannot be reused
@@ -157,7 +171,7 @@ class _Piece(NamedTuple):
 
 @dataclass
 class _Stream:
-    """Consecutive elements of one dtype, at byte ``offset`` of every rank's area."""
+    """Buffer slices of one dtype, packed back to back at byte ``offset`` of each rank's shared memory area."""
 
     dtype: torch.dtype
     offset: int
@@ -197,7 +211,7 @@ def _lay_out(region: Region, places: Sequence[Place], parity: int) -> _Layout:
 
 
 def _pack(places: dict[int, Place], room: int) -> list[list[_Stream]]:
-    """Pack buffers by dtype into rounds of at most ``room`` bytes, splitting them where necessary."""
+    """Pack buffers by dtype into rounds of at most ``room`` bytes. A buffer may be split across rounds."""
     rounds: list[list[_Stream]] = []
     used = room
     for dtype in dict.fromkeys(dtype for _, _, dtype in places.values()):
@@ -242,7 +256,7 @@ def _reduce_rounds(region: Region, rank: int, layout: _Layout, op: str) -> list[
 
 
 def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) -> list[Block]:
-    """Split this rank's chunk of ``views`` into blocks. Chunks are aligned to cache lines."""
+    """Plan the reduction of this rank's chunk of the data, as a list of cache-sized blocks."""
     numel, world, per_line = len(views[0]), len(views), LINE // dtype.itemsize
     lines, step = -(-numel // per_line), BLOCK // dtype.itemsize
     first, last = (min(numel, lines * r // world * per_line) for r in (rank, rank + 1))

@@ -38,9 +38,10 @@ def supported() -> str | None:
 
 
 class Region:
-    """An anonymous memory map, shared with processes forked after its creation and freed when the last one exits.
+    """The shared memory through which the ranks of one host communicate.
 
-    It uses no space in /dev/shm, which containers often limit to 64 MB.
+    It is an anonymous memory map that forked processes inherit, and it is freed when the last of them exits. It uses no
+    space in /dev/shm, which containers often limit to 64 MB.
     """
 
     def __init__(self, memory: mmap.mmap, world: int, nbytes_per_rank: int, crowded: bool) -> None:
@@ -50,9 +51,13 @@ class Region:
 
     @classmethod
     def create(cls, world: int, nbytes_per_rank: int, fd: int = -1, crowded: bool | None = None) -> Region:
-        """Map a region for ``world`` ranks with a heap of ``nbytes_per_rank`` each. Pages are allocated on first use.
+        """Map a region for ``world`` ranks. Pages are allocated on first use.
 
-        To share it with unrelated processes, pass a memfd as ``fd``. They must pass the creator's value of ``crowded``.
+        Args:
+            nbytes_per_rank: Size of each rank's heap.
+            fd: A memfd to map, for sharing the region with processes that are not forked from this one.
+            crowded: Whether there are more ranks than cores, which is detected by default. All processes must use the
+                same value.
         """
         if reason := supported():
             raise ConfigError(f"Cannot create a shared memory region: {reason}. Use --link tcp.")
@@ -91,7 +96,7 @@ class Region:
         return self.scratch(rank) + SCRATCH
 
     def mark_dead(self, rank: int) -> None:
-        """Make ranks that wait for ``rank`` raise ``PeerLost``. The supervisor calls this after reaping it."""
+        """Mark ``rank`` as dead, so that ranks waiting for it raise ``PeerLost``. Only the supervisor calls this."""
         self.words[self.control(rank) // 8 + DEAD] = 1
 
     def write_text(self, rank: int, offset: int, text: bytes) -> None:
@@ -103,7 +108,7 @@ class Region:
         return self.memory[start : start + size].split(b"\0")[0].decode(errors="replace")
 
     def close(self) -> None:
-        """Drop the reference to the map. Tensors in it stay valid. Safe to call twice."""
+        """Release this object's reference to the shared memory. Existing tensors stay valid. Safe to call twice."""
         if hasattr(self, "memory"):
             self.words.release()
             # Do not call memory.close(). torch.frombuffer does not lock the buffer, so its tensors would dangle.

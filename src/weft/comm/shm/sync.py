@@ -40,16 +40,16 @@ TELL_S = 1.0  # timeout for all ranks to report their call sites after a mismatc
 
 
 class RankSync:
-    """The synchronization state of ``rank``. ``ids`` are the process IDs used in error messages.
+    """One rank's side of the barrier that synchronizes the ranks of a region and propagates their errors.
 
-    ``ShmLink`` inlines ``meet`` for cached calls, so it uses these attributes directly.
+    ``ids`` are the process IDs used in error messages. ``ShmLink`` accesses the attributes directly in its fast path.
 
     Attributes:
         calls: Number of completed calls.
         count: Number of syncs that this rank has started.
         passed: Number of syncs that all ranks have reached.
         now: Plan of the current call.
-        said: Plans whose descriptions are in the control page, for even and odd calls.
+        published_calls: Plans whose descriptions are in the control page, for even and odd calls.
     """
 
     def __init__(self, region: Region, rank: int, deadline_s: float, ids: Sequence[int]) -> None:
@@ -68,11 +68,11 @@ class RankSync:
         self._limit_s, self._deadline = deadline_s, 0.0
 
     def wait_until(self, since: float, limit_s: float) -> None:
-        """Set the timeout of later waits to expire ``limit_s`` seconds after ``since``."""
+        """Set the timeout of later waits to ``limit_s`` seconds after the ``perf_counter`` timestamp ``since``."""
         self._limit_s, self._deadline = limit_s, since + limit_s
 
     def meet(self) -> None:
-        """Perform a call's first sync: publish its signature, wait for all ranks, and check that theirs match."""
+        """Wait for all ranks to enter the current call, and raise Mismatch if any rank is making a different call."""
         plan, words, parity = self.now, self._words, self.calls & 1
         if self.published_calls[parity] is not plan:
             self.publish_call()
@@ -86,7 +86,7 @@ class RankSync:
                 self.raise_mismatch()
 
     def publish_call(self, where: str = "") -> None:
-        """Write the current call's description, followed by ``where``, to our control page."""
+        """Write the current call's description and the call site ``where`` to shared memory."""
         site = where.encode()[-TEXT_BYTES // 2 :]
         text = self.now.text.encode()[: TEXT_BYTES - 1 - len(site)] + site
         self._region.write_text(self._rank, TEXT + (self.calls & 1) * TEXT_BYTES, text)
@@ -128,9 +128,12 @@ class RankSync:
     # Errors
 
     def _look_for_missing(self, target: int, long: bool, late: bool) -> None:
-        """Raise if a rank that has not reached ``target`` is gone, or if the wait is ``late``.
+        """Raise if a rank that has not arrived is gone, or if the timeout has expired.
 
-        The flags are always checked. The processes themselves are checked only once the wait is ``long``.
+        Args:
+            target: Counter value that all ranks must reach.
+            long: Whether to also ask the kernel if the processes have exited, which is slower than reading their flags.
+            late: Whether the timeout has expired.
         """
         words, missing = self._words, self.missing(target)
         gone = set()
@@ -150,7 +153,7 @@ class RankSync:
         return [rank for rank, control in enumerate(self.controls) if self._words[control + ARRIVED] < target]
 
     def raise_mismatch(self) -> NoReturn:
-        """Raise Mismatch. Every rank detects it, so one more sync lets them exchange their call sites."""
+        """Raise a Mismatch that lists each rank's call. The ranks synchronize once more to share their call sites."""
         parity, callers = self.calls & 1, dict[tuple[int, str], list[int]]()
         self.publish_call(f" at {call_site()}")
         self._deadline = min(self._deadline, time.perf_counter() + TELL_S)
@@ -171,7 +174,11 @@ class RankSync:
         self._words[self.mine + CLOSED] = 1
 
     def publish_error(self, error: BaseException) -> CommError:
-        """Publish ``error``, so that other ranks need not wait for their timeout. Return the error for later calls."""
+        """Report ``error`` to the other ranks, so that they fail without waiting for their timeout.
+
+        Returns:
+            The error as a CommError, which later calls on this link should raise.
+        """
         if not isinstance(error, CommError):
             cause = f"{type(error).__name__}: {error}".rstrip(": ")
             error = PeerLost(
@@ -186,9 +193,9 @@ class RankSync:
         return error
 
     def raise_peer_error(self) -> None:
-        """Raise the error of the rank that failed, whose buffers may no longer be used.
+        """Raise the error that a failed rank has published.
 
-        Do nothing if it failed in a later sync. All ranks reached the current one, and the next will raise.
+        If that rank failed only after passing the current sync, return instead. The next sync raises the error.
         """
         first = self._words[BROKEN] - 1
         if self._words[self.controls[first] + GAVE_UP] > self.passed + 1:

@@ -16,10 +16,7 @@ if TYPE_CHECKING:
 
 
 class Transfers:
-    """The shared-memory transfers of ``rank``.
-
-    Each method carries out one collective according to its plan; a transfer that fails cannot be continued.
-    """
+    """One rank's implementation of the shared-memory collectives."""
 
     def __init__(self, region: Region, rank: int, ranks: RankSync) -> None:
         self._region, self._rank, self._ranks, self._words = region, rank, ranks, region.words
@@ -45,7 +42,10 @@ class Transfers:
                 copy(arrays[buffer][part], stage)
 
     def gather(self, plan: Plan, data: Array, dtype: torch.dtype, length: int, row: int) -> list[tuple[int, Array]]:
-        """Gather every rank's length in dim 0 and its data, which has ``row`` elements per index of dim 0."""
+        """Return a (length, flat data) pair for each rank.
+
+        ``length`` is the size of dim 0 of this rank's tensor, and ``row`` is the number of elements in each row.
+        """
         arrays, memory, parity = arrays_of(dtype), self._region.memory, self._ranks.calls & 1
         slot, scratch = functools.partial(self._region.slot, parity=parity), self._region.scratch
         self._words[self._ranks.mine + LENGTH + parity] = length
@@ -90,7 +90,7 @@ class Transfers:
             sync = self._ranks.sync
 
     def reduce_scatter(self, plan: Plan, mine: torch.Tensor, given: torch.Tensor) -> None:
-        """Reduce-scatter, summing in rank order to match an all-reduce."""
+        """Reduce-scatter ``given`` into ``mine``. Summing in rank order gives the same result as an all-reduce."""
         arrays, memory, size = arrays_of(mine.dtype), self._region.memory, mine.element_size()
         rows, result = [flat_of(row) for row in given], flat_of(mine)
         area, room, second_sync = self._area(given.nbytes)

@@ -1,12 +1,11 @@
 """A link on torch.distributed, with Gloo for CPU tensors and NCCL for GPU tensors. The default group is not used.
 
-Torch silently returns a wrong sum if ranks pass different shapes. Every call therefore starts by all-gathering a
-fixed-size slot with a digest of the call on Gloo. This detects any difference in operation, root, number of tensors,
-shapes or dtypes before data is modified. Small payloads are sent in the slot itself, and large calls pay about 0.1-0.2
-ms for it.
+Torch can silently return a wrong sum if ranks pass different shapes. Every call therefore starts by all-gathering a
+small fixed-size message, the slot, which holds a hash of the operation, shapes and dtypes. This detects a mismatch
+before any data is modified. Small payloads are sent in the slot itself.
 
-Torch identifies a dead rank only by its port, and a stalled rank not at all. To name the rank at fault, the link
-inspects the processes on this host and the errors that ranks write to the store.
+Torch's errors do not say which rank died or stalled. To name that rank, the link inspects the processes on this host
+and the errors that ranks write to the store.
 """
 
 from __future__ import annotations
@@ -194,7 +193,7 @@ class TorchDistLink(Link):
     # The slot that begins every call
 
     def _meet(self, call: Meta, data: torch.Tensor | None = None, num_rows: int = 0) -> list[_Slot]:
-        """All-gather the fixed-size slots, which carry up to INLINE_BYTES of data, and check that the calls match."""
+        """Exchange slots with all ranks, and raise Mismatch if their calls differ. A slot may carry a small payload."""
         import torch
 
         begin = time.monotonic()
@@ -221,7 +220,7 @@ class TorchDistLink(Link):
         return torch.split(gathered, SLOT_BYTES)
 
     def _mismatch(self, call: Meta, digests: list[bytes]) -> Mismatch:
-        """Build the Mismatch error. Every rank detects it, so they can exchange call descriptions in one more slot."""
+        """Exchange call descriptions with all ranks, and return a Mismatch error that lists them."""
         site = f" at {call_site()} (its call {self._seq})".encode()
         text = f"{call}".encode()[: SLOT_BYTES - len(site)] + site
         slots = self._exchange_slots(_from_bytes(text.ljust(SLOT_BYTES, b"\0")))
@@ -234,7 +233,7 @@ class TorchDistLink(Link):
 
     @contextmanager
     def _call(self, op: str, tensors: Sequence[torch.Tensor], ragged: bool = False) -> Iterator[Meta]:
-        """Number, describe and time a call. If it fails, close the link and report the error to the other ranks."""
+        """Track one collective call. If the call fails, close the link and notify the other ranks."""
         if self._error is not None:
             raise self._error
         if self._closed:
@@ -332,7 +331,7 @@ class _Slot(NamedTuple):
 
 @contextmanager
 def _flattened(buffers: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield one flat tensor per dtype and device, and copy back on exit. A lone contiguous buffer is used in place."""
+    """Yield one flat tensor per dtype and device, and copy the results back into ``buffers`` on exit."""
     import torch
 
     tensors = sorted((b.detach() for b in buffers if b.numel()), key=lambda t: (str(t.dtype), str(t.device)))

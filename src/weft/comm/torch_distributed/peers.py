@@ -1,4 +1,4 @@
-"""Identification of the rank at fault when a torch.distributed call fails. Torch names at most a socket.
+"""Finds out which rank caused a torch.distributed call to fail, because torch's errors name at most a socket.
 
 Each rank inspects the processes on its own host, and the errors that other ranks wrote to the group's store.
 """
@@ -24,7 +24,7 @@ GRACE_S = 1.0  # how long a failing rank waits for the other ranks' reports
 
 
 class Peers:
-    """The status of a group's other ranks, as observed by ``rank``."""
+    """A monitor that reports which of a group's other ranks have failed, exited or stalled."""
 
     def __init__(self, store: Store, rank: int, world: int) -> None:
         self._store, self._rank, self._world = store, rank, world
@@ -32,7 +32,7 @@ class Peers:
         self._pids: dict[int, int] = {}  # ranks on this host only
 
     def meet(self) -> None:
-        """Publish this process's host and PID, and wait for the other ranks'. Raise RuntimeError on a store timeout."""
+        """Exchange host IDs and PIDs with all ranks through the store. Raise RuntimeError if the store times out."""
         here = _host_id()
         self._store.set(f"process/{self._rank}", f"{here} {os.getpid()}")
         names = [self._store.get(f"process/{k}").decode().split() for k in range(self._world)]
@@ -51,7 +51,7 @@ class Peers:
         self._note("left", "")
 
     def find_lost(self, doing: str) -> CommError | None:
-        """Return another rank's reported error, PeerLost if a local process has exited, or else None."""
+        """Return an error if another rank has reported a failure or a rank on this host has exited, or else None."""
         dead = self._in_state("XZ")  # checked first, because a rank reports its error before it exits
         for k in self._others:
             if text := self._noted("error", k):
@@ -59,7 +59,10 @@ class Peers:
         return PeerLost(f"{doing}: {ranks_are(dead)} gone (the process has exited).", dead) if dead else None
 
     def blame(self, error: RuntimeError, doing: str, deadline_s: float) -> CommError:
-        """Convert torch's ``error`` to a CommError that names the rank at fault. This takes at most GRACE_S."""
+        """Convert torch's ``error`` to a CommError that names the rank at fault, if that rank can be identified.
+
+        This waits up to ``GRACE_S`` for the other ranks' reports.
+        """
         late = "timed out" in str(error).lower()
         self._note("failing", "")
         until = time.monotonic() + GRACE_S

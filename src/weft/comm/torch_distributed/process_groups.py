@@ -86,7 +86,10 @@ class ProcessGroups:
         return self._group_of(flat).allreduce([flat], options)
 
     def all_gather(self, gathered: torch.Tensor, mine: torch.Tensor) -> Any:
-        """Start concatenating every rank's ``mine``, which must have equal sizes, into ``gathered``."""
+        """Start an all-gather of the tensor ``mine`` into ``gathered``.
+
+        All ranks must pass tensors of the same size.
+        """
         return self._group_of(mine)._allgather_base(gathered, mine)
 
     def broadcast(self, flat: torch.Tensor, root: int) -> Any:
@@ -95,10 +98,10 @@ class ProcessGroups:
         return self._group_of(flat).broadcast([flat], options)
 
     def wait(self, works: list[Any], deadline_s: float, describe_call: Callable[[], str]) -> None:
-        """Wait for ``works`` to finish, removing each from the list, and clear the list on failure.
+        """Wait for all ``works`` to finish, and empty the list even if one fails.
 
-        A Work keeps its group's sockets open for as long as a traceback refers to it. They must close, because that is
-        how ranks without a socket to the lost rank learn of the failure.
+        A Work that a traceback still refers to would keep its group's sockets open. Those sockets must close, because
+        some ranks learn of a failure only that way.
         """
         try:
             while works:
@@ -112,9 +115,9 @@ class ProcessGroups:
             raise self._peers.blame(error, describe_call(), deadline_s) from error
 
     def _wait_for_gloo(self, works: list[Any], describe_call: Callable[[], str]) -> None:
-        """Wait for the first work, while polling for lost ranks.
+        """Wait for the first of ``works``, while polling for lost ranks.
 
-        Gloo misses about one death in a hundred and then waits for its full timeout. A detected loss is raised only if
+        Gloo occasionally misses a rank's death and then waits for its full timeout. A detected loss is raised only if
         the work is still unfinished at the next poll.
         """
         lost: CommError | None = None
@@ -150,9 +153,9 @@ class ProcessGroups:
 def wait_for_nccl(work: Any, deadline_s: float) -> None:
     """Wait until the GPU has finished ``work``.
 
-    Torch's wait returns as soon as the work is queued if it has no timeout. With one, it polls once per millisecond,
-    which is longer than a small exchange takes. This function busy-polls for SPIN_S and then sleeps for 1% of the
-    elapsed time between polls. It calls torch's wait only at the end, to raise any error.
+    Without a timeout, ``work.wait`` returns as soon as the work is queued. With a timeout, it polls too slowly for
+    small exchanges. This function therefore does its own polling, and calls ``work.wait`` only at the end to raise any
+    error.
     """
     begin = now = time.monotonic()
     while not work.is_completed() and now - begin < deadline_s:
