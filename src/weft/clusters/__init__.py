@@ -17,7 +17,10 @@ CLUSTERS = ("auto", "local", "torchrun", "inprocess")
 
 
 def pick_cluster(cluster: Cluster | str) -> Cluster:
-    """Return the named cluster. ``auto`` is torchrun under torchrun, srun or mpirun, and local otherwise."""
+    """Return the cluster with this name. A ``Cluster`` instance is returned unchanged.
+
+    "auto" selects "torchrun" if torchrun, srun or mpirun started this process, and "local" otherwise.
+    """
     if isinstance(cluster, Cluster):
         return cluster
     if cluster == "auto":
@@ -43,9 +46,10 @@ def pick_cluster(cluster: Cluster | str) -> Cluster:
 
 
 def pick_transport(cluster: str, link: str, world: int, device: str, apart: bool = False) -> tuple[str, str]:
-    """Return the transport that connects the workers and the reason for choosing it.
+    """Return the transport that connects the workers, and the reason for choosing it.
 
-    Raises Incompatible if ``link`` cannot work on this cluster. See ``Session`` for ``apart``.
+    ``apart`` is True if the workers share a machine but communicate over a virtual network. Raises Incompatible if the
+    requested ``link`` cannot work on this cluster.
     """
     place = pick_cluster(cluster)
     if apart and link == "auto" and world > 1:
@@ -81,5 +85,5 @@ def rank_here() -> int:
 
 
 def is_follower(cluster: str) -> bool:
-    """Return True if another process, rank 0, reports progress to the user."""
+    """Return True if this process belongs to a torchrun cluster and is not rank 0, which reports the progress."""
     return cluster == "torchrun" and rank_here() != 0

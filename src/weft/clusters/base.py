@@ -1,7 +1,7 @@
 """The interface of clusters, which start, signal and stop a run's processes and relay their messages.
 
-Each process calls an entry point, given as "module:function", with a ``ProcessHandle`` that provides everything it
-needs. ``member`` is a process's ID within the run.
+Each process runs an entry point, given as "module:function", and passes it a ``ProcessHandle``. Throughout this
+package, ``member`` is a process's ID within the run.
 """
 
 from __future__ import annotations
@@ -96,20 +96,20 @@ class MemberSpec:
 
 
 class ProcessHandle(ABC):
-    """A process's interface to its cluster."""
+    """The handle through which a worker process reports to the launcher and connects to other processes."""
 
     spec: MemberSpec
 
     @abstractmethod
     def send(self, message: dict[str, Any]) -> None:
-        """Send a message to the driver, blocking while the driver is behind. The process dies with the driver."""
+        """Send a message to the launcher. This may block until the launcher has read earlier messages."""
 
     @abstractmethod
     def stop_requested(self) -> bool: ...
 
     @abstractmethod
     def note(self, call: LastCall) -> None:
-        """Record the current call where it remains readable if this process hangs or dies."""
+        """Record the current communication call, so that it can be reported if this process hangs or dies."""
 
     def keep(self, data: bytes) -> None:
         """Save ``data`` for the process that replaces this one if it is killed."""
@@ -121,11 +121,14 @@ class ProcessHandle(ABC):
 
     @abstractmethod
     def link(self, group: str = WORLD) -> Link:
-        """Join ``group`` and return its link. Blocks until all of its processes have joined or the timeout expires."""
+        """Join the process group ``group`` and return its link.
+
+        This may block until the other processes have joined.
+        """
 
     @abstractmethod
     def endpoint(self, group: str = WORLD) -> Endpoint:
-        """Join ``group``, whose ``LinkSpec`` sets ``frames``, and return this process's endpoint."""
+        """Return this process's point-to-point endpoint in ``group``. The group's ``LinkSpec`` must set ``frames``."""
 
 
 @dataclass(frozen=True)
@@ -144,10 +147,11 @@ class Output:
 
 @dataclass(frozen=True)
 class Exited:
-    """The exit of a process.
+    """An event that reports that a process has exited.
 
-    ``error`` is the exception it raised (see ``errors.to_wire``), or None if it succeeded or was killed. ``signal`` is
-    the signal that killed it, or 0.
+    Attributes:
+        signal: The signal that killed the process, or 0.
+        error: The exception that the process raised, serialized by ``errors.to_wire``, or None.
     """
 
     member: int
@@ -205,10 +209,11 @@ SessionEvent = Message | Output | Exited | ProcessSnapshot | StopRequested | Lis
 
 
 class Session(ABC):
-    """An open cluster, for use by one thread.
+    """A connection to a cluster, used to start and stop processes and to receive their events. Not thread-safe.
 
-    Under an external launcher such as torchrun, one process drives the run and the others follow it. ``join``
-    determines which. The default methods suit clusters without an external launcher.
+    Under an external launcher such as torchrun, one process drives the run and the others follow its commands. Each
+    process learns its part by calling ``join``. The default implementations are for clusters without an external
+    launcher.
     """
 
     launch: str = ""  # ID of the external launch, stable across restarts; empty if there is none
@@ -233,9 +238,11 @@ class Session(ABC):
         return True
 
     def follow(self, task: dict[str, Any], stop_asked: Callable[[], bool]) -> dict[str, Any]:
-        """Execute the driving process's commands until the run ends, and return the result.
+        """Execute the driving process's commands until the run ends, and return the run's result.
 
-        ``task`` is the task reference as resolved by this process.
+        Args:
+            task: This process's own task reference, which its worker uses to load the task.
+            stop_asked: A function that returns True once this process has received a stop signal.
         """
         raise NotImplementedError
 
@@ -257,8 +264,8 @@ class Session(ABC):
     def ask(self) -> None:
         """Request a snapshot of every process of the latest ``start``, including those that have exited.
 
-        A ``ProcessSnapshot`` event arrives for each within a second, unless its host is gone. The processes are not
-        disturbed.
+        ``poll`` then returns a ``ProcessSnapshot`` for each process whose host is reachable. The processes keep
+        running.
         """
 
     @abstractmethod
@@ -330,7 +337,7 @@ class WorkerCall:
 
 
 def all_reduce_bytes_fn(specs: Sequence[LinkSpec]) -> Callable[[int, int], int]:
-    """Return a function from (nbytes, world) to the bytes that one rank sends in an all-reduce of that size."""
+    """Return a function ``f(nbytes, world)`` that gives the bytes one rank sends in an all-reduce over these links."""
     by_world = {spec.world: spec for spec in reversed(specs)}
 
     def bytes_for(nbytes: int, world: int) -> int:

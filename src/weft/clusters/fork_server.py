@@ -52,9 +52,10 @@ NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 
 
 class GroupTransport:
-    """The resources that must exist before a group is forked: shared memory, listening sockets or a store.
+    """The resources through which one process group communicates: shared memory, listening sockets or a store.
 
-    See ``namespace_for`` for ``standings``.
+    They are created before the group's processes are forked, so that the processes inherit them. ``standings`` are the
+    network namespaces to place the processes in, if any.
     """
 
     def __init__(self, spec: LinkSpec, standings: Sequence[NetworkNamespace] = ()) -> None:
@@ -184,9 +185,10 @@ class GroupTransport:
 
 
 def namespace_for(member: int, standings: Sequence[NetworkNamespace]) -> NetworkNamespace | None:
-    """Return the network namespace of process ``member``, assigned round-robin.
+    """Return the network namespace of process ``member``. Processes are assigned to ``standings`` round-robin.
 
-    Returns None for the fork server's own network, which the preflight process always uses.
+    Returns None if there are no namespaces or ``member`` is negative, as it is for the preflight process. Such a
+    process stays in the fork server's network.
     """
     return standings[member % len(standings)] if standings and member >= 0 else None
 
@@ -276,16 +278,16 @@ class ForkServer:
             self.serve_once(None)
 
     def serve_once(self, timeout_s: float | None) -> None:
-        """Handle one batch of events.
+        """Wait up to ``timeout_s`` for events, and handle them.
 
-        Exits come last, because reaping a child closes pipes that may be in the batch.
+        Child exits are handled last, because reaping a child closes pipes that other pending events may refer to.
         """
         ready = [key for key, _ in self.selector.select(timeout_s)]
         for key in sorted(ready, key=lambda key: key.fileobj == self.wake_read):
             key.data()
 
     def warm_up(self) -> None:
-        """Import what every process needs, including torch._dynamo, which costs the first optimizer a second."""
+        """Import the modules that every worker needs, so that forked workers do not have to."""
         with importing():
             importlib.import_module("torch._dynamo")
             load_validator()
@@ -488,12 +490,13 @@ class ForkServer:
 
 @contextlib.contextmanager
 def importing() -> Iterator[None]:
-    """Disable garbage collection during imports, then freeze the imported objects.
+    """Make imports inside this block safe and cheap for a process that forks afterward.
 
-    Modules are never freed. Collecting would slow imports by a fifth, and would make forked children copy shared pages.
+    Garbage collection is disabled during the block, and all objects are frozen at its end. Otherwise the collector
+    would slow down the imports and make forked children copy shared memory pages.
 
-    A module may look for GPUs when it is imported, which must not initialize CUDA before a fork. The NVML check avoids
-    that, but it also counts GPUs whose driver torch cannot use, so workers must not inherit it.
+    Some modules look for GPUs on import, but CUDA must not be initialized before a fork. PYTORCH_NVML_BASED_CUDA_CHECK
+    prevents that. The variable is set only during the block, because it also makes torch count GPUs that it cannot use.
     """
     gc.disable()
     was_set = NVML_CHECK in os.environ

@@ -85,7 +85,7 @@ class ProcessSession(Session):
         ]
 
     def spread(self, standings: Sequence[NetworkNamespace]) -> None:
-        """Place processes started from now on in these network namespaces, round-robin. Empty means no namespaces."""
+        """Assign processes started from now on to these network namespaces, round-robin. Pass () to stop doing so."""
         self._send({"do": "spread", "standings": msgspec.to_builtins(standings)})
         self.apart = bool(standings)
 
@@ -125,7 +125,7 @@ class ProcessSession(Session):
         self._kill()
 
     def abort(self) -> None:
-        """Kill all of the session's processes. Safe to call from any thread, and makes ``poll`` raise."""
+        """Kill the fork server and its workers. This is safe to call from any thread, and makes ``poll`` raise."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
@@ -161,7 +161,7 @@ class ProcessSession(Session):
         return self._process.poll() is None
 
     def _started_by_members(self) -> list[int]:
-        """Return the PIDs that exited workers left behind in the fork server's process session."""
+        """Return the PIDs of any processes that the workers started and left running."""
         return [pid for pid in psutil.pids() if pid != self.pid and session_of(pid) == self.pid]
 
     def _send(self, command: dict[str, Any]) -> None:
@@ -180,7 +180,10 @@ class ProcessSession(Session):
 
 
 def path_command(preload: Sequence[str], folder: str = "") -> dict[str, Any]:
-    """Return the command that sets the workers' ``sys.path`` and working directory (``folder``, or else ours)."""
+    """Return the command that gives workers this process's ``sys.path``, and ``folder`` as their working directory.
+
+    ``folder`` defaults to the current working directory.
+    """
     place = here()
     path = [entry or place for entry in sys.path]
     if folder and folder != place and place in path:

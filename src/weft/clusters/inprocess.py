@@ -1,7 +1,7 @@
 """A cluster that runs every worker as a thread of this process, for notebooks, debuggers and tests.
 
-Random generators are global to the process, so only one rank computes at a time, with its own generator state. A rank
-holds a baton while it computes and releases it while it waits for communication.
+Random number generators are global to the process, so only one rank computes at a time, with its own generator state. A
+rank holds a lock (``Baton``) while it computes, and releases the lock while it waits for communication.
 """
 
 from __future__ import annotations
@@ -68,8 +68,9 @@ class FairLock:
 
 
 class Baton:
-    """A lock that swaps its holder's random generator state in and out.
+    """A lock that lets one worker thread compute at a time, and gives each thread its own random state.
 
+    Releasing the lock saves the global random state, and acquiring it restores the state that this thread saved.
     ``release`` does nothing after an ``acquire`` that timed out.
     """
 
@@ -166,7 +167,10 @@ class InProcessSession(Session):
         self._before: tuple[Any, int] | None = (_random_state(), _num_threads())  # restored on close
 
     def restore_environment(self, wanted: ProcessEnvironment) -> list[str]:
-        """Report a different working directory. It belongs to the calling program, so it is left unchanged."""
+        """Return a note if the run was started in a different working directory.
+
+        The working directory is not changed, because the workers share it with the calling program.
+        """
         if not wanted.folder or os.path.realpath(wanted.folder) == os.path.realpath("."):
             return []
         return [

@@ -72,10 +72,10 @@ def _of_mpi(
 
 
 def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Derive torchrun's variables from those of srun.
+    """Derive torchrun's variables from those of srun. Return an empty dict if there is only one process.
 
-    A batch script and salloc's shell also have SLURM_NTASKS, but there it is the allocation, not the number of running
-    tasks.
+    SLURM_NTASKS is ignored in a batch script and in salloc's shell. There it gives the size of the allocation rather
+    than the number of running processes.
     """
     rank, node = _number(environ, "SLURM_PROCID"), _number(environ, "SLURM_NODEID")
     is_task = _number(environ, "SLURM_STEP_ID", FIRST_IMPLICIT_STEP) < FIRST_IMPLICIT_STEP or rank > 0
@@ -100,9 +100,10 @@ def _of_srun(environ: Mapping[str, str]) -> Mapping[str, str]:
 def _variables(
     environ: Mapping[str, str], who: str, job: str, rank: int, hosts: Sequence[int], host: int, address: str
 ) -> Mapping[str, str]:
-    """Build torchrun's variables. ``hosts`` is the number of processes on each host.
+    """Build torchrun's variables for a process that srun or mpirun started.
 
-    These launchers provide no store, so rank 0 hosts one on a port that every process can derive from the job ID.
+    ``hosts`` lists the number of processes on each host, and ``host`` is the index of this one. These launchers provide
+    no rendezvous store, so rank 0 hosts one. Its port is derived from the job ID unless MASTER_PORT is set.
     """
     told = {
         "RANK": rank,
@@ -151,7 +152,11 @@ def batch_job(environ: Mapping[str, str]) -> str:
 
 
 def launched_by(environ: Mapping[str, str], agents: Sequence[str], number: int) -> Launch:
-    """Describe this launch. ``agents`` are torchrun's agent processes, and ``number`` counts this program's runs."""
+    """Build the ``Launch`` that identifies a run from the variables of torchrun and Slurm.
+
+    ``agents`` are the IDs of torchrun's agents. ``number`` is 1 for this program's first run, 2 for its second, and so
+    on.
+    """
     run_id = environ.get(MARK, "none")
     return Launch(
         agents=tuple(sorted(agents)),

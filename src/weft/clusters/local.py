@@ -1,4 +1,4 @@
-"""Supervised processes on this machine, forked from one fork server. The default cluster."""
+"""The default cluster, which forks workers on this machine from a fork server."""
 
 from __future__ import annotations
 
@@ -158,10 +158,13 @@ POOLS: list[ForkServerPool] = []  # one per active ``warm`` block, innermost las
 
 @cache
 def spawner_thread(pid: int) -> ThreadPoolExecutor:
-    """Return a thread that lives as long as process ``pid``. Fork servers die with the thread that started them."""
+    """Return the executor that starts fork servers for process ``pid``.
+
+    A fork server dies when the thread that started it exits, so it must be started from a long-lived thread.
+    """
     return ThreadPoolExecutor(1, "fork-servers")
 
 
 def surroundings() -> dict[str, str]:
-    """Return the environment, which a fork server inherits at startup and cannot update later."""
+    """Return a copy of the environment variables. A fork server can be reused only while they stay the same."""
     return dict(os.environ)

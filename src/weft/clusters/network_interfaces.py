@@ -14,10 +14,11 @@ ROUTES = Path("/proc/net/route")
 
 
 def address_of(wanted: str) -> str:
-    """Return the IPv4 address of the first interface that ``wanted`` (GLOO_SOCKET_IFNAME) names.
+    """Return the IPv4 address of the first interface that matches ``wanted``, a value of GLOO_SOCKET_IFNAME.
 
-    Gloo takes a list of names. NCCL's forms are accepted too, because users give both variables the same value: a
-    prefix ("eth" matches eth0), an exact name ("=eth0"), or exclusions ("^docker,lo").
+    Gloo itself takes a list of names. NCCL's syntax is accepted too, because users often give NCCL_SOCKET_IFNAME and
+    this variable the same value. It allows a prefix ("eth" matches eth0), an exact name ("=eth0"), or exclusions
+    ("^docker,lo").
     """
     have, outward = addresses(), default_routes()
     if found := matching(wanted, sorted(have, key=lambda name: name not in outward)):

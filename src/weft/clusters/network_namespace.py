@@ -1,4 +1,4 @@
-"""Entering a Linux network namespace, and listening in one from outside."""
+"""Helpers for moving a process into a Linux network namespace, or opening a listening socket inside one."""
 
 from __future__ import annotations
 

@@ -10,14 +10,17 @@ _LENGTH = 4
 
 
 class RespawnState:
-    """A double buffer per process, with one byte that selects the valid half. Create it before forking."""
+    """Shared memory in which each process can save a small state for its replacement. Create it before forking.
+
+    Each process has two buffers, and one byte that says which of them is valid.
+    """
 
     def __init__(self, members: Sequence[int]) -> None:
         self.members = tuple(members)
         self._memory = mmap.mmap(-1, (1 + 2 * HALF) * max(1, len(members)))
 
     def write(self, member: int, data: bytes) -> None:
-        """Write the inactive half and then switch to it, so that a kill during the write preserves the old data."""
+        """Save ``data`` for process ``member``. If the process is killed during the write, the old data stays valid."""
         assert len(data) <= HALF - _LENGTH
         which = self._which(member)
         half = 2 if self._memory[which] == 1 else 1

@@ -69,10 +69,10 @@ _opened = itertools.count(1)  # numbers this program's runs, which repeat in the
 
 @dataclass(frozen=True)
 class TorchrunEnv:
-    """This process's position in the launch, as described by torchrun's variables.
+    """This process's rank and rendezvous settings, read from torchrun's environment variables.
 
-    ``job`` identifies the job and is stable across restarts. ``group`` identifies the host, which ``local_rank`` cannot
-    do because it is always 0 under --virtual-local-rank.
+    ``job`` identifies the job and stays the same across restarts. ``group`` identifies the host. It cannot be derived
+    from ``local_rank``, which is always 0 under --virtual-local-rank.
     """
 
     rank: int
@@ -146,8 +146,9 @@ class TorchrunEnv:
     def address(self, environ: Mapping[str, str]) -> str:
         """Return the address at which the other hosts can reach this one.
 
-        It belongs to the interface in GLOO_SOCKET_IFNAME, or else to the interface that routes to the master. The
-        master's own name often resolves to loopback there, in which case the outward-facing interface is used.
+        This is the address of the interface named in GLOO_SOCKET_IFNAME, or else of the interface that routes to
+        MASTER_ADDR. On the master host itself, that is often the loopback interface, so the default route's interface
+        is used instead.
         """
         if self.on_one_host:
             return "127.0.0.1"
@@ -168,12 +169,15 @@ class TorchrunEnv:
 
 
 def agents() -> tuple[str, ...]:
-    """Return the ID of this host's torchrun agent. There is none under srun or mpirun, which never restart us."""
+    """Return a tuple with the ID of this host's torchrun agent, or an empty tuple under srun or mpirun."""
     return (ancestor_id(MARK),) if MARK in os.environ else ()
 
 
 def publish(seat: ProcessHandle) -> None:
-    """Write rank 0's address to the store (an entry point). If asked to host the store, do so until killed."""
+    """Write rank 0's address to the rendezvous store. This runs in a helper process.
+
+    If the payload sets ``serve``, the process also hosts the store until it is killed.
+    """
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -187,7 +191,7 @@ def publish(seat: ProcessHandle) -> None:
 
 
 def look_up(seat: ProcessHandle) -> None:
-    """Wait for rank 0's address in the store and send it to the driver (an entry point)."""
+    """Wait for rank 0's address to appear in the rendezvous store, and report it. This runs in a helper process."""
     from weft.comm.torch_distributed import connect_store
 
     given = seat.spec.payload
@@ -280,8 +284,9 @@ class Leader(TorchrunSession):
                 left = until - time.monotonic()
                 if left <= 0:
                     raise DeadlineExceeded(
-                        f"Rank {', '.join(map(str, missing))} of {self.place.world} processes did not join within "
-                        f"{deadline_s:g} s. Check the output of {self.place.launcher}, or use a longer --deadline.",
+                        f"Rank{'s' * (len(missing) > 1)} {', '.join(map(str, missing))} of {self.place.world} "
+                        f"processes did not join within {deadline_s:g} s. Check the output of {self.place.launcher}, "
+                        "or use a longer --deadline.",
                         tuple(missing),
                     )
                 waiting: list[socket.socket | Pipe] = [listener, *strangers]
@@ -545,7 +550,11 @@ def _outcome(outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def _without_task(spec: MemberSpec) -> MemberSpec:
-    """Remove the task from ``spec``. Each process supplies its own, since paths differ and pickles must not be sent."""
+    """Return a copy of ``spec`` without the task, for sending to a follower.
+
+    Each follower fills in its own task, because paths differ between hosts and pickles must not be sent over the
+    network.
+    """
     config = {**spec.payload["config"], "task": None}
     return dataclasses.replace(spec, payload={**spec.payload, "config": config})
 
@@ -576,7 +585,10 @@ def _is_loopback(host: str) -> bool:
 
 
 def _nccl_interface(host: str) -> dict[str, str]:
-    """Return the variable that points NCCL to the interface of ``host``. NCCL accepts only interface names."""
+    """Return the environment that makes NCCL use the network interface with the address ``host``.
+
+    The result is empty for a loopback address, or if the user has already set NCCL_SOCKET_IFNAME.
+    """
     if _is_loopback(host) or "NCCL_SOCKET_IFNAME" in os.environ:
         return {}
     names = [name for name, of in psutil.net_if_addrs().items() if any(a.address == host for a in of)]

@@ -1,11 +1,11 @@
-"""Virtual hosts on one machine: ``with hosts(2, rate="100mbit") as (a, b): a.run(["ip", "address"])``.
+"""Virtual hosts for testing multi-host runs on one machine.
 
 Each host is a Linux network namespace with its own loopback, address and interface ``eth0``. A bridge in another
 namespace connects them. The machine's own network is unaffected, and no packet can leave. Only the network is isolated,
 so files and processes are shared.
 
-Each namespace is unnamed and kept alive by a process, so the kernel removes it however its creator dies. This requires
-iproute2, and either root or unprivileged user namespaces.
+Each namespace is unnamed and kept alive by an idle process, so the kernel removes it even if its creator is killed.
+This requires iproute2, and either root or unprivileged user namespaces.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ class OutputDecoder:
         return text
 
     def add(self, written: bytes) -> str:
-        """Decode one write. Start a new line if ordinary text follows a progress bar, which is redrawn with CR."""
+        """Decode the bytes of one write. If ordinary text follows a progress bar, insert a newline between them."""
         text = self._decode(written)
         if self._open.startswith("\r") and self._open.strip() and text[:1] not in ("", "\r", "\n"):
             text = "\n" + text

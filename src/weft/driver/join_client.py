@@ -161,7 +161,7 @@ class JoinAttempt:
         self.left_s: float | None = None  # when the user asked the worker to leave
 
     def run(self, signpost: JoinRedirector, redirected: bool = False) -> Stay | None:
-        """Join and train. Return None if the caller should join again, as after a restart of the run."""
+        """Join the run and train. Return None if the caller should try again, for example because the run restarts."""
         pipe = self.connect()
         with contextlib.closing(pipe):
             answer = self.ask(pipe)
@@ -245,7 +245,10 @@ class JoinAttempt:
         return self.end(place, failure, self.left_s is not None)
 
     def own(self, config: Config) -> Config:
-        """Apply the local task and thread count to ``config``. Data from the network is never unpickled."""
+        """Return the run's config with this machine's task instance and thread count, if they were given.
+
+        A pickled task in the received config is dropped, because data from the network must never be unpickled.
+        """
         task = make_task_ref(self.task, {}) if self.task is not None else config.without_pickle().task
         if not (task.target or task.pickled):
             raise ConfigError(

@@ -1,7 +1,7 @@
-"""Starting and resuming runs: choose the leading process and the run folder, then prepare and supervise.
+"""Starts and resumes runs: picks the run folder, then plans and supervises the training.
 
-If an outer launcher (torchrun, Slurm, MPI) started several copies of the program, each of them calls these functions
-with the same request.
+If an external launcher (torchrun, Slurm, MPI) started several copies of the program, all of them call these functions
+with the same settings. One copy leads the run, and the others follow its commands.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _run_counter = itertools.count(1)  # numbers a program's runs, which a restarted
 
 
 def this_launch(agents: tuple[str, ...] = ()) -> Launch:
-    """Return the ``Launch`` that identifies this program's next run. See ``Session`` for ``agents``."""
+    """Return the ``Launch`` that identifies this program's next run. ``agents`` are the IDs of torchrun's agents."""
     return launched_by(os.environ, agents, next(_run_counter))
 
 
@@ -122,9 +122,10 @@ def resume_with(
 
 
 def finished_result(folder: RunFolder, launch: Launch) -> RunResult | None:
-    """Return the result of a finished run if the job that finished it was restarted, or None if it is unfinished.
+    """Return the saved result if the run has finished, or None if it has not.
 
-    Any other attempt to resume a finished run raises RunFolderError.
+    The result is returned only to a restart of the job that last resumed the run. For any other caller, resuming a
+    finished run is a mistake, so RunFolderError is raised.
     """
     if (result := folder.result()) is None:
         return None
@@ -163,7 +164,10 @@ def lead_or_follow(
     kind: type[T],
     interrupts: Interrupts | None = None,
 ) -> T:
-    """Call ``lead`` in one process of the session while the others follow. All get the same result or error."""
+    """Call ``lead`` in the leading process, and follow that process's commands in all others.
+
+    Every process returns the result of ``lead``, which has the type ``kind``, or raises its error.
+    """
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
     try:
@@ -211,6 +215,10 @@ def train(
 
 
 def new_name(config: Config, launch: str) -> str:
-    """Return a folder name that ends in ``launch``, which survives restarts, or else in a timestamp and random id."""
+    """Return a name for a new run folder.
+
+    The name ends in the launch ID ``launch``, so that a restarted job finds the same folder. Without a launch ID, it
+    ends in a timestamp and a random suffix.
+    """
     launch = launch or f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     return f"{config.task.name}-{config.pattern}-{launch}"

@@ -1,4 +1,4 @@
-"""Fingerprints of a request, by which separately started processes verify that they would run the same job."""
+"""Fingerprints that let separately started processes check that they have the same settings and code."""
 
 from __future__ import annotations
 

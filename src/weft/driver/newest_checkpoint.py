@@ -1,4 +1,4 @@
-"""Lookup of the checkpoint to resume from, and notes on the state that cannot be carried over."""
+"""Finds the checkpoint to resume from, and describes what has changed since it was saved."""
 
 from __future__ import annotations
 

@@ -36,7 +36,10 @@ def make_config(
     workers: int | None,
     **settings: Any,
 ) -> Config:
-    """Build a config and validate what can be checked without loading the task. ``settings`` are its fields."""
+    """Build a ``Config``, and validate everything that can be checked without loading the task.
+
+    Extra keyword arguments are passed to ``Config``.
+    """
     from weft.task_loading import check_not_imported
 
     check_not_imported()
@@ -90,9 +93,9 @@ def name_pattern(pattern: Pattern | type | str, options: Mapping[str, Any]) -> t
 def make_probe_config(
     task: str | None, cluster: Cluster, task_options: Mapping[str, Any], workers: int | None, **settings: Any
 ) -> Config:
-    """Build the config for `weft probe`, which all-reduces the task's gradients, or 25 MB if there is no task.
+    """Build the config for `weft probe`, which times an all-reduce of the task's gradients.
 
-    The default is two workers, except under torchrun.
+    Without a task, 25 MB of data is used instead. The number of workers defaults to 2, except under torchrun.
     """
     if workers is None and cluster.name != "torchrun":
         workers = 2

@@ -1,4 +1,4 @@
-"""Matching of a job that torchrun restarted, or the scheduler requeued, to the run that it had started."""
+"""Finds the existing run folder of a job that torchrun has restarted or the scheduler has requeued."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ MAY_CHANGE = ("weft", "torch", "python", "task source")
 
 
 def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
-    """Return the entries of the fingerprint ``request`` that identify the same command after a restart."""
+    """Return the fingerprint ``request`` without the entries that may change when the job is restarted.
+
+    For a task instance, the program's command-line arguments are added.
+    """
     command = {name: value for name, value in request.items() if name not in MAY_CHANGE}
     if config.cluster == "torchrun":  # the worker count changes as hosts join and leave
         del command["workers"]
@@ -28,9 +31,10 @@ def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
 def find_run_folder(
     config: Config, run_dir: str | Path | None, name: str, now: Launch, command: Mapping[str, str]
 ) -> tuple[Path, Origin | None]:
-    """Return the folder for a run, and its ``Origin`` if this same command already started a run there.
+    """Return the folder to use for a run, and the ``Origin`` of the run to continue there.
 
-    ``name`` is the name for a new folder in runs/. Raises RunFolderError if ``run_dir`` holds a different run.
+    The origin is None unless this job was restarted and had already started a run. ``name`` is the name for a new
+    folder in runs/. Raises RunFolderError if ``run_dir`` holds a different run.
     """
     if run_dir:
         path = Path(run_dir)
@@ -51,7 +55,10 @@ def find_run_folder(
 
 
 def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
-    """Yield candidate folders. A requeued job does not know its first timestamp, so it tries existing runs first."""
+    """Yield the folders to try for a run, without end.
+
+    A requeued job tries existing run folders first, because it does not know the timestamp in its folder's name.
+    """
     if now.requeued:
         yield from (p for p in sorted(RUNS.glob(f"{config.task.name}-{config.pattern}-*")) if RunFolder.holds_run(p))
     yield RUNS / name
@@ -59,7 +66,12 @@ def _by_name(config: Config, name: str, now: Launch) -> Iterator[Path]:
 
 
 def describe_other_run(path: Path, origin: Origin, now: Launch, command: Mapping[str, str]) -> str | None:
-    """Return None if this command started the run in ``path``. Otherwise return a description of that run, or ""."""
+    """Check whether the run in ``path`` was started by this job with this command.
+
+    Returns:
+        None if it was, "" if a different job started it, or a description of the differences if this job started it
+        with a different command.
+    """
     before = origin.begun_by
     if before is None or not now.is_restart_of(before, finished=RunFolder(path).result() is not None):
         return ""

@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 def cluster_to_resume_on(config: Config, cluster: str | None) -> Cluster:
-    """Return the cluster to resume on. If torchrun is or was involved, the current environment decides."""
+    """Return the cluster to resume on, which is ``cluster`` if given, and otherwise usually the run's original one.
+
+    If the run was started under torchrun or is being resumed under it, the default is detected from the environment.
+    """
     if cluster is None and (config.cluster == "torchrun" or under_torchrun()):
         return pick_cluster("auto")
     return pick_cluster(cluster or config.cluster)
@@ -37,7 +40,10 @@ def resumed_config(
     pattern_options: Mapping[str, Any],
     settings: Mapping[str, Any],
 ) -> tuple[Config, list[str]]:
-    """Return the config for resuming on ``place``, and notes for the plan. ``settings`` are the changed fields."""
+    """Return the config for resuming on the cluster ``place``, and notes for the plan.
+
+    ``settings`` holds the config fields that the user has changed.
+    """
     config, notes = with_pattern(config, pattern, pattern_options)
     changed = {**settings, **tracking(config, settings)}
     if (
@@ -68,7 +74,10 @@ def resumed_config(
 
 
 def tracking(config: Config, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tracker settings. ``track`` replaces all trackers, and ``tensorboard`` adds or removes that one."""
+    """Return the ``track`` and ``tensorboard`` settings for a resumed run.
+
+    Passing ``track`` replaces the saved list of trackers. Passing ``tensorboard`` only turns TensorBoard on or off.
+    """
     names = parse_trackers(settings.get("track", config.track))
     if settings.get("tensorboard") is False and "tensorboard" in names:
         if "track" in settings:
@@ -102,9 +111,9 @@ def with_pattern(config: Config, pattern: Pattern | str | None, options: Mapping
 
 
 def with_carried_options(config: Config, name: str, options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Add the old pattern's ``CARRIED_OPTIONS`` options to ``options``.
+    """Carry options such as ``clip_norm`` over from the run's old pattern to the new pattern ``name``.
 
-    Also return notes on those that ``name`` lacks.
+    Returns ``options`` with the carried options added, and a note for each one that the new pattern does not support.
     """
     old, new = registry.build(config.pattern, config.pattern_options), registry.PATTERNS[name]
     result, notes = dict(options), []
@@ -127,7 +136,11 @@ def nested(pattern: Pattern) -> list[Pattern]:
 
 
 def changed(options: Mapping[str, Any], by: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge ``by`` into ``options``. ``outer.lr=0.5`` changes one nested option, and ``outer=slowmo`` resets all."""
+    """Return ``options`` updated with the overrides in ``by``.
+
+    Nested options are merged, so ``outer.lr=0.5`` changes only ``lr``. Naming a preset, as in ``outer=slowmo``,
+    replaces the whole nested option.
+    """
     result = dict(options)
     for name, value in by.items():
         old = result.get(name)

@@ -1,4 +1,4 @@
-"""Pickling of task instances for the workers, with an error that names any unpicklable attribute or variable."""
+"""Pickles task instances for the workers. If that fails, the error names the attribute or variable at fault."""
 
 from __future__ import annotations
 
@@ -57,7 +57,10 @@ def can_pickle(value: Any) -> bool:
 
 
 def parts(value: Any, name: str) -> Iterator[tuple[str, Any]]:
-    """Yield what is pickled with ``value``: its attributes and items, or the globals and closure of a function."""
+    """Yield the name and value of each object that is pickled together with ``value``.
+
+    These are its attributes or items. For a function, they are the global and closure variables that it uses.
+    """
     if isinstance(value, types.FunctionType):
         for used in names_in(value.__code__):
             if used in value.__globals__:

@@ -1,4 +1,4 @@
-"""Temporary workers that run an entry point before training, either in one process or on every rank."""
+"""Runs short jobs, such as the preflight step or a benchmark, in temporary worker processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def call(
     doing: str = "in its first step",
     who: str = "preflight",
 ) -> dict[str, Any]:
-    """Run ``entry`` in one temporary worker and return its reply. The worker's error is raised here."""
+    """Run ``entry`` in one temporary worker and return its reply. Raise an error if the worker fails."""
     ask = WorkerCall(session, lambda output: observer.on_output(output.member, output.text))
     ended = ask(entry, payload)
     if ended.error is not None:

@@ -1,4 +1,4 @@
-"""Loading of a run's trained model from its checkpoints. This module imports torch, so the launcher avoids it."""
+"""Loads a run's trained model from its checkpoints. This module imports torch, so the launcher imports it lazily."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from weft.task_loading import load_task
 
 
 def trained_model(folder: RunFolder, task: Task | TaskRef | None, best: bool) -> nn.Module:
-    """Implement ``RunResult.model``. If ``task`` is None, use the task named in the run folder."""
+    """Load the model from a run's latest or best checkpoint. If ``task`` is None, the run's own task builds it."""
     check_model_complete(folder)
     found, skipped = pick_checkpoint(folder, best_step(folder) if best else None)
     if skipped:  # an older checkpoint would not match the result
@@ -94,9 +94,9 @@ def check_model_complete(folder: RunFolder) -> None:
 
 
 def pick_checkpoint(folder: RunFolder, step: int | None) -> tuple[Checkpoint, list[str]]:
-    """Load the shared part of the latest intact checkpoint, or of the checkpoint at ``step``.
+    """Load the latest intact checkpoint, or the one saved at ``step``, without its per-process state.
 
-    Also returns the reasons why newer checkpoints were skipped.
+    Returns the checkpoint, and the reason for each damaged checkpoint that was skipped.
     """
     paths = checkpoint.list_checkpoints(folder.checkpoints)
     if not paths:

@@ -1,4 +1,7 @@
-"""Suggestions for unknown keyword arguments of the public API, such as ``weft.LocalSGD(every=5)`` for ``every=5``."""
+"""Helpful errors for unknown keyword arguments of the public API.
+
+For example, the error for a pattern option that was passed to ``weft.run`` shows how to pass it to the pattern.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ OUR_NAMES = {
 
 
 def explains_unknown_arguments(function: Callable[P, T]) -> Callable[P, T]:
-    """Make a public function raise UnknownArgument, a TypeError that says where the value belongs."""
+    """Decorate a function so that an unknown keyword argument raises UnknownArgument, which suggests a fix."""
     signature = inspect.signature(function)
 
     @functools.wraps(function)

@@ -1,4 +1,4 @@
-"""Validation of a run's settings before any worker starts. Each error suggests a valid alternative."""
+"""Validates a run's settings before any worker starts."""
 
 from __future__ import annotations
 
@@ -187,7 +187,10 @@ def join_address(text: str) -> tuple[str, int]:
 
 
 def check_collective(collective: str, transport: str) -> None:
-    """Check that ``transport`` supports ``collective``. An "auto" transport is checked again once it is resolved."""
+    """Raise Incompatible if ``transport`` does not support the all-reduce algorithm ``collective``.
+
+    The transport "auto" always passes, so call this again once it has been resolved.
+    """
     if collective == AUTO or transport in (AUTO, HIERARCHICAL, *MESSAGE_TRANSPORTS):
         return
     if transport == "none":

@@ -27,5 +27,9 @@ def final_parameters(run_dir: str | Path) -> dict[str, Tensor]:
 
 
 def diff_runs(run_a: str | Path, run_b: str | Path) -> Difference:
-    """Return the largest difference of the final parameters, absolute and relative to the first run's global norm."""
+    """Return the largest difference between the parameters in the latest checkpoints of two runs.
+
+    The result holds both the absolute difference and the difference relative to the norm of all parameters of
+    ``run_a``.
+    """
     return largest_difference(final_parameters(run_a), final_parameters(run_b))

@@ -107,7 +107,11 @@ def export(
 
 
 def deduplicate_tied(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return each tensor under its first name, and a mapping from the other names of tied tensors to that name."""
+    """Remove the duplicates of tied tensors, which safetensors cannot store.
+
+    Returns the state dict with each tensor under its first name only, and a mapping from each removed name to the name
+    that was kept.
+    """
     kept: dict[int, str] = {}
     tensors: dict[str, Tensor] = {}
     further: dict[str, str] = {}

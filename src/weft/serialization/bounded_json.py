@@ -34,7 +34,10 @@ def is_too_deep(data: bytes) -> bool:
 
 
 def has_too_deep_line(data: bytes) -> bool:
-    """Check JSON lines faster than ``is_too_deep`` does, by first counting the opening brackets of each line."""
+    """Return True if a line of the JSON Lines ``data`` is nested too deeply.
+
+    This is faster than ``is_too_deep``, because it skips the full check if every line has few opening brackets.
+    """
     openings = data.translate(bytes.maketrans(b"{", b"["), _NOT_OPENINGS)
     return b"[" * (MAX_DEPTH + 1) in openings and is_too_deep(data)
 
@@ -54,9 +57,10 @@ def decode_json(data: bytes, type: Any = Any) -> Any:
 
 
 def read_json_lines(path: Path, type: type[T], skip: int = 0) -> Iterator[T]:
-    """Yield the lines of a log in a run folder, after the first ``skip``. Raises RunFolderError for an invalid line.
+    """Decode a JSON Lines file in a run folder, and yield one ``type`` per line, skipping the first ``skip`` lines.
 
-    An incomplete last line is left out, because its writer was killed or is still writing.
+    An incomplete last line is ignored, because its writer was killed or is still writing. Raises RunFolderError for any
+    other invalid line.
     """
     with path.open("rb") as file:
         for number, line in islice(enumerate(file, 1), skip, None):

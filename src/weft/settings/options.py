@@ -28,7 +28,10 @@ class Option(NamedTuple):
 
 
 class CommandLineOptions(dict[str, Any]):
-    """Task options that were written as text. ``construct`` infers the types that the annotations leave open."""
+    """Task options that were given as strings on the command line.
+
+    For these options, ``construct`` infers a value's type from its text if the annotation does not determine it.
+    """
 
 
 def parse_assignments(texts: Iterable[str], what: str) -> dict[str, Any]:
@@ -103,14 +106,17 @@ def construct(cls: type[T], raw: Mapping[str, Any], what: str) -> T:
 
 
 def load_validator() -> None:
-    """Trigger pydantic's slow first use, which imports most of it and scans all installed packages for plugins."""
+    """Warm up pydantic, whose first use is slow, so that workers forked afterward do not pay that cost."""
     import pydantic
 
     pydantic.create_model("Empty")
 
 
 def _nested(annotation: Any, value: Any, what: str) -> Any:
-    """Build a dataclass option from the name of a preset, or from ``{"kind": preset, **overrides}``."""
+    """Build the value of a dataclass-typed option from a preset name or a dict. Other values are returned unchanged.
+
+    A dict holds the dataclass's fields, and may name a preset to start from under the key "kind".
+    """
     if not (dataclasses.is_dataclass(annotation) and isinstance(annotation, type)):
         return value
     if not isinstance(value, str | Mapping):
@@ -200,7 +206,7 @@ WORDS = {"none": None, "true": True, "false": False, "inf": math.inf, "-inf": -m
 
 
 def parse_literal(text: str, depth: int = 0) -> Any:
-    """Return the None, bool, number, list or quoted string that ``text`` spells, or else ``text`` itself."""
+    """Parse ``text`` as None, a bool, a number, a list or a quoted string. Return any other text unchanged."""
     if text.lower() in WORDS:
         return WORDS[text.lower()]
     if re.fullmatch(r"-?(0|[1-9]\d{0,99})", text):  # "007" is a name
@@ -218,7 +224,10 @@ def split_items(text: str) -> list[str]:
 
 
 def _infer_type(value: Any, annotation: Any) -> Any:
-    """Convert text that pydantic would accept unchanged: for ``Any``, a bare container, or a union with ``str``."""
+    """Parse a command-line string whose annotation is too broad for pydantic to convert it.
+
+    This applies to ``Any``, to containers without an item type, and to unions that include ``str``.
+    """
     kinds = typing.get_args(annotation) if _is_union(annotation) else (annotation,)
     is_open = Any in kinds or object in kinds
     if isinstance(value, Mapping) and (is_open or dict in kinds):

@@ -70,9 +70,10 @@ def load_class(target: str) -> type:
 
 
 def find_class(task: str) -> str:
-    """Expand a file or module that defines one task into a target such as "path/to/file.py:Mine".
+    """Find the single task class in a file or module, and return a target such as "path/to/file.py:Mine".
 
-    The source is parsed but not executed. Returns "" for a module that does not exist or defines no task.
+    The source is parsed but not executed. Returns "" for a module name that does not exist or defines no task. Raises
+    TaskError if a file defines no task, or if there are several.
     """
     place = task.removesuffix(":")
     path = check_file(place) if place.endswith(".py") else source_of(place)

@@ -1,4 +1,4 @@
-"""Static discovery of the tasks in a Python file. Executing the file would import torch into the launcher."""
+"""Finds the task classes in a Python file by parsing it, because running it would import torch into the launcher."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object
 def task_names(source: str | bytes, file: str = "") -> list[str]:
     """Return the names of the task classes in ``source``, in order of definition.
 
-    Base classes are followed into the files they are imported from. Helper classes (private, or missing a required
-    method) are returned only if there is no complete task. Classes whose base cannot be located, for example after
-    ``sys.path.append``, are the last resort.
+    Imported base classes are looked up in their own source files. Private and incomplete task classes are returned only
+    if there is no public, complete one. If there are none of those either, the result lists the classes whose base
+    class cannot be found, since these might be tasks.
 
     Raises SyntaxError for invalid source, or ValueError for null bytes, as an import would.
     """
@@ -78,7 +78,10 @@ class _Module:
         return self.origins.get(first, first) + dot + rest
 
     def find(self, origin: str) -> _Module | None:
-        """Parse the module that "package.module.Class" refers to. Return None if it is missing or unreadable."""
+        """Parse the module that defines ``origin``, a name such as "package.module.Class".
+
+        Returns None if the module cannot be found or read.
+        """
         name = origin.rpartition(".")[0]
         level = len(name) - len(name.lstrip("."))
         folders = [] if self.folder is None else [str([self.folder, *self.folder.parents][max(0, level - 1)])]

@@ -1,7 +1,7 @@
-"""The contents of origin.json: the launch and command that started a run, and its process environment.
+"""The contents of origin.json, which records how a run was started.
 
-A resumed or restarted run gets the same environment. The recorded launch shows whether an existing run folder belongs
-to the current job.
+Weft uses this file to restore the working directory and hash seed when a run resumes, and to tell whether an existing
+run folder belongs to the current job.
 """
 
 from __future__ import annotations
@@ -58,14 +58,14 @@ def differing(then: Sequence[Sample], now: Sequence[Sample]) -> tuple[int, int]:
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity of a launch, as reported by the batch system and torchrun.
+    """Identifies the job that started a run, so that a restart of the same job can be recognized.
 
     Attributes:
-        agents: The torchrun agent processes, one per host. They survive a restart of the workers.
+        agents: The IDs of torchrun's agent processes, one per host. They survive a restart of the workers.
         rendezvous: The --rdzv-id that the user passed to torchrun.
-        batch_job: The scheduler's job id, which stays the same when the job is requeued.
+        batch_job: The scheduler's job ID, which stays the same when the job is requeued.
         requeued: How many times the job was requeued.
-        number: The position of this run among those that the program starts.
+        number: 1 for the first run that the program starts, 2 for the second, and so on.
     """
 
     agents: tuple[str, ...] = ()
@@ -88,13 +88,14 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
-    """The origin of a run, as stored in its folder.
+    """A record of how a run was started, stored in the run folder.
 
     Attributes:
         begun_by: The launch that started the run, or that last restarted it with the same command.
         command: The settings of that command, by name.
         resumed_by: The launch of the latest `weft resume`.
-        samples: Fingerprints of some training examples.
+        surroundings: The working directory and hash seed of the run's processes.
+        samples: Fingerprints of some training examples, for detecting changed data.
     """
 
     begun_by: Launch | None = None

@@ -11,10 +11,10 @@ _FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+.*\n(?:    .*\n)*', r
 
 
 def for_user(traceback: str) -> str:
-    """Return the part of a formatted ``traceback`` that helps a task's author.
+    """Shorten a formatted traceback to the part that helps a task's author.
 
-    If it has task frames, Weft's frames are removed. If it has none and Weft raised the error on purpose, the result is
-    empty, because the message is sufficient.
+    If the traceback passes through user code, Weft's frames are removed. Otherwise it is returned unchanged, except
+    that one of Weft's own errors gives "", because its message is sufficient.
     """
     files = [found["file"] for found in _FRAME.finditer(traceback + "\n")]
     if all(is_library(file) for file in files):

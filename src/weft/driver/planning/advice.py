@@ -20,9 +20,9 @@ MULTI_WORKER_DEFAULTS = {"link": "auto", "port": 0, "collective": "auto", "balan
 
 
 def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps: int, step: StepPlan | None) -> str:
-    """Return the advice shown at the top of a plan, or "" if there is none.
+    """Suggest using fewer workers if that is predicted to be clearly faster. Otherwise return "".
 
-    ``step`` is the pattern's own prediction, if it makes one.
+    ``step`` is the pattern's own prediction of the step time, if it makes one.
     """
     if config.workers == 1 or needs_its_workers(pattern, config):
         return ""
@@ -71,7 +71,7 @@ def cause(facts: Facts, config: Config) -> str:
 
 
 def flags(other: Alternative, pattern: Pattern, config: Config) -> str:
-    """Describe the command-line changes that select ``other``."""
+    """Describe the command-line options that would switch the run to the alternative setup ``other``."""
     words = [f"--pattern {other.pattern}"] * (other.pattern != pattern.name) + [f"--workers {other.workers}"]
     words += [f"-o {option}" for option in other.options]
     dropped = dropped_options(pattern, config) if other.pattern != pattern.name or other.workers == 1 else []

@@ -1,6 +1,6 @@
-"""Measurement of links and codecs, for resolving "auto" settings and for `weft probe`.
+"""Measures link speeds and compression codecs, to resolve "auto" settings and for `weft probe`.
 
-The measurements and choices are saved in the run's config (``Measurements``). A resume with the same workers and
+The results are saved in the run's config (``Measurements``). A run that resumes with the same worker count and
 transport reuses them, because new measurements could change the codec or the order of summation.
 """
 
@@ -33,10 +33,12 @@ ALL_PAIRS = 8  # with more workers than this, or in shared memory, only ring nei
 
 
 class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instructions for the measuring workers.
+    """The settings sent to the temporary workers that measure links and codecs.
 
-    ``codecs`` are the codecs to time, and ``pairs`` are the pairs of ranks to measure separately. ``hosts`` holds the
-    number of workers on each host of a hierarchical link.
+    Attributes:
+        codecs: The codecs to time.
+        pairs: The pairs of ranks whose connections are measured separately.
+        hosts: The number of workers on each host, if the link is hierarchical.
     """
 
     config: Config
@@ -50,13 +52,16 @@ class MeasureRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 @dataclass
 class MeasureResults:
-    """The results that the measuring workers have reported."""
+    """The link speeds (``links``) and codec timings (``ways``) that the temporary workers have measured."""
 
     links: list[LinkRow]  # the last row is for all workers communicating at once
     ways: list[ExchangeOption]
 
     def among(self, pairs: Sequence[tuple[int, ...]]) -> LinkSpeed:
-        """Return the worst latency and bandwidth among ``pairs``, or those of all workers if no pair was measured."""
+        """Return the highest latency and the lowest bandwidth measured for the given pairs of ranks.
+
+        If none of these pairs was measured, return the speed measured with all workers communicating at once.
+        """
         rows = [row for row in self.links[:-1] if tuple(row.members) in pairs] or self.links[-1:]
         return LinkSpeed(max(row.latency_s for row in rows), min(row.bytes_per_s for row in rows))
 
@@ -79,9 +84,13 @@ def measure(
     say: Callable[[str], None],
     of_pairs: str = "",
 ) -> MeasureResults:
-    """Run the measurements in temporary workers that are connected by ``link``.
+    """Run the measurements in temporary workers, and return the results.
 
-    Each pair gets a separate link with the same transport, or with ``of_pairs`` if that is given.
+    Args:
+        order: What to measure.
+        link: The link that connects all workers.
+        say: A callback for progress messages.
+        of_pairs: The transport for measuring individual pairs of ranks. Defaults to that of ``link``.
     """
     found = MeasureResults([], [])
 
@@ -202,7 +211,10 @@ def resolve(
 def representative_pairs(
     neighbours: Mapping[str, Sequence[tuple[int, int]]], hosts: Sequence[Sequence[int]]
 ) -> dict[tuple[int, int], tuple[int, int]]:
-    """Map each pair of ranks to the pair that is measured for it. Pairs on the same hosts share one measurement."""
+    """Map each pair of neighboring ranks to the pair whose measurement stands in for it.
+
+    Only one pair is measured for each combination of hosts.
+    """
     host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
     first: dict[tuple[int, int], tuple[int, int]] = {}
     pairs = sorted({pair for each in neighbours.values() for pair in each})
@@ -212,7 +224,10 @@ def representative_pairs(
 def _apply_measured(
     config: Config, facts: Facts, link: LinkSpec, measured: Measurements | None, how: str = ""
 ) -> Resolved:
-    """Apply ``measured``, which is None if nothing had to be measured. Choose and record a pipeline if needed."""
+    """Apply the measurements to the config and facts, and choose a pipeline schedule if the run needs one.
+
+    ``measured`` is None if nothing had to be measured.
+    """
     if measured is not None and measured.compress:
         config = with_compress(config, measured.compress)
     pattern = registry.build(config.pattern, config.pattern_options)

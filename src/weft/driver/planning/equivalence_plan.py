@@ -1,4 +1,4 @@
-"""The steps that `--check-equivalence` compares, and its tolerances."""
+"""Planning for `--check-equivalence`: decides whether a run can be checked, and with what tolerance."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class LoopOptions(msgspec.Struct, frozen=True):
 
 
 class EquivalenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instructions for both the workers and the single reference process."""
+    """The settings of an equivalence check, sent to the workers and to the single process they are compared with."""
 
     config: Config
     facts: Facts
@@ -66,7 +66,10 @@ def tolerance_of(config: Config, loop: LoopOptions, facts: Facts) -> float:
 
 
 def describe_check(config: Config, facts: Facts, pattern: Pattern, total_steps: int) -> dict[str, str]:
-    """Return the plan's entry for the check. Raises ConfigError if the run cannot be checked."""
+    """Describe the equivalence check for the plan. Return an empty dict if no check was requested.
+
+    Raises ConfigError or Incompatible if the run cannot be checked.
+    """
     steps = config.check_equivalence
     if not steps:
         return {}

@@ -12,11 +12,13 @@ from weft.patterns.facts import Facts
 
 
 class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """The comparison of one step.
+    """How the workers' gradient differs from that of a single reference process in one step.
 
-    ``difference`` is the gradient difference over all parameters, and ``worst`` is that of the parameter ``name``,
-    which differs most. Both are relative to the norm of the full reference gradient. ``own`` is relative to the norm of
-    that parameter's reference gradient.
+    Attributes:
+        difference: The difference over all parameters, relative to the norm of the full reference gradient.
+        name: The parameter whose gradient differs most.
+        worst: The difference in that parameter, relative to the norm of the full reference gradient.
+        own: The same difference, relative to the norm of that parameter's reference gradient.
     """
 
     step: int
@@ -30,11 +32,14 @@ class StepComparison(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Equivalence(msgspec.Struct, frozen=True, kw_only=True):
-    """The compared steps, up to the first one that differs by more than ``tolerance``.
+    """The result of an equivalence check, which compares the workers' gradients with those of a single process.
 
-    ``by_shares`` is True if the task uses random numbers, so that the reference computed each local batch with that
-    worker's random state. ``agrees_by_shares`` is True if a difference disappears when the reference computes the local
-    batches one by one.
+    Attributes:
+        by_shares: Whether the single process computed each local batch with that worker's random state. This is
+            necessary if the task uses random numbers.
+        steps: The compared steps, up to the first one that differs by more than ``tolerance``.
+        agrees_by_shares: Whether the difference disappears when the single process computes the local batches one by
+            one.
     """
 
     tolerance: float
@@ -95,10 +100,7 @@ def failure_message(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
 
 
 def cause(found: Equivalence, facts: Facts, loop: LoopOptions) -> str:
-    """Explain the likely cause of a difference.
-
-    If the difference disappears when the reference computes the local batches one by one, the task causes it.
-    """
+    """Return the likely cause of a failed equivalence check and its remedy, for the error message."""
     worst = found.worst
     if not math.isfinite(worst.difference):
         return "A gradient is NaN or infinite. Lower the learning rate, or check the loss."

@@ -1,4 +1,4 @@
-"""The validation interval and plan notes for a run that monitors a validation metric."""
+"""Chooses how often to validate when a run monitors a metric, and describes that choice in the plan."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs
 
 
 def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int) -> tuple[Config, list[str]]:
-    """Return ``config`` with a validation interval if it needs one, and notes for the plan.
+    """Set ``eval_every`` if the run monitors a metric and the user has not chosen an interval.
 
-    Raises ConfigError if a metric cannot be monitored.
+    Returns the updated config and notes for the plan. Raises ConfigError if the metric cannot be monitored.
     """
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
     if not (keep or stop or facts.schedule_metric):
@@ -63,12 +63,15 @@ def describe_early_stopping(stop: Criterion, evaluations: int) -> str:
     moved = "increased" if stop.direction == "max" else "decreased"
     text = f"when {stop.metric} has not {moved}{by} in {stop.patience} evaluation{'s' * (stop.patience != 1)}"
     if evaluations <= stop.patience:
-        text += f", but the run has only {evaluations} before its last step: lower --eval-every, or train longer"
+        text += (
+            f", but the run has only {evaluations} evaluation{'s' * (evaluations != 1)} before its last step: lower "
+            "--eval-every, or train longer"
+        )
     return text
 
 
 def changed_metric_notes(before: Config, now: Config, goals: Mapping[str, str]) -> list[str]:
-    """Return notes on the progress that a resumed run discards because it monitors a different metric."""
+    """Return a plan note for each of --keep-best and --stop-early whose metric or direction changes on resume."""
 
     def watched(flag: str, text: str) -> tuple[str, str] | None:
         found = parse_criterion(flag, text)

@@ -16,11 +16,13 @@ from weft.report.exporters import Observer
 def learn_facts(
     session: Session, observer: Observer, config: Config, entry: str = "weft.runtime.main:learn_facts", **job: Any
 ) -> tuple[Config, Facts]:
-    """Run the preflight, and return the config completed with the task's defaults, and the facts.
+    """Run the preflight step. Return the config with the task's defaults filled in, and the collected ``Facts``.
 
-    ``job`` holds extra fields for the entry point. An outer launcher may show each process only its own GPU (torchrun
-    --virtual-local-rank, srun --gpus-per-task). So if the preflight sees fewer GPUs than its host has workers, every
-    worker is asked which GPU it would use.
+    Extra keyword arguments are sent to the entry point ``entry``.
+
+    An external launcher may show each process only its own GPU (torchrun --virtual-local-rank, srun --gpus-per-task).
+    If the preflight then sees fewer GPUs than there are workers on its host, every worker is asked which GPU it would
+    use.
     """
     hosts = [list(members) for members in session.hosts] or [list(range(config.workers))]
     shares_gpus = config.cluster != "torchrun"

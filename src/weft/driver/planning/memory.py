@@ -1,4 +1,4 @@
-"""Prediction of the workers' memory use on a host, with remedies if it exceeds the free memory."""
+"""Predicts how much memory the workers on a host need, and suggests remedies if they may not fit."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Shortage:
 
 
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
-    """Return the predicted memory of one worker in bytes, by purpose."""
+    """Return the predicted bytes that one worker needs, by category (parameters, gradients and so on)."""
     memory = pattern.costs.worker_memory(facts, config.workers, transport)
     if training := facts.indexes.get("training"):
         memory = memory | {"data": min(training.buffer_bytes, sum(file.size for file in training.files))}
@@ -38,9 +38,13 @@ def shortage_of(
 
 
 def memory_shortage(each: Mapping[str, int], workers: int, left: int, split: bool) -> Shortage | None:
-    """Return the shortage if ``workers`` workers do not fit into ``left`` free bytes, or None if they fit.
+    """Describe the memory shortage on a host. Return None if the workers fit, or if the free memory is unknown.
 
-    ``each`` is the memory of one worker by purpose. ``split`` is True if the model is already split across workers.
+    Args:
+        each: The bytes that one worker needs, by category.
+        workers: The number of workers on the host.
+        left: The free memory in bytes, or 0 if it is unknown.
+        split: Whether the model is already sharded across workers.
     """
     state = workers * sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
     whole = workers * sum(each.values())

@@ -116,7 +116,10 @@ def examples_by_worker(config: Config, facts: Facts, pattern: Pattern) -> list[i
 
 
 def describe_collectives(specs: Sequence[LinkSpec]) -> dict[str, str]:
-    """Describe each group's all-reduce algorithm by message size. Transports with a built-in one are omitted."""
+    """Describe which all-reduce algorithm each process group uses for which message sizes.
+
+    Transports that choose their own algorithm, such as NCCL, are omitted.
+    """
     said: dict[str, str] = {}
     for spec in specs:
         if spec.aside or spec.frames:  # these links carry no all-reduce

@@ -76,7 +76,10 @@ def prepare(
 def add_resume_notes(
     found: NewestCheckpoint, folder: RunFolder | None, config: Config, resolved: Resolved, notes: Sequence[str]
 ) -> tuple[list[str], list[str]]:
-    """Add notes on what has changed since the checkpoint. Return all notes, and those that are also warnings."""
+    """Extend ``notes`` with what has changed since the checkpoint was saved.
+
+    Returns the extended list, and a list of the notes that should also be shown as warnings.
+    """
     notes = [*resume_notes(found, resolved.config), *notes]
     if folder is None:
         return notes, []
@@ -140,9 +143,10 @@ def choose(
 
 
 def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
-    """Adapt the pattern to the task and validate it. Return the result and the run's total number of steps.
+    """Adapt the pattern's options to the task, and check that the two are compatible.
 
-    ``done`` is the number of steps completed before a resume.
+    Returns the updated ``resolved`` and the run's total number of steps. ``done`` is the number of steps that a resumed
+    run has already completed.
     """
     config, facts = resolved.config, resolved.facts
     pattern = resolved.pattern.resolver.resolved(facts, config)
@@ -159,7 +163,10 @@ def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:
 
 
 def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warnings: Sequence[str]) -> Prepared:
-    """Build the plan. ``shown`` holds entries from the run's observers, such as a tracker's address."""
+    """Build the plan, and return it together with everything else that is needed to start the run.
+
+    ``shown`` holds extra plan entries from the run's observers, such as a tracker's address.
+    """
     resolved, total = choices.resolved, choices.total_steps
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
     links = choices.transport.links(pattern, facts, resolved.speed)
@@ -170,8 +177,8 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
     plan.choices.update({**choices.in_words, **shown})
     if config.attackers and (borne := pattern.recovery.byzantine_tolerance(config)) and config.attackers > borne:
         too_many = (
-            f"attackers={config.attackers} is more than the {borne} that -o combine= tolerates here, so training may "
-            "fail. Raise combine.f, or give each worker more honest neighbors."
+            f"attackers={config.attackers} is more than the {borne} that the aggregation rule (-o combine=) tolerates "
+            "here, so training may fail. Raise combine.f, or give each worker more honest neighbors."
         )
         warnings = [*warnings, too_many]
     return Prepared(config, pattern, facts, plan, links, total, save_every, resolved.news, [*warnings, *facts.warnings])

@@ -1,8 +1,8 @@
-"""Step-time prediction for patterns in which every worker computes with the full model.
+"""Predicts the step time of patterns in which every worker computes with the full model.
 
-Unknowns are resolved in favor of the requested worker count: there are no stragglers, codecs are free, an unmeasured
-network is as fast as loopback, and communication overlaps with compute. The predictions are therefore optimistic, and
-are used only to advise fewer workers.
+The predictions are used only to suggest fewer workers, so they are deliberately optimistic about the requested worker
+count. They assume that there are no stragglers, compression takes no time, an unmeasured network is as fast as
+loopback, and communication overlaps with compute.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Selection of the fastest pipeline schedule by timing the most promising candidates before a long run.
+"""Chooses the fastest pipeline schedule by timing the most promising candidates before a long run.
 
-The simulation ignores the cost of overlapping communication with compute, so it is accurate to a few percent, and
-schedules are often closer than that. The speed of a shared machine fluctuates about ten times as much. All candidates
-therefore run in the same temporary workers and take turns, so that each turn compares them under the same load. A
-candidate that is significantly slower is eliminated. This is racing (Maron and Moore, 1994), with the observed variance
-in place of a bound.
+Simulated step times are off by a few percent, because they ignore the cost of overlapping communication with compute.
+Schedules often differ by less than that, so they have to be timed. The speed of a shared machine fluctuates far more,
+so all candidates take turns in the same temporary workers and are compared under the same load. A candidate that is
+significantly slower is eliminated. This is racing (Maron and Moore, 1994), with the observed variance in place of a
+bound.
 """
 
 from __future__ import annotations
@@ -44,7 +44,10 @@ LinksOf = Callable[[Pattern, Facts, LinkSpeed | None], list[LinkSpec]]
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instructions for the trial workers. Each turn has ``steps`` steps, and none starts after ``seconds``."""
+    """The settings of a trial, which times several pipeline schedules in turns.
+
+    In each turn, every remaining candidate runs ``steps`` steps. No new turn starts once ``seconds`` have passed.
+    """
 
     config: Config
     facts: Facts
@@ -65,7 +68,11 @@ def predicted_s(resolved: Resolved, links_of: LinksOf) -> float:
 
 
 def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
-    """Return True if a trial is forced, or if there are several candidates and timing them costs little of the run."""
+    """Return True if the candidate schedules should be timed before training.
+
+    Unless the user forces or disables the trial, it runs if there are several candidates and timing them would take
+    only a small fraction of the remaining ``steps``.
+    """
     pattern = resolved.pattern
     if pattern.placement.trial_mode == "never" or steps < 2:
         return False
@@ -82,10 +89,10 @@ def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
 def decide(
     resolved: Resolved, links_of: LinksOf, total_steps: int, steps: int, session: Session, observer: Observer
 ) -> Resolved:
-    """Time the pattern's candidates, and return ``resolved`` with the fastest one.
+    """Time the candidate pipeline schedules, and return a copy of ``resolved`` that uses the fastest one.
 
-    ``steps`` is the number of steps left in the run. A candidate that fails is skipped with a warning. If it is the one
-    that would be chosen without a trial, its MemberFailed or DeadlineExceeded is raised instead.
+    ``steps`` is the number of steps left in the run. A candidate that fails is skipped with a warning. The exception is
+    the first candidate, which would be used without a trial: its MemberFailed or DeadlineExceeded is raised.
     """
     contenders = resolved.pattern.placement.candidates(resolved.facts, resolved.config.workers)
     step_s = predicted_s(resolved, links_of)
@@ -135,7 +142,10 @@ def decide(
 def try_out(
     resolved: Resolved, order: Trial, links_of: LinksOf, session: Session, observer: Observer
 ) -> list[list[float]]:
-    """Run one trial, and return the step time per turn for as many leading candidates as fit in memory."""
+    """Run one trial, and return each candidate's step time in each turn.
+
+    If the candidates do not all fit in memory together, only the first few are timed.
+    """
     took: list[list[float]] = []
     told: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
 
@@ -171,9 +181,10 @@ def try_out(
 
 
 def trial_links(resolved: Resolved, order: Trial, links_of: LinksOf) -> list[LinkSpec]:
-    """Return the links that all candidates need together.
+    """Return the links needed to run all candidates in the same workers.
 
-    Candidates share one link per group, sized for all of them. Each candidate gets its own ``aside`` links.
+    The candidates share one link per process group, with enough buffer space for all of them. Links for background
+    communication (``aside``) are not shared.
     """
     links: dict[Any, LinkSpec] = {}
     for k, one in enumerate(order.contenders):
@@ -194,9 +205,10 @@ def trial_group_name(contender: int, name: str, aside: bool) -> str:
 
 
 def logs_of(took: Mapping[int, Sequence[float]]) -> tuple[dict[int, list[float]], list[float]]:
-    """Return each candidate's log step times relative to the baseline of each turn, and those baselines.
+    """Normalize the step times in ``took`` to remove changes in the machine's speed between turns.
 
-    A turn's baseline is the mean log step time of the candidates that took every turn.
+    The baseline of a turn is the mean log step time of the candidates that ran in every turn. Returns each candidate's
+    log step times minus these baselines, and the baselines themselves.
     """
     most = max(map(len, took.values()))
     stayed = [turns for turns in took.values() if len(turns) == most]
@@ -212,7 +224,10 @@ def steps_of(took: Mapping[int, Sequence[float]]) -> dict[int, float]:
 
 
 def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[int]:
-    """Return the candidates that take another turn. The list is empty once one has won or ``turns`` is reached."""
+    """Return the indices of the candidates that should run another turn.
+
+    The list is empty when the trial is over, because one candidate has won or ``turns`` turns have been run.
+    """
     most = max(map(len, took))
     going = {k: each for k, each in enumerate(took) if len(each) == most}
     if most >= turns:
@@ -229,7 +244,7 @@ def remaining_candidates(took: Sequence[Sequence[float]], turns: int) -> list[in
 
 
 def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], seconds: Mapping[int, float]) -> Resolved:
-    """Record the fastest candidate in ``resolved``. ``seconds`` maps each candidate to its step time."""
+    """Return a copy of ``resolved`` that uses the fastest candidate. ``seconds`` holds the step times by index."""
     order = sorted(seconds, key=seconds.__getitem__)
     said = [
         format_time(seconds[order[0]]),

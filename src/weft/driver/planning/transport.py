@@ -1,4 +1,4 @@
-"""Selection of a run's transport, and the link for each process group of its pattern."""
+"""Chooses a run's transport, and specifies a link for each process group that the pattern uses."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ class TransportChoice:
     hosts: Sequence[Sequence[int]]
 
     def links(self, pattern: Pattern, facts: Facts, speed: cost.LinkSpeed | None = None) -> list[LinkSpec]:
-        """Return one link per group. ``speed`` is the measured speed of the first link, which connects all workers."""
+        """Return a ``LinkSpec`` for each of the pattern's process groups.
+
+        ``speed`` is the measured speed of the first link, which connects all workers.
+        """
         config = self.config
         return [
             LinkSpec(

@@ -1,7 +1,7 @@
-"""One attempt of a run: start all processes and handle their events until they have exited.
+"""Runs one attempt at training: starts all processes and handles their events until they have exited.
 
-The policies are in ``stopping`` (Ctrl-C), ``failures`` and ``restarts`` (a process died), and ``join_server`` (workers
-join).
+Ctrl-C is handled in ``stopping``, failed processes in ``failures`` and ``restarts``, and joining workers in
+``join_server``.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ class Run:
 
 
 class Attempt:
-    """One attempt of a run. ``number`` counts from 0, and ``found`` is the checkpoint to resume from, if any."""
+    """One attempt at training, from starting the processes until they exit. Each restart of the run is a new attempt.
+
+    ``number`` counts the attempts from 0, and ``found`` is the checkpoint to resume from, if any.
+    """
 
     def __init__(self, run: Run, number: int, found: NewestCheckpoint | None) -> None:
         prepared, config = run.prepared, run.prepared.config
@@ -89,7 +92,7 @@ class Attempt:
         self.killed = self.stopped_at_once = False
 
     def watch(self) -> FailedAttempt | None:
-        """Start all processes and wait for them to exit. Return None if they finished or stopped without a failure."""
+        """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
         run = self.run
         run.log.begin_attempt(len(self.members), run.prepared.pattern.leader(run.prepared.config.workers))
         run.session.start(self.members, run.prepared.links)
@@ -159,10 +162,10 @@ class Attempt:
             log.tell("warning", text=text)
 
     def can_lose(self, role: str) -> bool:
-        """Return True if the run can lose one process of ``role``.
+        """Return True if the run can continue after a process with this role has failed.
 
-        The role must tolerate failures. In addition, another process with that role must be running or able to join, or
-        training must have finished.
+        The role must tolerate failures. In addition, another process with that role must be running or able to join,
+        unless training has already finished.
         """
         is_left = any(own == role for member, own in self.alive.items() if member != self.restarts.coming)
         server = self.run.join_server
@@ -206,7 +209,7 @@ class Attempt:
 
     @property
     def is_done(self) -> bool:
-        """True if training has finished and only processes that the run can do without remain."""
+        """Whether training has finished, and any remaining processes are nonessential and have had time to exit."""
         ended_s = time.monotonic() - self.lead_ended_s
         return not self.failures and set(self.alive.values()) <= self.tolerated and ended_s > GRACE_S
 

@@ -1,9 +1,9 @@
-"""Diagnosis of a run's bottleneck from its timings, with a suggested remedy. All functions here are pure.
+"""Finds a run's bottleneck from its timings, and suggests a remedy.
 
-A step that ends in an exchange takes equally long on all workers. Its time is divided into compute, data loading,
-waiting for slower workers, checkpointing, latency and bandwidth. Latency is the remaining wait for the first bytes of a
-message, plus a fixed cost per message. Bandwidth is the time spent transferring payloads. The run's own exchanges thus
-separate latency from bandwidth, and no probe is needed.
+Each step's time is divided into compute, data loading, waiting for slower workers, checkpointing, latency and
+bandwidth. Latency is the wait for the first bytes of a message that slower workers and checkpointing do not explain,
+plus a fixed cost per message. Bandwidth is the time spent transferring payloads. Both are estimated from the run's own
+communication, so no separate benchmark is needed.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Pyt
 
 @dataclass
 class WorkerTotals:
-    """One worker's totals over all its steps.
+    """One worker's timings and traffic, summed over its steps.
 
-    ``wait_s`` is the time spent waiting for other workers' messages, and ``skew_s`` is the part of it during which the
-    slowest worker was still computing. ``exchange_s`` is the remaining time in exchanges.
+    Attributes:
+        exchange_s: The time spent communicating, excluding ``wait_s``.
+        wait_s: The time spent waiting for other workers' messages.
+        skew_s: The part of ``wait_s`` during which the slowest worker was still computing.
     """
 
     steps: int = 0
@@ -183,7 +185,10 @@ def _latency(split: Sequence[_Worker], workers: Sequence[WorkerTotals], setting:
 
 
 def _cores(num_workers: int, setting: Setting, share: float) -> Diagnosis:
-    """Diagnose CPU contention. Shared memory has about 1 us of latency, so a longer wait means a descheduled worker."""
+    """Report that the workers are competing for CPU cores.
+
+    Shared memory has almost no latency, so a long wait means that another worker was not scheduled.
+    """
     waited = f"workers spend {_percent(share)} of the time waiting for one that is not scheduled"
     if setting.is_crowded(num_workers):
         threads = f"{setting.threads} thread{'s' * (setting.threads > 1)} each"
@@ -218,7 +223,7 @@ def _bandwidth(split: Sequence[_Worker], workers: Sequence[WorkerTotals], settin
 
 
 def _exchanges(workers: Sequence[WorkerTotals], setting: Setting, share: float) -> Diagnosis:
-    """Diagnose exchanges over shared memory, where no faster transport is available."""
+    """Report that communication dominates even though it already uses shared memory, the fastest transport."""
     each = statistics.mean(w.bytes_sent / w.steps for w in workers)
     whom = "the servers" if setting.servers else "each other"
     return Diagnosis(

@@ -1,6 +1,6 @@
-"""Analysis of a failed attempt: which process failed first, where the others were, and the error to report.
+"""Finds the root cause of a failed attempt, and builds the error to report.
 
-``attempt`` detects the failure, and ``restarts`` decides what is restarted.
+Failures are detected in ``attempt``, and ``restarts`` decides what to restart.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ class FailedAttempt:
 
 
 class Failures:
-    """The failures of one attempt, each process's last event, and the replies to a request for stack traces."""
+    """Collects the process failures of one attempt, and determines which of them caused the others.
+
+    If no error explains what happened, it requests stack traces from all processes for a hang report.
+    """
 
     def __init__(self, session: Session, roles: Mapping[int, str], deadline_s: float) -> None:
         self.session, self.roles, self.deadline_s = session, roles, deadline_s
@@ -86,7 +89,7 @@ class Failures:
 
     @property
     def is_explained(self) -> bool:
-        """True once the root cause is known or the grace period has passed, so that the rest can be killed."""
+        """Whether the attempt has failed, and either the root cause is known or the wait for it has timed out."""
         if not self:
             return False
         return self._is_late or not (self.awaits_answers or self._culprit(self.record.failures).is_secondary)
@@ -154,7 +157,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int) -
 
 
 def is_unexplained(failure: Failure) -> bool:
-    """Return True if ``failure`` reports only a missing rank or mismatched calls, and not the cause."""
+    """Return True if ``failure`` is only a symptom, such as a lost peer, a timeout or mismatched collectives."""
     return failure.is_secondary or failure.kind == "Mismatch"
 
 

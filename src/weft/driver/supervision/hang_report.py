@@ -75,13 +75,13 @@ def frames_in(text: str, innermost_first: bool = True) -> list[Frame]:
 
 @dataclass(frozen=True)
 class Hang:
-    """The state of all processes of a hung run.
+    """A report on a hung run, built from the state of all its processes.
 
     Attributes:
-        missing: The process that the others blame.
+        missing: The failure of the process that the others were waiting for.
         steps: The last step that each process reported.
         heard_s: The seconds since each process's last event.
-        roles: The role of each process, if the roles differ.
+        roles: The role of each process.
     """
 
     missing: Failure
@@ -174,10 +174,10 @@ class Hang:
         return "\n".join(lines)
 
     def _out_of_step(self) -> tuple[tuple[int, LastCall], tuple[int, LastCall]] | None:
-        """Return two ranks whose call counts are inconsistent with their steps, or None.
+        """Look for two ranks whose collective calls are out of sync. Return both with their last calls, or None.
 
-        In a correct run, all ranks make the k-th call of a group in the same step, and never make a later call in an
-        earlier step.
+        In a correct run, all ranks make a group's k-th call in the same training step, and a later call never belongs
+        to an earlier step.
         """
         newest = [(k, a.call) for k, a in sorted(self.answers.items()) if a.call is not None]
         for (k, one), (other_k, other) in itertools.combinations(newest, 2):

@@ -19,7 +19,7 @@ class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The instructions for every process of an attempt."""
+    """The config and run state that every process receives when it starts."""
 
     config: Config
     run_dir: str

@@ -1,8 +1,8 @@
-"""The listening socket for join requests.
+"""The socket on which a run listens for workers that want to join.
 
-With a key file (comm/tls.py), only clients that have the key can connect. Without one, the socket listens on a loopback
-address unless the user allows otherwise. Messages from unidentified clients are limited in size, and an invalid one
-closes only that client's connection.
+If the run has a key file (comm/tls.py), only clients with that key can connect. Otherwise only loopback addresses are
+allowed, unless the user passes --insecure. Until a client is admitted, its messages are limited in size. An invalid
+message closes only that client's connection.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ class JoinListener:
         return address_text(platform.node() if host in ANY_HOST else host, port)
 
     def poll(self) -> list[tuple[Pipe, Hello]]:
-        """Return the clients that have sent a Hello with a matching version, without blocking.
+        """Return the connection and ``Hello`` message of each new client, without blocking.
 
-        The caller must reply to them and close their connections.
+        Clients with a different Weft version are rejected here. The caller must reply to the others, and is responsible
+        for closing their connections.
         """
         self._accept()
         come = []

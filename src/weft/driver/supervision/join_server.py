@@ -28,7 +28,7 @@ MEMBER_BYTES = 16 << 20  # maximum message size for an admitted worker
 
 
 class Admission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The reply to an admitted client: its number, its role, the job and the link to connect to."""
+    """The reply to a client that may join, with its process ID, its role, the job and how to reach its peers."""
 
     member: int
     role: str
@@ -64,11 +64,11 @@ class JoinedWorker:
 
 @dataclass(frozen=True)
 class Offer:
-    """What the current attempt offers to joining workers.
+    """The job and the connection details that the current attempt gives to workers that join.
 
     Attributes:
-        first: The lowest process number available to joining workers.
-        present: Returns the current number of processes with ``role``.
+        first: The lowest process ID that a joining worker can get.
+        present: A function that returns the current number of processes with the role ``role``.
         meet: Whether joining workers also connect to each other.
     """
 
@@ -155,7 +155,7 @@ class JoinServer:
     def _refusal(self, hello: Hello, change: int) -> Refusal | None:
         """Return the reason to reject a client, or None to admit it.
 
-        ``change`` is the net number of workers that have joined and that the attempt has not counted yet.
+        ``change`` is the number of workers that have joined, minus those that have left, during the current poll.
         """
         if self.offer is None:
             return Refusal("the run is restarting or about to end.", waits=True)
@@ -211,11 +211,16 @@ def offer_of(
     folder: RunFolder,
     count: Callable[[str], int],
 ) -> Offer:
-    """Build the offer for an attempt whose processes are ``members``.
+    """Build the ``Offer`` that workers receive when they join this attempt.
 
-    A joining worker takes the role of the first process. It connects to all processes with another role, or to all
-    processes if there is only one role. ``found`` is the checkpoint that the attempt resumed from, if any, and
-    ``count`` returns the current number of processes with a role.
+    A joining worker gets the same role as the first process. It connects to all processes with a different role, or to
+    all processes if there is only one role.
+
+    Args:
+        members: The processes that the attempt started.
+        listens: The address of each process, by ID.
+        found: The checkpoint that the attempt resumed from, if any.
+        count: A function that returns the current number of processes with a given role.
     """
     role = members[0].role
     others = {m.member for m in members if m.role != role}

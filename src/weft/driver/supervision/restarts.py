@@ -19,10 +19,10 @@ PAUSE_S = 0.5  # backoff per recent restart of the same process, in case the cau
 
 
 class RestartLimit:
-    """The limits on restarts of a run and of its processes.
+    """Decides whether a failed run or process may be restarted.
 
-    ``restarts`` is the user's limit. If it is None, restarts happen only after a process whose role has
-    ``auto_restart`` set was killed.
+    ``restarts`` is the user's limit on the number of restarts. If it is None, a restart is allowed only when a process
+    is killed by a signal and its role has ``auto_restart`` set.
     """
 
     def __init__(self, restarts: int | None, roles: Sequence[Role]) -> None:
@@ -35,9 +35,12 @@ class RestartLimit:
         return bool(failure.signal) and failure.role in self.roles
 
     def decide(self, failure: Failure, attempt: int, checkpoint: str, stopping: bool) -> Decision:
-        """Decide whether to restart the whole run from ``checkpoint`` after ``attempt``, which counts from 0.
+        """Decide whether to restart the whole run after a failure.
 
-        ``stopping`` is True if the user has asked the run to stop.
+        Args:
+            attempt: The number of the failed attempt, counting from 0.
+            checkpoint: The path of the checkpoint that the run would restart from.
+            stopping: Whether the user has asked the run to stop.
         """
         by_itself = self.restarts is None and self.may_return(failure) and not stopping
         if self.restarts is None:
@@ -51,9 +54,9 @@ class RestartLimit:
 
 
 class ProcessRestarts:
-    """Restarts of individual processes within an attempt, while the others continue.
+    """Restarts individual failed processes while the others keep training.
 
-    Processes restart one at a time, so that each can connect to all those before it.
+    Processes are restarted one at a time, so that each can connect to those that were restarted before it.
     """
 
     def __init__(self, session: Session, job: Job, members: Sequence[MemberSpec], limit: RestartLimit) -> None:
@@ -71,7 +74,10 @@ class ProcessRestarts:
             self.coming = None
 
     def expect(self, failure: Failure, step: int) -> bool:
-        """Schedule a restart if the process is eligible. Return False only if it has failed too often."""
+        """Schedule a restart of the failed process, if it qualifies for one.
+
+        Returns False if the process qualifies but has failed too often, and True in all other cases.
+        """
         member, budget = failure.member, self.limit.budget
         if member >= len(self.members):  # a joined worker is the responsibility of its own launcher
             return True

@@ -101,7 +101,10 @@ class RunResult:
         return trained_model(RunFolder.open(path), own if task is None else task, best)
 
     def of_task(self, task: TaskRef) -> RunResult:
-        """Attach the task that ``model`` needs. It is not a field, so that it is never saved or sent to other hosts."""
+        """Attach the task from which ``model()`` builds the model, and return ``self``.
+
+        The task is not a dataclass field, so that it is never saved or sent to other hosts.
+        """
         vars(self)["_source"] = (Path(self.run_dir).absolute(), task)
         return self
 
@@ -174,9 +177,9 @@ class Totals:
             setattr(spent, name, getattr(spent, name) + values.get(name, 0))
 
     def restore_history(self, events: Iterable[Event], step: int) -> None:
-        """Restore the training losses and elapsed time from the events before a resume at ``step``.
+        """Restore the training losses and the elapsed time of a run that resumes at ``step`` from its logged events.
 
-        Bytes sent and timings per worker start from zero.
+        The byte counts and per-worker timings are not restored.
         """
         began = last = None
         for event in events:

@@ -1,4 +1,4 @@
-"""Logging of a run's events and output to its folder and its observer."""
+"""Writes a run's events and worker output to the run folder, and forwards them to the observer."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from weft.report.exporters import Observer
 
 
 class RunLog:
-    """An observer that writes events and output to the run folder, updates ``totals``, and forwards to ``observer``.
+    """An observer that records a run's events and output in the run folder.
 
-    It also observes the temporary workers that run between two attempts.
+    It also adds each event to ``totals``, and forwards everything to ``observer``.
     """
 
     def __init__(self, folder: RunFolder, observer: Observer, totals: Totals) -> None:
@@ -37,7 +37,7 @@ class RunLog:
             file.close()
 
     def begin_attempt(self, processes: int, lead: int) -> None:
-        """Reset for a new attempt. ``lead`` is the process whose steps count, which may differ between attempts."""
+        """Prepare for a new attempt with ``processes`` processes. The run's progress is read from process ``lead``."""
         self._losses = LossAggregator(processes)
         self.totals.lead = lead
 
@@ -74,7 +74,7 @@ class RunLog:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Turn a write error into a single warning. A full disk ends the run only when a checkpoint cannot be saved."""
+        """Suppress errors from writing the logs, and warn about the first one, so that training can continue."""
         try:
             yield
         except OSError as error:

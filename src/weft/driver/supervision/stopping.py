@@ -22,16 +22,17 @@ STOP_S = 30.0  # how long stopping processes may stay silent, in addition to the
 
 
 class Interrupts:
-    """A context manager that counts Ctrl-C and SIGTERM. It has no effect outside the main thread.
+    """A context manager that catches Ctrl-C and SIGTERM, so that a run can save a checkpoint before it stops.
 
-    SIGTERM counts only as the first signal, because schedulers and wrappers repeat it and later send SIGKILL.
+    It has no effect outside the main thread. SIGTERM is ignored after an earlier signal, because schedulers and wrapper
+    scripts often send it more than once.
 
     Attributes:
-        lasting: Keep the handlers after exit, for a program that only has to print its result.
-        pause_at: The fraction of the steps after which the run stops without a signal.
-        once: Ignore further signals. torchrun forwards the Ctrl-C that the terminal has already sent, and eventually
-            kills this process itself.
-        over: The run has ended, so signals must not interrupt the final report.
+        lasting: Whether to keep the signal handlers installed after the ``with`` block.
+        pause_at: The fraction of the run after which to pause even without a signal, or None.
+        once: Whether to count repeated signals as one. This is needed under torchrun, which forwards the Ctrl-C that
+            the terminal has already sent.
+        over: Whether the run has ended, in which case signals must not interrupt the final report.
     """
 
     def __init__(self, lasting: bool = False, pause_at: float | None = None) -> None:
@@ -64,9 +65,13 @@ class Interrupts:
 
 
 def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
-    """Return the step after ``done`` closest to the fraction ``part`` of the run at which it can pause, or 0.
+    """Return the step at which to pause the run, or 0 if it should not pause.
 
-    Only steps at which a pause does not affect training are considered.
+    Among the steps at which pausing does not affect training, this is the one closest to the requested point.
+
+    Args:
+        part: The fraction of the run after which to pause, or None for no pause.
+        done: The number of steps already completed. The result is a later step.
     """
     every = prepared.pattern.recovery.pause_period(prepared.facts, prepared.config) or prepared.save_every
     if part is None or not every:
@@ -76,7 +81,7 @@ def pause_step(part: float | None, prepared: Prepared, done: int) -> int:
 
 
 class StopRequest:
-    """The request for an attempt's processes to stop, sent after the user's first signal."""
+    """Asks the processes to save and stop after the user's first signal, and decides when to kill them instead."""
 
     def __init__(self, interrupts: Interrupts, session: Session, log: RunLog, deadline_s: float) -> None:
         self.interrupts, self.session, self.log = interrupts, session, log
@@ -84,7 +89,7 @@ class StopRequest:
         self._sent_s = math.inf
 
     def send_if_wanted(self) -> None:
-        """After the first signal, ask all processes to save and stop at the next safe step."""
+        """Ask all processes to save and stop, if a signal has arrived and they have not been asked yet."""
         if not self.interrupts.count or self._sent_s < math.inf:
             return
         self._sent_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""The supervisor, which runs attempts from the latest checkpoint until the run finishes or has no restarts left."""
+"""Supervises a run, and restarts it from the latest checkpoint after a failure if a restart is allowed."""
 
 from __future__ import annotations
 
@@ -97,7 +97,10 @@ def prepare_restart(run: Run, failed: FailedAttempt, number: int) -> NewestCheck
 
 
 def check_finished(run: Run) -> None:
-    """Raise if the run ended before its last step: Paused, Interrupted, or MemberFailed if no stop was requested."""
+    """Raise an error if the run ended before its last step for a reason other than early stopping.
+
+    The error is Paused for a planned pause, Interrupted if the user stopped the run, and MemberFailed otherwise.
+    """
     step, total = run.log.totals.step, run.prepared.total_steps
     if step >= total or run.log.totals.ended_early:
         return
