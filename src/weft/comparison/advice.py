@@ -1,4 +1,4 @@
-"""The recommendation of a comparison: the fastest pattern, why it won, and whether its lead is significant."""
+"""Recommends the fastest pattern of a comparison, and explains why it won and whether its lead exceeds the noise."""
 
 from __future__ import annotations
 
@@ -57,14 +57,15 @@ def advise(rows: Sequence[Row], goal: Goal | None) -> Advice:
     ]
     if not cut_short:
         return advice
-    caveat = (
-        f"{', '.join(cut_short)} might be faster but was stopped before that time. Raise --max-slowdown to find out."
-    )
+    caveat = f"{', '.join(cut_short)} might be faster if not stopped early. Raise --max-slowdown to find out."
     return msgspec.structs.replace(advice, text=f"{advice.text} {caveat}")
 
 
 def _rank(arrived: Sequence[Contender], measured: Sequence[Row], goal: Goal) -> Advice:
-    """Compare the two fastest patterns. ``arrived`` holds those that reached the goal, fastest first."""
+    """Recommend the fastest pattern, or report a tie if its lead over the runner-up is within the noise.
+
+    ``arrived`` holds the patterns that reached the goal, fastest first.
+    """
     first, *others = arrived
     text = f"Use {first.row.entry}: it reaches {goal} in {format_seconds(first.seconds.middle)}"
     if not others:
@@ -106,7 +107,7 @@ def describe_missed_goal(rows: Sequence[Row], goal: Goal) -> str:
 
 
 def reason(first: Contender, second: Contender) -> str:
-    """Explain in one sentence why ``first`` was faster: it needs fewer examples, or it has a higher throughput."""
+    """Explain in one sentence why ``first`` beat ``second``, by comparing their throughput and examples needed."""
     name, other = first.row.entry, second.row.entry
     fewer = second.examples / first.examples if first.examples else 1.0
     speedup = first.row.spread("examples_per_s").middle / max(second.row.spread("examples_per_s").middle, 1e-9)

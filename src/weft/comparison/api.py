@@ -1,4 +1,4 @@
-"""``weft.compare``: argument validation and the top-level flow of a comparison."""
+"""The entry point ``weft.compare``, which validates its arguments, runs the trials and saves the results."""
 
 from __future__ import annotations
 
@@ -145,7 +145,10 @@ def compare(
 
 
 def length_of(**given: float | None) -> dict[str, float]:
-    """Return the one length limit in ``given`` that is set, or an empty dict for the task's default."""
+    """Return the limit on the length of training, such as ``{"steps": 100}``, or an empty dict if all are None.
+
+    Raise ConfigError if several limits are set, or if the limit is not a positive, finite number.
+    """
     asked = {name: value for name, value in given.items() if value is not None}
     if len(asked) > 1:
         said = " and ".join(f"{name}={value:g}" for name, value in asked.items())

@@ -1,4 +1,4 @@
-"""Checks of the predictions against short runs over a rate-limited network."""
+"""Checks the predicted training times against short runs over a rate-limited network."""
 
 from __future__ import annotations
 
@@ -20,7 +20,16 @@ MIN_CHECK_S, MIN_SYNCS = 2.0, 3  # minimum length of a check: predicted seconds,
 
 
 def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> Comparison:
-    """Run each pattern briefly at ``MBIT`` on ``place``, and add the measured times to the matching predictions."""
+    """Check the predictions for 100 Mbit/s with a short run of each pattern.
+
+    Args:
+        found: The comparison whose predictions are checked.
+        trials: The runner of that comparison.
+        place: An environment whose network is limited to 100 Mbit/s.
+
+    Returns:
+        A copy of ``found`` in which the checked predictions also have a time extrapolated from the short run.
+    """
     assert found.goal is not None
     measured = dict[str, float]()
     for entry, forecast in forecasts(found.rows, trials.prepared, found.goal).items():
@@ -36,7 +45,10 @@ def check_predictions(found: Comparison, trials: Trials, place: ThisMachine) -> 
 
 
 def add_own_measurements(found: Comparison, trials: Trials, network: str | None) -> Comparison:
-    """Add the comparison's own times to the predictions for the network speed that it ran at, if there are any."""
+    """Attach the times measured under ``--network`` to the predictions for the same link speed and worker count.
+
+    Return ``found`` unchanged if the network was not limited.
+    """
     if network is None or found.goal is None:
         return found
     measured = dict[str, float]()
@@ -57,7 +69,7 @@ def _add_measurements(found: Comparison, mbit: float, measured: Mapping[str, flo
 
 
 def steps_of(forecast: Forecast) -> int:
-    """Return the length of a check in global batches. It never exceeds the length of the entry's trials."""
+    """Return the number of global batches to train on when checking ``forecast``, at most those of a full trial."""
     plan, config = forecast.prepared.plan, forecast.config
     updates_per_s = forecast.examples / plan.batch / forecast.seconds(config.workers, MBIT)
     updates = max(MIN_SYNCS * plan.period, math.ceil(MIN_CHECK_S * updates_per_s))

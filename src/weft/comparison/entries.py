@@ -16,7 +16,11 @@ MIN_MESH_WORKERS = 4  # workers
 
 
 class Entry(NamedTuple):
-    """One item of `--patterns`. ``text`` labels its row. ``refusal`` is the reason it cannot run, if any."""
+    """One item of `--patterns`: a pattern and its options.
+
+    ``text`` is the item as the user wrote it, and labels its row in the results. ``refusal`` explains why the entry
+    cannot run, and is empty otherwise.
+    """
 
     text: str
     pattern: str
@@ -66,7 +70,10 @@ def parse_entry(text: str) -> Entry:
 
 
 def default_entry(name: str, workers: int) -> Entry:
-    """Return the entry for a pattern without options. A mesh has no defaults, so it gets two sharded replicas."""
+    """Return the entry for a pattern that was listed without options.
+
+    The mesh pattern has no default layout, so it gets two data-parallel replicas, each sharded over half the workers.
+    """
     if name != "mesh":
         return Entry(name, name, {})
     if workers < MIN_MESH_WORKERS or workers % 2:

@@ -28,9 +28,10 @@ def open_folder(
     network: str,
     code: str,
 ) -> Path:
-    """Return the folder for a new or resumed comparison.
+    """Return the folder for a new or resumed comparison, without creating it.
 
-    Raise RunFolderError if ``run_dir`` holds anything but the same comparison. ``code`` comes from ``code_of``.
+    Raise RunFolderError if ``run_dir`` holds unrelated files, or a comparison with other arguments. ``code`` is a
+    digest of the task's source, which must also match.
     """
     if run_dir is None:
         when = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
@@ -72,7 +73,10 @@ def make_folder(path: Path) -> None:
 
 
 def is_done(path: Path) -> bool:
-    """Return True if ``path`` holds a finished run. Delete an unfinished one, since resuming would skew its timing."""
+    """Return True if ``path`` holds a finished run.
+
+    An unfinished run in ``path`` is deleted, because resuming it would distort its timing.
+    """
     if not RunFolder.holds_run(path):
         return False
     if RunFolder.open(path).result() is not None:

@@ -1,8 +1,8 @@
-"""Predictions for other link speeds and worker counts, from measured compute time and planned traffic.
+"""Predicts each pattern's time to the goal for other link speeds and worker counts.
 
 The time of an update is the measured compute time divided among the workers, plus the time that the busiest process
-needs to send its data. Each pattern is assumed to need the same number of examples to reach the goal as it did here.
-That is exact for patterns that are equivalent to a single process, and an approximation for the others.
+needs to send its data. Each pattern is assumed to need as many examples to reach the goal as it did in the measured
+runs. That is exact for patterns that are equivalent to a single process, and an approximation for the others.
 """
 
 from __future__ import annotations
@@ -31,9 +31,12 @@ BYTES_PER_MBIT = 1e6 / 8
 
 
 class Forecast:
-    """A model of one entry's time to the goal for other link speeds and worker counts.
+    """A model that predicts one pattern's time to the goal for other link speeds and worker counts.
 
-    ``prepared`` describes how the entry's trials ran, and ``examples`` is how many it needs to reach the goal.
+    Args:
+        row: The measurements of the pattern's trials.
+        prepared: The config and plan that those trials ran with.
+        examples: The number of training examples that the pattern needs to reach the goal.
     """
 
     def __init__(self, row: Row, prepared: Prepared, examples: float) -> None:
@@ -113,11 +116,18 @@ def compute_fraction(time: dict[str, float]) -> float:
 
 
 def examples_needed(rows: Sequence[Row], exact: Collection[str], goal: Goal) -> dict[str, float]:
-    """Return how many examples each predictable entry needs to reach the goal.
+    """Return the number of training examples that each entry needs to reach the goal.
 
-    The entries in ``exact`` take the same steps as a single process. If one of them ran out of time, it gets the count
-    of the others or, failing that, the lowest count of any entry. A single predictable entry among several would win
-    everywhere by default, so the result is then empty.
+    An entry that missed the goal is left out, unless it is in ``exact`` and trained on too few examples. In that case,
+    it is assumed to need as many as the best entry in ``exact``, or as the best entry overall if no entry in ``exact``
+    reached the goal.
+
+    If only one of several entries remains, the result is empty, because that entry would win every prediction.
+
+    Args:
+        rows: The measurements of each entry.
+        exact: The entries that are equivalent to training in a single process.
+        goal: The goal of the comparison.
     """
     if is_meaningless(rows, goal):
         return {}

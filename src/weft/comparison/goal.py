@@ -32,7 +32,11 @@ def parse_target(text: str) -> tuple[str, str, float]:
 
 
 def goal_from_target(target: tuple[str, str, float], known: Mapping[str, str]) -> Goal:
-    """Validate a parsed ``--target``. ``known`` maps the task's metrics to "min", "max" or an empty string."""
+    """Return the goal for a parsed ``--target``. Raise ConfigError if it does not fit the task's metrics.
+
+    ``known`` maps each of the task's metrics to "min" or "max", or to an empty string if the task declares no
+    direction.
+    """
     metric, direction, value = target
     if metric not in known:
         raise ConfigError(
@@ -53,9 +57,10 @@ def goal_from_target(target: tuple[str, str, float], known: Mapping[str, str]) -
 
 
 def derive_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
-    """Return a goal close to the best value of the task's main metric, or None if that was never finite.
+    """Return the default goal, which is slightly easier than the best value that any pattern reached.
 
-    Only the best pattern sets the goal, so a pattern that diverges cannot make it easier.
+    The goal uses the task's main metric. Only the best pattern sets it, so a pattern that diverges cannot make it
+    easier. Return None if no pattern has a finite value for the metric.
     """
     metric = next((name for name, direction in known.items() if direction), "loss")
     direction = cast(Direction, known.get(metric) or "min")
@@ -69,13 +74,16 @@ def derive_goal(rows: Sequence[Row], known: Mapping[str, str]) -> Goal | None:
 
 
 def _gains(rows: Sequence[Row], goal: Goal) -> list[list[float]]:
-    """Return, for each trial with several evaluations, how much better the later ones are than the first."""
+    """Return one list per trial, with the improvement of each later evaluation over the first.
+
+    Trials with fewer than two evaluations are left out.
+    """
     curves = (curve for row in rows for curve in row.curves(goal.metric) if len(curve) > 1)
     return [[goal.sign * (value - first) for value in later] for first, *later in curves]
 
 
 def is_meaningless(rows: Sequence[Row], goal: Goal) -> bool:
-    """Return True if the goal was derived from trials that never improved on their first evaluation."""
+    """Return True if ``goal`` is the default goal and no trial improved on its first evaluation."""
     gains = _gains(rows, goal)
     return not goal.asked and bool(gains) and all(max(each) <= 0 for each in gains)
 

@@ -1,4 +1,4 @@
-"""Conversion of a budget in seconds or examples to steps, which learning rate schedules need in advance."""
+"""Converts a budget in seconds or examples to a number of steps, which learning rate schedules need in advance."""
 
 from __future__ import annotations
 
@@ -24,7 +24,13 @@ def misses_budget(took: float, seconds: float) -> bool:
 
 
 def corrected_steps(steps: int, took: float, seconds: float) -> int:
-    """Rescale ``steps``, which ran for ``took`` seconds, to last ``seconds``. Keep it if it is within the tolerance."""
+    """Return the number of steps that fills a time budget, based on the duration of an earlier run.
+
+    Args:
+        steps: The length of the earlier run. It is returned unchanged if that run was within 15% of the budget.
+        took: The duration of the earlier run, in seconds.
+        seconds: The time budget.
+    """
     return max(1, round(steps * seconds / took)) if misses_budget(took, seconds) else steps
 
 

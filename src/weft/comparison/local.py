@@ -1,4 +1,4 @@
-"""Trials on this machine, without network emulation. All trials share one fork server, so torch is imported once."""
+"""Runs the trials of a comparison on this machine. They share one fork server, so torch is imported only once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 class ThisMachine:
-    """The environment in which trials run. ``network`` describes it for display."""
+    """A context manager that plans and runs trials on this machine, without limiting the network.
+
+    Subclasses add a rate limit. ``network`` is the description of the network that the results show.
+    """
 
     network: str = "this machine"
 

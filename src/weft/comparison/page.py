@@ -67,7 +67,7 @@ class PageSection(NamedTuple):
 
 
 class Page:
-    """The values that the template renders."""
+    """The data of one comparison, prepared for the HTML page's template."""
 
     def __init__(self, found: Comparison) -> None:
         self.found = found
@@ -143,7 +143,7 @@ class Page:
 
 
 def figures_table(rows: list[Row], goal: Goal | None, leaders: list[str]) -> Markup:
-    """Return the results table, ordered by time to the goal. The script sorts columns by ``data-value``."""
+    """Return the results as a sortable HTML table, initially ordered by the time to the goal."""
     if goal:
         rows = sorted(rows, key=lambda row: row.seconds_to(goal).middle)
     metric = goal.metric if goal else "loss"

@@ -49,9 +49,12 @@ def _picture(
     x_label: str,
     end: float | None = None,
 ) -> Markup:
-    """Plot the metric of each entry.
+    """Plot the goal's metric with one line per entry, and mark where each line reaches the goal.
 
-    ``arrivals`` holds the x at which each reaches the goal. ``end`` limits a time axis.
+    Args:
+        x_of: Returns the x value of an evaluation, such as its training time.
+        arrivals: The x value at which each entry reaches the goal, or infinity if it never does.
+        end: The time in seconds at which to cut off the x axis, or None if x is not a time.
     """
     rows = [row for row in found if row.trials]
     lines = [_median_line(row, goal.metric, x_of) for row in rows]

@@ -49,7 +49,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         return [curve for curve in values if curve]
 
     def best(self, goal: Goal) -> Spread:
-        """Return the spread of each trial's best value of the goal's metric."""
+        """Return the median, minimum and maximum over the trials of the best value that the goal's metric reached."""
         return Spread.of(map(max if goal.direction == "max" else min, self.curves(goal.metric)))
 
     def seconds_to(self, goal: Goal) -> Spread:
@@ -86,12 +86,15 @@ class Advice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     @property
     def leaders(self) -> list[str]:
-        """The winner, or both entries of a tie."""
+        """The recommended entries: the winner, plus the runner-up if the two are tied. Empty if there is no winner."""
         return [entry for entry in (self.winner, self.runner_up * self.is_close) if entry]
 
 
 class Prediction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The predicted seconds to the goal for a worker count and link speed. ``measured`` is set if a run checked it."""
+    """The predicted time that one entry needs to reach the goal, for a given worker count and link speed.
+
+    ``measured`` is the time derived from a real run under those conditions, or None if there was no such run.
+    """
 
     entry: str
     workers: int
@@ -184,7 +187,11 @@ FIGURES = ("examples_per_s", "bytes_per_worker", "peak_memory")
 
 
 def figures(row: Row, goal: Goal | None) -> Mapping[str, Any]:
-    """Return a row's summary statistics, each as {middle, low, high}. None means not reached or not measured."""
+    """Return a row's summary statistics and time breakdown as JSON-compatible data.
+
+    Each statistic has a median ("middle"), minimum ("low") and maximum ("high"). Non-finite values become None, such as
+    the time to a goal that was never reached.
+    """
     found = {name: row.spread(name) for name in FIGURES}
     if goal is not None:
         found |= {"seconds_to_goal": row.seconds_to(goal), goal.metric: row.at_end(goal.metric)}

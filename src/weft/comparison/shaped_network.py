@@ -60,7 +60,10 @@ def describe_rate(rate: str) -> str:
 
 
 class ShapedNetwork(ThisMachine):
-    """One network namespace per worker. A pattern's servers share the namespaces of the first workers."""
+    """An environment that runs each worker in its own rate-limited network namespace.
+
+    If the pattern has servers, they share the namespaces of the first workers.
+    """
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str) -> None:
         super().__init__(task, task_options, workers)
@@ -82,9 +85,10 @@ class ShapedNetwork(ThisMachine):
 
 
 class PacedSockets(ThisMachine):
-    """The fallback without network namespaces. ``why`` is the reason that they are unavailable.
+    """An environment that limits the rate of each socket, for machines that cannot create network namespaces.
 
-    The kernel paces each connection, but lets a burst of about 100 kB through after each pause.
+    The limit is approximate, because the kernel lets a burst of about 100 kB through after each pause. ``why`` explains
+    why namespaces are unavailable, and is shown with the results.
     """
 
     def __init__(self, task: Task | str, task_options: Mapping[str, Any], workers: int, rate: str, why: str) -> None:

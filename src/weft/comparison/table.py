@@ -98,7 +98,8 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
     yield from found.prediction_notes()
     if off := relative_errors(predictions):
         over = f"short runs at {MBIT} Mbit/s" if not found.asked_network else "the runs above"
-        yield f"Checked {len(off)} predictions against {over}: the median error was {format_share(median(off))}."
+        count = f"{len(off)} prediction{'s' * (len(off) != 1)}"
+        yield f"Checked {count} against {over}: the median error was {format_share(median(off))}."
 
 
 def winner_line(found: Comparison) -> list[RenderableType]:

@@ -19,8 +19,8 @@ from weft.report.progress import Progress
 def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slowdown: float) -> bool:
     """Return True if ``trial`` can no longer win and has exceeded its time limit.
 
-    The limit is ``max_slowdown`` times the shortest complete trial that reached the goal. It applies to the time of the
-    last evaluation, because nothing is known about the model after that.
+    The limit is ``max_slowdown`` times the duration of the shortest complete trial that reached the goal. The trial is
+    judged by the time of its latest evaluation, because its progress since then is unknown.
     """
     if goal is None or is_meaningless(rows, goal):
         return False
@@ -33,7 +33,7 @@ def is_far_behind(trial: Trial, rows: Sequence[Row], goal: Goal | None, max_slow
 
 
 def was_stopped(path: Path, should_stop: Callable[[Trial], bool]) -> bool:
-    """Return True if ``path`` holds a run that already meets ``should_stop``, so it does not have to be repeated."""
+    """Return True if ``should_stop`` is True for the run saved in ``path``. Such a run need not be repeated."""
     if not RunFolder.holds_run(path) or not (events := RunFolder.open(path).events).exists():
         return False
     reader = TrialReader()
@@ -72,6 +72,6 @@ class TimeLimit(Progress):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exc: object) -> bool:
-        """Suppress the interruption that this limit caused, unless the user has interrupted too."""
+        """Suppress the ``Interrupted`` error that stopping the run raises, unless the user also pressed Ctrl-C."""
         self.interrupts.count -= self.is_exceeded
         return kind is Interrupted and self.is_exceeded and not self.interrupts.count

@@ -1,4 +1,7 @@
-"""Runner for the trials of a comparison. The order rotates each round, so drift in machine speed affects all alike."""
+"""Runs the trials of a comparison in rounds, with one run per pattern in each round.
+
+The order of the patterns rotates between rounds, so that changes in the machine's speed do not favor one pattern.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ MAX_AUTO_ROUNDS, ROUNDS_S = 3, 60.0  # by default, rounds are added while the to
 
 
 class Watcher:
-    """Progress callbacks of a comparison. The base class ignores them."""
+    """The base class for a comparison's progress callbacks. Its methods do nothing, so override the ones you need."""
 
     def on_begin(self, entry: str, number: int, of: int) -> None:
         pass
@@ -56,7 +59,7 @@ class Watcher:
         pass
 
     def on_warning(self, text: str) -> None:
-        """Called with a warning about something that is known before the first run."""
+        """Called with each warning that arises before training starts."""
 
     def on_check(self, entry: str) -> None:
         """Called before the entry's prediction is checked with a short run over a slower link."""
@@ -85,7 +88,7 @@ class Request:
 
 
 class Trials:
-    """The state of a comparison in progress: its plans, finished trials and failures."""
+    """The runner of a comparison. It plans and trains each entry, and collects the results and failures."""
 
     def __init__(
         self, asked: Request, place: ThisMachine, folder: Path, watcher: Watcher, interrupts: Interrupts
@@ -101,7 +104,7 @@ class Trials:
         self.warnings: list[str] = []
 
     def make_plans(self) -> None:
-        """Plan every entry before training starts. Record those that cannot run, and raise if none can."""
+        """Plan every entry before training starts. Record why an entry cannot run, and raise if no entry can."""
         errors = dict[str, WeftError]()
         for entry in list(self.entries):
             if entry.refusal:
@@ -163,9 +166,9 @@ class Trials:
         return factor is not None and is_far_behind(trial, rows, self._goal(rows), factor)
 
     def _should_stop(self, trial: Trial) -> bool:
-        """Return True to stop a running trial.
+        """Return True if a running trial is so far behind that it should be stopped.
 
-        Its evaluations count toward the default goal, as in the final result.
+        The trial's own evaluations are included when the default goal is derived, as they will be in the final result.
         """
         running = Row(entry="", pattern="", trials=[msgspec.structs.replace(trial, stopped=True)])
         return self._is_far_behind(trial, [*self._rows(), running])
@@ -203,10 +206,11 @@ class Trials:
         self.watcher.on_trial(entry.text, trial)
 
     def find_length(self, entry: Entry, first: Path) -> None:
-        """Find the number of steps that fills a budget in seconds.
+        """Choose the number of steps for which ``entry`` trains as long as the time budget allows.
 
-        If the run in ``first`` has finished, reuse its length. Otherwise estimate the length from short runs and train
-        the first run. If that misses the budget, delete it and correct the length.
+        ``first`` is the folder of the entry's first run. If that run has already finished, its step count is reused.
+        Otherwise, the count is estimated from short runs and tried in ``first``. If that run misses the budget, it is
+        deleted and the count is corrected.
         """
         if is_done(first) and (steps := RunFolder.open(first).config().steps):
             self.set_length(entry, steps)
@@ -239,7 +243,10 @@ class Trials:
         return self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {})
 
     def train(self, entry: Entry, path: Path) -> Trial:
-        """Train the entry in ``path``, unless that run already exists, and return its trial."""
+        """Train ``entry`` in the run folder ``path``, and return the measurements.
+
+        A run in ``path`` is reused if it has finished or was stopped for being far behind.
+        """
         # Only an entry's first trial can be stopped, so a row never mixes complete and partial trials.
         should_stop = self._should_stop if self.asked.max_slowdown and not self.trials[entry.text] else None
         if not (should_stop and was_stopped(path, should_stop)) and not is_done(path):
@@ -324,9 +331,10 @@ class Trials:
 
 
 def eval_every(plan: Plan) -> int:
-    """Return the evaluation interval.
+    """Return the number of steps between evaluations.
 
-    It is a multiple of the pattern's period, because replicas are in sync then and evaluation needs no extra exchange.
+    Unless the config already sets the interval, it is a multiple of the pattern's synchronization period. The replicas
+    are in sync at those steps, so evaluating needs no extra communication.
     """
     if every := plan.config.get("eval_every"):  # a schedule that monitors a metric depends on this interval
         return int(every)

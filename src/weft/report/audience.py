@@ -1,4 +1,4 @@
-"""Output of a run that was started from Python, for the terminal or notebook and for the caller's observer."""
+"""Shows the progress of a run that was started from Python, and forwards its events to the caller's observer."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ QUIET = {"saved"}  # frequent events get a short tick instead of a full line
 
 @dataclass(frozen=True)
 class Axis:
-    """A mapping from values to positions in 0..1. ``ticks`` holds (position, label) pairs."""
+    """A chart axis, which maps data values to positions between 0 and 1. ``ticks`` holds (position, label) pairs."""
 
     low: float
     high: float
@@ -61,9 +61,10 @@ class Axis:
 
 @dataclass(frozen=True)
 class Flag:
-    """A label above the chart that replaces a legend entry.
+    """A label above a chart that names one of its lines, in place of a legend entry.
 
-    A vertical pole connects it to the point (x, y) on line number ``line``. ``strong`` highlights that line.
+    A vertical stroke (the pole) connects the label to the point (x, y). ``line`` is the index of the labeled line, and
+    ``strong`` highlights that line.
     """
 
     line: int
@@ -228,7 +229,11 @@ def area_chart(
     seconds: float,
     marks: Sequence[Mark] = (),
 ) -> Markup:
-    """Render a stacked area chart. ``parts`` maps each name to its fractions in equal intervals of 0..seconds."""
+    """Render a stacked area chart over time.
+
+    The time from 0 to ``seconds`` is divided into equal intervals. ``parts`` maps the name of each layer to its height
+    in each interval, as a fraction between 0 and 1.
+    """
     num = len(next(iter(parts.values())))
     x_axis = time_axis(seconds)
     y_axis = make_axis([0.0, 1.0], lambda y: f"{100 * y:.0f} %", from_zero=True)
@@ -250,7 +255,7 @@ def area_chart(
 
 
 def share_bars(rows: Sequence[tuple[str, Mapping[str, float]]]) -> Markup:
-    """Render one stacked bar per row. Each row is a label and its fractions (0..1) by name."""
+    """Render one stacked bar per row. A row is a label and a mapping from segment names to fractions of the bar."""
     out = []
     for label, shares in rows:
         x, bars = 0.0, []
@@ -285,7 +290,7 @@ def _within(line: Line) -> Line:
 
 
 def _cut(line: Line, end: float) -> Line:
-    """Clip the line at ``end``, and interpolate its last point."""
+    """Clip the line at x = ``end``, and interpolate its y value there."""
     inside = sum(x <= end * (1 + 1e-9) for x in line.xs)
     if inside == len(line.xs):
         return line
@@ -367,10 +372,15 @@ def _flags(flags: Sequence[Flag], labels: Sequence[str], x_axis: Axis) -> Markup
 
 
 def lay_out(places: Sequence[float], widths: Sequence[float]) -> list[tuple[int, bool]]:
-    """Arrange the labels of flags so that they do not overlap and, where possible, no pole crosses another label.
+    """Arrange the labels of flags in rows, so that they do not overlap and, where possible, no pole crosses a label.
 
-    ``places`` and ``widths`` are fractions of the chart's width. Return each label's lane, counted from the top, and
-    whether it is flipped to the left of its pole for lack of space on the right.
+    Args:
+        places: The x position of each flag's pole, as a fraction of the chart's width.
+        widths: The width of each label, in the same unit.
+
+    Returns:
+        A (row, flipped) pair per label. Row 0 is at the top. A flipped label is drawn to the left of its pole, because
+        it does not fit on the right.
     """
     flips = [place + width > 1 and place > 1 - place for place, width in zip(places, widths)]
     spans = [(at - width, at) if flip else (at, at + width) for at, width, flip in zip(places, widths, flips)]
@@ -504,7 +514,7 @@ def _describe(chart: Chart, y_text: Callable[[float], str], x_text: Callable[[fl
 def _points_table(
     chart: Chart, y_text: Callable[[float], str], x_text: Callable[[float], str], rows: int = 40
 ) -> Markup:
-    """Return a table with at most ``rows`` rows per line. Longer lines are binned into mean, minimum and maximum."""
+    """Return a table of the chart's values. A line with more than ``rows`` points is summarized in bins."""
     out = []
     for line in chart.lines:
         per = max(1, math.ceil(len(line.xs) / rows))

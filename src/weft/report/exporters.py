@@ -43,7 +43,7 @@ class Observer(Protocol):
         return None
 
     def on_output(self, member: int, text: str) -> None:
-        """Called with the output of process number ``member``. ``text`` may hold partial lines."""
+        """Called with text that process number ``member`` has printed. The text may start or end in mid-line."""
         return None
 
     def on_idle(self) -> None:
@@ -72,9 +72,11 @@ def _caller_stacklevel() -> int:
 
 
 class Exporter(Protocol):
-    """A consumer that writes or serves a run's events.
+    """The interface of an object that writes or serves a run's events, for example to TensorBoard or Prometheus.
 
-    ``name`` is its command-line flag. ``choices`` holds its entries for the plan, such as the address it listens on.
+    Attributes:
+        name: The name to use in warnings, usually the command-line flag that enables the exporter.
+        choices: Entries to show in the run's plan, such as the address that the exporter listens on.
     """
 
     name: str
@@ -128,7 +130,10 @@ class Observers:
 
 @contextmanager
 def exported(config: Config, folder: RunFolder, main: Observer) -> Iterator[Observers]:
-    """Combine ``main`` with the exporters that the config enables. Raise ConfigError if one is unavailable."""
+    """Yield an observer that forwards to ``main`` and to the exporters that ``config`` enables.
+
+    The exporters are closed on exit. Raise ConfigError if one of them cannot be started.
+    """
     check_trackers(config)
     trackers = trackers_of(config)
     uploads = Uploads([name for name in trackers if name in UPLOADED], folder, main.on_event)

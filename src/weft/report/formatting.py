@@ -55,7 +55,7 @@ def format_share(share: float) -> str:
 
 
 def format_view(values: Mapping[str, Any]) -> str:
-    """Describe a change of membership among peers, or among servers that replicate each other's shards."""
+    """Describe a "view" event, which reports the peers or servers that training continues with."""
     if "members" in values:
         new = f" (new: {format_members('peer', values['new'])})" if values["new"] else ""
         return f"training continues with {format_members('peer', values['members'])}{new} from their averaged model"
@@ -67,7 +67,10 @@ def format_view(values: Mapping[str, Any]) -> str:
 
 
 def format_members(role: str, members: Iterable[int]) -> str:
-    """Format process numbers: ("worker", [1, 2, 3, 5]) -> "workers 1-3, 5". Number -1 is the driver."""
+    """Format a role and its process numbers: ("worker", [1, 2, 3, 5]) -> "workers 1-3, 5".
+
+    The launcher has the number -1, and is shown by its role alone.
+    """
     ids = sorted(members)
     if ids == [-1]:
         return role

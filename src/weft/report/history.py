@@ -21,7 +21,15 @@ Outcome = Literal["finished", "failed", "stopped", "going", "lost"]
 
 @dataclass
 class Tick:
-    """One progress report of a process: its interval in run time, seconds per activity, bytes sent and steps."""
+    """One progress report of a process.
+
+    Attributes:
+        begin: The start of the reported interval, in seconds since the run started.
+        end: The end of that interval.
+        seconds: The time spent on each activity, such as compute or waiting.
+        num_bytes: The bytes sent during the interval.
+        steps: The number of steps taken during the interval.
+    """
 
     begin: float
     end: float
@@ -161,9 +169,10 @@ class History:
             self.marks.append(Mark(now, event.step, event.kind, who, text))
 
     def outcome(self, writer: int | None) -> Outcome:
-        """Return the state of the run. ``writer`` is the pid of the launcher that still holds the run folder, if any.
+        """Return the state of the run.
 
-        A run that has neither a writer nor a final event is "lost".
+        ``writer`` is the pid of the launcher that holds the run folder, or None if no launcher does. A run is "lost" if
+        its launcher exited without recording how the run ended.
         """
         if writer is not None and self.last != "finished":
             return "going"
@@ -235,9 +244,10 @@ def describe(event: Event) -> str | None:
 
 
 def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
-    """Reduce a series to its endpoints and at most 3 points in each of ``buckets`` equal intervals of x.
+    """Thin out a series for plotting, while keeping its spikes and gaps visible.
 
-    Each interval keeps its minimum, its maximum and one non-finite point, so spikes and gaps remain visible.
+    The x range is divided into ``buckets`` equal intervals. Each interval keeps its minimum, its maximum and at most
+    one non-finite point. The first and last points are always kept.
     """
     if len(xs) <= 3 * buckets:
         return list(xs), list(ys)
@@ -261,7 +271,7 @@ def downsample(xs: list[float], ys: list[float], buckets: int) -> tuple[list[flo
 
 
 def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], list[float]]:
-    """Split the points into at most ``buckets`` consecutive groups. Return each group's center and finite mean."""
+    """Smooth a series by averaging consecutive points into at most ``buckets`` points. Non-finite y are ignored."""
     per = math.ceil(len(xs) / buckets)
     out_x: list[float] = []
     out_y: list[float] = []
@@ -274,7 +284,10 @@ def means(xs: list[float], ys: list[float], buckets: int) -> tuple[list[float], 
 
 
 def spread(amounts: Iterable[tuple[float, float, float]], seconds: float, buckets: int) -> list[float]:
-    """Distribute (begin, end, amount) triples over ``buckets`` equal intervals of 0..seconds, preserving the total."""
+    """Return a histogram over time, with ``buckets`` equal bins from 0 to ``seconds``.
+
+    Each item of ``amounts`` is (begin, end, amount). The amount is spread evenly over the time from begin to end.
+    """
     out = [0.0] * buckets
     width = seconds / buckets if seconds > 0 else 1.0
     for begin, end, amount in amounts:

@@ -44,7 +44,7 @@ OUTCOMES: dict[Outcome, str] = {
 
 
 def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
-    """Write the report of a run in any state, and return its path.
+    """Write the HTML report of a run, and return its path. The run does not have to be finished.
 
     Raise RunFolderError if ``run_dir`` holds no run or the report cannot be written.
     """
@@ -61,7 +61,7 @@ def write_report(run_dir: str | Path, out: Path | None = None) -> Path:
 
 
 def render_for_upload(folder: RunFolder) -> str:
-    """Render the report of an ended run. Secret task options are hidden even where an error message quotes them."""
+    """Render the report for upload to a tracker, with secret task options hidden even inside error messages."""
     page = render(folder, ended=True)
     for secret in sorted(Redaction(folder.config().task.options).secrets, key=len, reverse=True):
         page = page.replace(escape(secret), HIDDEN)
@@ -99,7 +99,7 @@ class PageSection(NamedTuple):
 
 
 class Page:
-    """The values that the template renders."""
+    """The data of one run, prepared for the HTML report's template."""
 
     def __init__(
         self, folder: RunFolder, config: Config, plan: Plan | None, history: History, writer: int | None

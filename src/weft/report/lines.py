@@ -1,4 +1,4 @@
-"""Reassembly of complete lines from the interleaved output of several processes."""
+"""Reassembles complete lines from the interleaved output of several processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ class LineBuffer:
         self._open: dict[int, str] = {}
 
     def add(self, member: int, text: str) -> list[str]:
-        """Add output of process ``member``, and return the lines that it completes."""
+        """Buffer ``text`` that process number ``member`` has printed, and return the lines that are now complete."""
         *whole, rest = (self._open.pop(member, "") + text).split("\n")
         if len(rest) > MAX_LINE_LENGTH and "\r" not in rest:
             whole, rest = [*whole, rest], ""

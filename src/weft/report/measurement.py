@@ -1,4 +1,4 @@
-"""Measurements read from a run's events: its evaluations, with the time, examples and bytes used up to each one.
+"""Reads a run's evaluations from its events, along with the time, examples and bytes needed to reach each one.
 
 Seconds and bytes cover training only, as reported by the workers. They exclude startup, evaluations and checkpoints.
 """
@@ -71,7 +71,10 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return self.evaluations[-1].metrics.get(metric, math.nan) if self.evaluations else math.nan
 
     def seconds_to(self, goal: Goal) -> float:
-        """Return the time to the goal, interpolated linearly between evaluations, or NOT_REACHED."""
+        """Return the training time until the run first reached ``goal``, or infinity if it never did.
+
+        The time is interpolated linearly between evaluations.
+        """
         return self._until(goal, "seconds")
 
     def examples_to(self, goal: Goal) -> float:
@@ -99,7 +102,7 @@ def training_seconds(ticks: Event) -> float:
 
 
 class ProcessProgress:
-    """One process's progress: after each of its reports, the step and the total seconds, examples and bytes sent."""
+    """The cumulative training time, examples and bytes sent of one process, recorded at each step that it reports."""
 
     def __init__(self) -> None:
         self.steps, self.seconds, self.examples, self.sent = [0], [0.0], [0.0], [0.0]
@@ -118,7 +121,12 @@ class ProcessProgress:
             del each[kept:]
 
     def at(self, step: int, of: list[float]) -> float:
-        """Return the value of the series ``of`` at ``step``, interpolated linearly between reports."""
+        """Return a cumulative total at ``step``, interpolated linearly between reports.
+
+        Args:
+            step: The training step.
+            of: The series to read: ``self.seconds``, ``self.examples`` or ``self.sent``.
+        """
         after = min(bisect_left(self.steps, step), len(self.steps) - 1)
         if after == 0 or step >= self.steps[after]:
             return of[after]
@@ -128,7 +136,7 @@ class ProcessProgress:
 
 
 def trial_of(folder: RunFolder) -> Trial:
-    """Read the trial from the events of a run that has finished or was stopped."""
+    """Return the measurements of a run that has finished or was stopped."""
     trial = read_trial(read_events(folder.events), str(folder.path))
     return msgspec.structs.replace(trial, stopped=folder.result() is None)
 
@@ -141,7 +149,7 @@ def read_trial(events: Iterable[Event], run_dir: str) -> Trial:
 
 
 class TrialReader:
-    """An accumulator for the events of a run, which may still be in progress."""
+    """A reader that builds a ``Trial`` from a run's events, one event at a time. The run may still be in progress."""
 
     def __init__(self) -> None:
         self.summary, self.courses, self.evaluations = (
@@ -165,7 +173,7 @@ class TrialReader:
         return [course for (role, _), course in self.courses.items() if role == "worker" and course.seconds[-1]]
 
     def trial(self, run_dir: str = "") -> Trial:
-        """Return the trial so far. ``workers`` must not be empty."""
+        """Return the measurements so far. At least one worker must have reported its training time."""
         summary, courses, workers = self.summary, self.courses.values(), self.workers
         reporter = max(courses, key=lambda course: course.examples[-1])
         seconds = max(course.seconds[-1] for course in workers)

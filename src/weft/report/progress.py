@@ -10,7 +10,12 @@ from weft.report.exporters import Silent
 
 
 class Progress(Silent):
-    """An observer that passes the completed fraction of a run to ``say`` and collects unique ``warnings``."""
+    """An observer that reports a run's progress to a callback and collects the run's warnings.
+
+    Args:
+        say: Called with the fraction of the steps that are done.
+        warnings: A list to which each distinct warning is appended.
+    """
 
     def __init__(self, say: Callable[[float], None] = lambda part: None, warnings: list[str] | None = None) -> None:
         self.say, self.warnings, self.steps = say, [] if warnings is None else warnings, 1

@@ -20,9 +20,10 @@ MEMBER = ("role", "member")
 
 
 class MetricsServer:
-    """The exporter for ``--metrics-port``.
+    """An HTTP server that exposes a run's metrics to Prometheus (``--metrics-port``).
 
-    Port 0 selects a free port, which the plan reports. A port that cannot be bound raises AddressInUse, a ConfigError.
+    Pass port 0 to use any free port. The run's plan shows the address. The constructor raises AddressInUse if the port
+    cannot be bound.
     """
 
     name = "--metrics-port"

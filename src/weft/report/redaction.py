@@ -25,11 +25,12 @@ def is_secret(name: str) -> bool:
 
 
 class Redaction:
-    """A redacted copy of plain settings data.
+    """A copy of a run's settings in which passwords, tokens and other secrets are hidden.
 
     Attributes:
-        settings: The data with each secret replaced by HIDDEN.
-        secrets: The secrets that are long enough to search for in other text.
+        settings: The settings, with each secret replaced by a placeholder.
+        secrets: The hidden strings, so that callers can remove them from other text too. Very short ones are left out,
+            because they would match by chance.
     """
 
     def __init__(self, settings: Any) -> None:

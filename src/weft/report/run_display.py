@@ -59,8 +59,8 @@ class RunDisplay:
     def _start(self, view: LiveView) -> None:
         """Start the live view.
 
-        Rich redirects stdout to print above the view. Undo that if stdout is a file or a pipe, which must get the
-        output.
+        Rich redirects stdout so that printed text appears above the view. If stdout is a file or a pipe, this method
+        restores it, so that the text still arrives there.
         """
         stdout = sys.stdout
         view.__enter__()

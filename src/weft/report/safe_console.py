@@ -1,4 +1,4 @@
-"""The console through which Weft displays everything."""
+"""A Rich console that can safely display text from tasks and other processes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Running totals of a run's events, shared by the live view and the closing summary.
 
-Memory use is constant, except for one entry per evaluation, checkpoint and restart.
+The loss curve is downsampled as it grows, so a long run does not need memory for every step.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ def number(value: float | None) -> float:
 
 
 class Curve:
-    """A sequence of any length, stored as at most ``max_points`` bin means. When it is full, adjacent bins merge."""
+    """A downsampled series that uses bounded memory, however many values are added.
+
+    Consecutive values are averaged into at most ``max_points`` bins. When all bins are full, they are merged in pairs.
+    """
 
     def __init__(self, max_points: int = 512) -> None:
         if max_points < 2 or max_points % 2:
@@ -69,7 +72,7 @@ class Curve:
                 self.stretch *= 2
 
     def truncate(self, length: int) -> None:
-        """Keep only the first ``length`` values. A bin that is truncated keeps its mean."""
+        """Discard everything after the first ``length`` values. A bin that loses only some values keeps its mean."""
         full, rest = divmod(length, self.stretch)
         if full < len(self._means):
             self._sum, self._count = self._means[full] * rest, rest
@@ -84,7 +87,7 @@ class Curve:
 
 @dataclass
 class MemberTotals:
-    """The totals of one process. ``steps`` counts work done, so steps repeated after a restart count again."""
+    """The total steps, time and bytes sent of one process. Steps that are repeated after a restart count again."""
 
     steps: int = 0
     seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SHARES, 0.0))
@@ -108,10 +111,11 @@ def shares_of(members: Iterable[MemberTotals]) -> dict[str, float]:
 
 
 class ThroughputMeter:
-    """Throughput of all workers in examples per second of wall time, including evaluations and checkpoints.
+    """A meter for the throughput of all workers, in examples per second of wall time.
 
-    Add events in order. The first step is excluded as warmup, except in very short runs. Several processes may report
-    the same examples, so only one is counted: the first to report, or the current leader if there is one.
+    Add events in order. The time includes evaluations and checkpoints. The first progress report is excluded as warmup,
+    except in very short runs. Several processes may report the same examples, so only one process is counted. That is
+    the current leader if there is one, and otherwise the first process to report.
     """
 
     def __init__(self) -> None:
@@ -149,9 +153,10 @@ class ThroughputMeter:
 
 
 class Summary:
-    """The state of a run so far. Add events in order. Unknown kinds are ignored.
+    """Running statistics of a run, such as its step, loss and throughput, computed from its events.
 
-    All ranks report the same global loss, so each step's loss is taken from the first rank that reports it.
+    Add events in order. Unknown kinds are ignored. All ranks report the same global loss, so each step's loss is taken
+    from the first rank that reports it.
     """
 
     def __init__(self) -> None:
@@ -259,7 +264,7 @@ class Summary:
 
     @property
     def steps_per_s(self) -> float:
-        """Recent steps per second of wall time, including evaluations and saves; 0 until two ticks have arrived."""
+        """The recent number of steps per second of wall time, or 0 until two progress reports have arrived."""
         if len(self._marks) < 2:
             return 0.0
         (time0, step0), (time1, step1) = self._marks[0], self._marks[-1]

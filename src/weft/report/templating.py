@@ -1,4 +1,4 @@
-"""The Jinja environment of all HTML pages."""
+"""Renders the Jinja templates of Weft's HTML pages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import jinja2
 
 
 def render_template(package: str, name: str, /, **values: object) -> str:
-    """Render a template of ``package`` with autoescaping. It may extend and include the templates of the report."""
+    """Render the template ``name`` from ``package``, with HTML escaping enabled.
+
+    The template may extend or include the templates of ``weft.report``.
+    """
     loader = jinja2.ChoiceLoader([jinja2.PackageLoader(package), jinja2.PackageLoader("weft.report")])
     environment = jinja2.Environment(loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True)
     return environment.get_template(name).render(**values)

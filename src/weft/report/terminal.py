@@ -1,6 +1,7 @@
-"""Terminal output: the plan, live view, closing summary, errors and listings, as Rich renderables.
+"""Renders a run's plan, live progress, closing summary and errors for the terminal, using Rich.
 
-Redrawing takes CPU time from the workers, so the live view has no refresh thread and is limited to about 4 Hz.
+It also renders the lists of patterns and tasks. Redrawing takes CPU time from the workers, so the live view has no
+refresh thread and redraws only about four times per second.
 """
 
 from __future__ import annotations
@@ -144,9 +145,8 @@ class LiveView:
     """The progress display of a run. Use it as a context manager, and call it from one thread only.
 
     Args:
-        interactive: Whether to redraw the view in place. It is cleared at the end, unless the run fails. Otherwise,
-            plain lines without control codes are printed every few seconds and at evaluations, checkpoints and
-            restarts.
+        interactive: If True, the view is redrawn in place, and is cleared at the end unless the run raises. If False,
+            plain lines are printed every few seconds and at events such as evaluations and checkpoints.
         clock: Returns the time in seconds.
     """
 
@@ -203,7 +203,7 @@ class LiveView:
         print_unwrapped(shown if self._live else Text(shown.plain), self._console)
 
     def on_idle(self) -> None:
-        """Refresh the display if enough time has passed. Call this also while no events arrive."""
+        """Refresh the display if enough time has passed. Call this periodically while no events arrive."""
         waited = self._clock() - self._shown
         if self._live and waited >= REFRESH_S:
             self._draw()
@@ -215,7 +215,7 @@ class LiveView:
             self._shown = self._clock()
 
     def _message_for(self, event: Event) -> Text | None:
-        """Return a one-line message for the event, or None if it only updates the statistics or is a repeat."""
+        """Return a one-line message for the event, or None if the event should not be announced."""
         values, step = event.values, event.step
         match event.kind:
             case "eval":
@@ -230,7 +230,8 @@ class LiveView:
             case "resumed":
                 return Text(f"resumed at step {values['step']} from {values['path']}", "bold")
             case "restarted":
-                lost = f"; {n} steps are lost" if (n := values.get("lost_steps", 0)) else ""
+                n = values.get("lost_steps", 0)
+                lost = f"; {n} {'step is' if n == 1 else 'steps are'} lost" if n else ""
                 return Text(f"restart {values['attempt']}, from step {values['from_step']}{lost}", "bold yellow")
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
@@ -321,7 +322,10 @@ class LiveView:
 
 
 def output_line(member: int, line: str) -> Text:
-    """Format a line of process output, keeping colors but no other control codes. Process -1 gets no prefix."""
+    """Prefix a line of output with its process number, and remove all control codes except colors.
+
+    The launcher's output (``member`` is -1) gets no prefix.
+    """
     return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(line))
 
 
@@ -338,7 +342,7 @@ def print_unwrapped(line: Text, console: Console) -> None:
 
 
 class Printout:
-    """Output of a task before the plan exists. In a terminal, progress bars are redrawn in place."""
+    """A printer for a task's output before the live view starts. In a terminal, progress bars are redrawn in place."""
 
     def __init__(self, console: Console) -> None:
         self._console, self._lines = console, LineBuffer()
@@ -359,7 +363,8 @@ class Printout:
 class _MemberShares:
     """The time breakdown of each process, as a stacked bar with percentages.
 
-    With many processes, it shows their mean and then those that wait least, because they hold up the others.
+    If there are too many processes to list, it shows their mean and the processes that wait least. Those are the ones
+    that hold up the others.
     """
 
     def __init__(self, summary: Summary) -> None:
@@ -426,9 +431,9 @@ def _is_done(result: Mapping[str, Any], plan: Plan) -> bool:
 
 
 def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the rows for duration and throughput.
+    """Return the summary rows for duration and throughput.
 
-    A resumed run gets a row for the whole run. The rows after that cover only the part since it resumed.
+    For a resumed run, the first row covers the whole run, and the throughput covers only the steps since the resume.
     """
     steps, begun = result["steps"], result.get("resumed_at") or 0
     speed = f"{format_count(steps - begun)} steps in {format_seconds(result['seconds'])}"
@@ -440,7 +445,7 @@ def _speed(result: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _note(name: str, value: float, loss: float) -> str:
-    """Format a task's note. An entropy or loss is a baseline, so show how far the final loss is from it."""
+    """Format a reference value that the task reports. For a baseline loss or entropy, add its gap to ``loss``."""
     text = f"{name} {value:.4g}"
     if "entropy" not in name and "loss" not in name:
         return text
@@ -465,7 +470,7 @@ def _sent(summary: Summary) -> str:
 
 
 def _memory(summary: Summary, plan: Plan) -> str:
-    """Describe the highest peak of any process, and the plan's prediction for that process."""
+    """Describe the highest peak memory of any process, next to the plan's prediction for that process."""
     who, most = max(summary.memory.items(), key=lambda item: item[1])
     predicted = next((sum(m.memory.values()) for m in plan.members if (m.role, m.member) == who), 0)
     return f"{format_bytes(most)} peak per process during a step · {format_bytes(predicted)} predicted"
@@ -490,7 +495,7 @@ def _checkpoints(summary: Summary) -> str:
 
 
 def _next_commands(result: Mapping[str, Any], plan: Plan) -> str:
-    """Suggest the next command: resume an unfinished run, and export or report a finished one."""
+    """Suggest the next command: resume an unfinished run, or else export its best model or write its report."""
     run = Path(result["run_dir"])
     if not _is_done(result, plan):
         return weft_command("resume", run)

@@ -1,4 +1,4 @@
-"""Export of all processes' spans as one timeline for Perfetto (ui.perfetto.dev) and chrome://tracing.
+"""Merges the timed spans of all processes into one timeline for Perfetto (ui.perfetto.dev) or chrome://tracing.
 
 The output uses the JSON object form of Chrome's trace event format, with times in microseconds. Spans are streamed from
 file to file, so memory use does not grow with their number.
@@ -69,11 +69,11 @@ def read_spans(path: Path) -> Iterator[list[Span]]:
 
 
 def shifts(clocks: Iterable[Clock]) -> dict[str, float]:
-    """Return, for each boot id, the seconds to add to its clock to align it with the first clock.
+    """Return the seconds to add to each host's timestamps to align them with the first clock in ``clocks``.
 
-    Use the most precise pair of offsets that were measured against the same reference. Without such a pair, fall back
-    on the wall clocks, which NTP keeps within milliseconds. Another boot id means another host, or this one after a
-    reboot.
+    The result is keyed by boot id, because a host's monotonic clock restarts at each boot. If two hosts have measured
+    their offsets from the same reference clock, the most precise measurements are used. Otherwise, the hosts are
+    aligned by their wall clocks.
     """
     clocks = list(clocks)
     if not clocks:
@@ -98,9 +98,9 @@ def _wall(clocks: Iterable[Clock], boot: str) -> float:
 
 
 def merge(folder: Path, target: Path, events: Iterable[Event] = ()) -> Path:
-    """Merge the span files into ``target``, or into ``target``.gz if they are large, and return the path.
+    """Merge the span files in ``folder`` into one trace at ``target``, and return the path that was written.
 
-    Raise RunFolderError if no spans were recorded.
+    A large trace is compressed, and ".gz" is appended to its name. Raise RunFolderError if no spans were recorded.
     """
     files = sorted(folder.glob("*.jsonl"))
     sources = [(header, path) for path in files if (header := read_header(path)) is not None]

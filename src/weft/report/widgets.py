@@ -24,9 +24,10 @@ BRAILLE = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 
 
 class LabeledRows:
-    """Two columns of labels and values.
+    """A two-column layout with labels on the left and values on the right.
 
-    Values wrap within their column. A repeated label is omitted, and one wider than half the console gets its own line.
+    Values wrap within their column. A label that repeats the one above it is omitted. A label that is wider than half
+    the console gets its own line.
     """
 
     def __init__(self, rows: Iterable[tuple[str, RenderableType]], indent: int = 0, style: str = "dim") -> None:
@@ -66,9 +67,9 @@ class Progress:
 
 
 def share_bar(shares: Mapping[str, float], width: int) -> Text:
-    """Return a stacked bar of exactly ``width`` cells, rounded by largest remainder.
+    """Return a stacked bar of exactly ``width`` characters, with segments proportional to ``shares``.
 
-    It is blank if all shares are 0.
+    The bar is blank if all shares are 0.
     """
     whole = sum(shares.values())
     if not whole:

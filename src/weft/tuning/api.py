@@ -146,7 +146,7 @@ def tune(
 
 
 def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: bool) -> dict[str, int]:
-    """Validate the counts, and return those of ``trials`` and ``seeds`` that were given."""
+    """Validate the numeric arguments. Return ``trials`` and ``seeds`` in a dict, leaving out any that is None."""
     counts = {name: value for name, value in (("trials", trials), ("seeds", seeds)) if value is not None}
     for name, value in (counts | ({"parallel": parallel} if parallel else {})).items():
         if not 1 <= value <= MAX_TRIALS:
@@ -157,7 +157,7 @@ def _checked_counts(trials: int | None, seeds: int | None, parallel: int, show: 
 
 
 def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) -> tuple[Storage, Definition | None]:
-    """Open the storage without writing to it. The definition is None if the study is new."""
+    """Return the study's storage and its saved definition, which is None for a new study."""
     if is_url(study):
         url = DatabaseURL(study)  # hash the URL without its password, or the folder name would let others test guesses
         own = Path("runs") / f"tune-{hashlib.blake2b((url.shown + url.name).encode(), digest_size=4).hexdigest()}"
@@ -191,7 +191,11 @@ def _open(request: Request, study: str, run_dir: str | Path | None, show: bool) 
 
 
 def _join(storage: Storage, own: Definition, request: Request, counts: Mapping[str, int]) -> Definition:
-    """Save the study, unless another launcher already has, and update its number of trials and seeds."""
+    """Create the study or join the existing one, and return its saved definition.
+
+    ``own`` is saved only if the study has no definition yet. ``counts`` overrides the saved numbers of trials and
+    seeds. Raise ConfigError if the request or the task's code differs from the saved study.
+    """
     code = code_of(own.request.task)
     with storage.locked():
         saved = storage.definition() or msgspec.structs.replace(own, code=code, folder=str(storage.folder))

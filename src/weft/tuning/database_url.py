@@ -44,7 +44,11 @@ class DatabaseURL:
         return f"{found[1]}={HIDDEN}"
 
     def redact(self, text: str) -> str:
-        """Hide this URL's passwords in a driver's message, including parts that were mistaken for a host or a port."""
+        """Return ``text`` with this URL's passwords hidden.
+
+        Parts of a password are hidden too, because a database driver that misparses the URL may quote them as a host or
+        port in its error message.
+        """
         parts = {part for secret in self._secrets for part in (secret, *re.split(r"[@:/?#]", secret)) if part}
         for part in sorted(parts, key=len, reverse=True):
             text = re.sub(rf"(?<!\w){re.escape(part)}(?!\w)", HIDDEN, text)

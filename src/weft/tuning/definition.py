@@ -1,4 +1,4 @@
-"""The saved definition of a study, and the mapping from a point in its space to the arguments of a run."""
+"""Stores what a study searches, and turns a trial's hyperparameters into the arguments of a run."""
 
 from __future__ import annotations
 
@@ -60,7 +60,10 @@ def _assignments(options: Mapping[str, Any]) -> list[str]:
 
 
 class RunArguments(NamedTuple):
-    """The arguments of a trial. Both its config and its printed command derive from them, so the two always match."""
+    """The `weft run` arguments of one trial.
+
+    The trial's config and the command that is shown to the user are both built from these, so the two always match.
+    """
 
     task: str
     task_options: list[str]
@@ -76,7 +79,7 @@ class RunArguments(NamedTuple):
     def config(self, task_class: type | None) -> Config:
         """Build the trial's config. Raise ConfigError if the settings are incompatible.
 
-        ``task_class`` is None if the task was given by name.
+        Pass ``task_class`` if the user gave the task as a class or an instance, and None if the user gave its name.
         """
         task: Any = self.task
         options = parse_assignments(self.task_options, "task")
@@ -90,7 +93,7 @@ class RunArguments(NamedTuple):
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The definition of a study, which is saved with it.
+    """The description of a study, saved with it so that other launchers can join or resume the search.
 
     Attributes:
         request: The user's arguments, with defaults filled in.
@@ -114,7 +117,10 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return int(self.request.settings.get("seed", 0))
 
     def arguments(self, params: Mapping[str, Value], repeat: int = 0) -> RunArguments:
-        """Return the run arguments for ``params``. ``repeat`` is added to the study's seed."""
+        """Return the run arguments for the hyperparameters ``params``.
+
+        The run's seed is the study's plus ``repeat``.
+        """
         request = self.request
 
         def drawn(owner: str) -> dict[str, Any]:

@@ -47,14 +47,17 @@ def costs(metrics: Metrics, goals: Sequence[Goal]) -> tuple[float, ...]:
 
 
 def ranked(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
-    """Return the keys, best first by the first goal. Ties are broken by the other goals and then by the loss."""
+    """Return the keys of ``results``, ordered from best to worst by the first goal.
+
+    Ties are broken by the other goals, and then by the loss.
+    """
     return sorted(results, key=lambda key: (costs(results[key], goals), results[key].get("loss", 0.0), key))
 
 
 def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[int]:
-    """Return the keys of the non-dominated results, best first by the first goal.
+    """Return the keys of the Pareto-optimal results, ordered from best to worst by the first goal.
 
-    Of equal results, only one is kept.
+    If several results are equal in every goal, only one of them is included.
     """
     front: dict[int, tuple[float, ...]] = {}
     for key in ranked(results, goals):
@@ -65,7 +68,11 @@ def pareto_front(results: Mapping[int, Metrics], goals: Sequence[Goal]) -> list[
 
 
 def best_of(results: Mapping[int, Metrics], goals: Sequence[Goal], at_least: int) -> list[int]:
-    """Return the keys of successive complete Pareto fronts, until there are ``at_least`` that many."""
+    """Return the keys of the best results, taking one whole Pareto front at a time.
+
+    Fronts are added until ``at_least`` keys are chosen or no results remain, so the list may be longer than
+    ``at_least``.
+    """
     chosen: list[int] = []
     while len(chosen) < min(at_least, len(results)):
         chosen += pareto_front({key: each for key, each in results.items() if key not in chosen}, goals)

@@ -1,8 +1,9 @@
-"""Successive halving (Jamieson & Talwalkar 2016, arXiv 1502.07943): pure functions that decide which trials continue.
+"""Decides which trials continue, using successive halving (Jamieson & Talwalkar 2016, arXiv 1502.07943).
 
-Trials are compared in brackets of eight, in the order they were proposed. All pause at 20% of their steps. The better
-half continues to 40%, and the better half of those runs to the end. This takes 45% of the steps of eight full runs. The
-next bracket starts while one waits for its last trial, so no core idles and the decisions do not depend on timing.
+Trials are compared in groups of eight, called brackets, in the order they were proposed. Each trial pauses at 20% of
+its steps. The better half of a bracket continues to 40%, and the better half of those runs to the end. With a single
+goal, this takes 45% of the steps of eight full runs. While a bracket waits for its slowest trial, free cores start on
+the next bracket.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ FINALISTS = 3  # the number of trials that are repeated with other seeds
 
 
 def next_pause(trial: Trial) -> float | None:
-    """Return the fraction of its run at which the trial pauses next, or None if it runs to the end."""
+    """Return the fraction of its steps at which ``trial`` should pause next, or None if it should run to the end."""
     return PAUSES[len(trial.results)] if len(trial.results) < len(PAUSES) and trial.repeat_of is None else None
 
 
@@ -34,7 +35,14 @@ def bracket_of(trial: Trial, searched: Sequence[Trial]) -> Sequence[Trial]:
 def decide(
     trial: Trial, searched: Sequence[Trial], total: int, goals: Sequence[Goal]
 ) -> Literal["run", "wait", "prune"]:
-    """Decide what to do with a paused or new trial. ``searched`` holds the trials proposed so far, out of ``total``."""
+    """Decide whether ``trial`` should run now, wait for the rest of its bracket, or be pruned.
+
+    Args:
+        trial: A new or paused trial.
+        searched: The trials proposed so far, in order.
+        total: The number of trials that the search will propose in all.
+        goals: The goals by which trials are ranked.
+    """
     if not (pauses := len(trial.results)):
         return "run"
     bracket = bracket_of(trial, searched)
@@ -49,7 +57,11 @@ def decide(
 
 
 def missing_repeats(trials: Sequence[Trial], goals: Sequence[Goal], seeds: int) -> list[tuple[int, int]]:
-    """Return (finalist, repeat) for each missing run with another seed. The list is empty until the search ends."""
+    """Return the runs that are still needed to train each of the best trials with ``seeds`` different seeds.
+
+    Each item is a pair of the number of the trial to repeat and the offset to add to the study's seed. The list is
+    empty while any trial of the search is still waiting or running.
+    """
     searched = [trial for trial in trials if trial.repeat_of is None]
     if not all(trial.ended for trial in searched):
         return []

@@ -1,7 +1,9 @@
-"""Hyperparameter importance: the rank variance that each setting explains alone, beyond chance (epsilon squared).
+"""Estimates how much each hyperparameter affects the results of a study.
 
-Ranks let pruned and failed trials count too. Optuna's PED-ANOVA is not used, because it assigns nearly all importance
-to an option that only some patterns have, even if that option has no effect.
+Trials are ranked from best to worst. A hyperparameter's importance is the variance in rank that it explains on its own,
+corrected for chance (epsilon squared). Using ranks lets pruned and failed trials count too. Optuna's PED-ANOVA is not
+used, because it assigns nearly all importance to an option that only some patterns have, even if that option has no
+effect.
 """
 
 from __future__ import annotations
@@ -19,7 +21,11 @@ RELIABLE_TRIALS = 50
 
 
 def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str, float]:
-    """Return importances that sum to 1, largest first, or an empty dict if they cannot be estimated."""
+    """Return the importance of each searched setting, largest first. The values sum to 1.
+
+    ``ranking`` lists the trials from best to worst. The result is empty if there are too few trials or settings, or if
+    no setting has a measurable effect.
+    """
     ended = [trial for trial in ranking if trial.ended]
     if len(ended) < MIN_TRIALS or len(space) < 2:
         return {}
@@ -29,7 +35,7 @@ def importance(space: Sequence[Dimension], ranking: Sequence[Trial]) -> dict[str
 
 
 def importance_caveat(ranking: Sequence[Trial]) -> str:
-    """Return a note to show with importances that rest on few trials, or an empty string."""
+    """Return a warning if too few trials have ended for reliable importances, and an empty string otherwise."""
     if (ended := sum(trial.ended for trial in ranking)) >= RELIABLE_TRIALS:
         return ""
     return (
@@ -39,7 +45,10 @@ def importance_caveat(ranking: Sequence[Trial]) -> str:
 
 
 def _groups(dimension: Dimension, ranking: Sequence[Trial]) -> list[list[int]]:
-    """Group the ranks of the trials that have this setting by its choice, or by quantile for a range."""
+    """Group the trials by their value for ``dimension``, and return each group's positions in ``ranking``.
+
+    The values of a range are binned by quantile. Trials that do not use the setting are left out.
+    """
     values = {rank: t.params[dimension.name] for rank, t in enumerate(ranking) if dimension.name in t.params}
     if values and not dimension.choices:
         numbers = np.array(list(values.values()))

@@ -12,7 +12,7 @@ from weft.tuning.results import PAGE, Study
 
 
 def write_page(study: Study) -> None:
-    """Write the page, and the reports of the trials on the Pareto front. `weft report` writes those of other trials."""
+    """Write study.html, and a run report for each trial on the Pareto front that does not have one yet."""
     page = render_template(
         "weft.tuning", "study.html.j2", study=study, pictures=pictures, table=table, html_table=html_table
     )
@@ -22,6 +22,8 @@ def write_page(study: Study) -> None:
                 write_atomically(folder / REPORT, render(RunFolder.open(folder)).encode())
         write_atomically(study.folder / PAGE, page.encode())
     except OSError as error:
+        remedy = remedy_for(error) or "Make sure that the folder is writable"
         raise RunFolderError(
-            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {remedy_for(error)}; --show writes it again."
+            f"Cannot write {str(study.folder / PAGE)!r}: {error.strerror}. {remedy}. After that, --show writes it "
+            "again."
         ) from error

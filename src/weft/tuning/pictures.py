@@ -24,7 +24,10 @@ UNSET = -0.08  # the position below an axis for a trial that has no value on it
 
 
 class Coordinate(NamedTuple):
-    """A vertical axis. Positions run from 0 at the bottom to 1 at the top."""
+    """One vertical axis of the parallel coordinates plot.
+
+    ``place`` returns a trial's position on the axis, from 0 at the bottom to 1 at the top.
+    """
 
     name: str
     ticks: Sequence[tuple[float, str]]

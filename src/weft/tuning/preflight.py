@@ -1,4 +1,4 @@
-"""Checks before a study starts: resolve each searched setting, validate its values, and find the task's metrics."""
+"""Validates the search space and the goals before a study starts, so that mistakes surface before any training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ TRIES = 8  # combinations with other settings to try before a value is rejected
 
 
 def define(request: Request, space: Sequence[Dimension], task_class: type | None, session: Session) -> Definition:
-    """Build the study's definition. Raise ConfigError, TaskError or DataError for problems that would fail trials."""
+    """Validate the request, fill in its defaults, and return the definition of the new study.
+
+    Raise ConfigError, TaskError or DataError if the settings, the task or its data fail the checks.
+    """
     searched = next((each.choices for each in space if each.name == "pattern"), ())
     patterns = searched or [request.settings.get("pattern", DEFAULT_PATTERN)]
     _check_patterns(request, patterns)
@@ -72,7 +75,10 @@ def _check_not_fixed(request: Request, space: Sequence[Dimension]) -> None:
 
 
 def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
-    """Yield a few combinations of extreme values in which the settings in ``fixed`` apply."""
+    """Yield a few points of the search space to validate, each containing the values in ``fixed``.
+
+    Every other setting takes one of its choices, or one end of its range.
+    """
     for number in range(max(TRIES, len(space[0].choices))):
         point, rest = dict[str, Value](), number
         for each in space:
@@ -84,7 +90,7 @@ def _points(space: Sequence[Dimension], fixed: Params) -> Iterator[Params]:
 
 
 def _check_values(definition: Definition, task_class: type | None, session: Session) -> None:
-    """Check that each choice and each end of a range is valid with some values of the other settings."""
+    """Raise ConfigError if a choice or an end of a range is invalid in every combination that is tried."""
     groups: list[list[TaskRef]] = []
     for dimension in definition.space:
         for value in dimension.extremes:
@@ -102,7 +108,7 @@ def _check_values(definition: Definition, task_class: type | None, session: Sess
 
 
 def _metrics(definition: Definition, task_class: type | None, session: Session) -> dict[str, str]:
-    """Return the task's metrics, from the first point that can be planned."""
+    """Return the task's metrics and their directions, from the first point for which a run can be planned."""
     errors: list[WeftError] = []
     for point in _points(definition.space, {}):
         try:

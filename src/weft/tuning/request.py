@@ -18,9 +18,12 @@ from weft.tuning.space import as_text
 
 
 def name_task(task: Any, options: Mapping[str, Any]) -> tuple[str, dict[str, str] | None, type | None]:
-    """Return the task's name for `weft run`, its options, and its class.
+    """Convert the task that was passed to ``weft.tune`` to a form that a study can store.
 
-    The options are None if none were specified. The class is None if the task was given by name.
+    Returns:
+        A tuple of three items. The first is the task's name as `weft run` accepts it. The second is the task's options
+        as strings, or None if the caller did not specify them. The third is the task's class, which is set only if the
+        caller passed a class or an instance.
     """
     if task is None:
         return "", flat_options(options) or None, None
@@ -57,7 +60,7 @@ def _target_of(cls: type) -> str:
 
 
 def arguments_of(built: Any) -> dict[str, Any]:
-    """Return the constructor arguments that ``built`` stores as attributes and that differ from their defaults."""
+    """Recover an object's constructor arguments from its attributes, leaving out those that have default values."""
     defaults = {name: each.default for name, each in inspect.signature(type(built)).parameters.items()}
     own = {name: getattr(built, name, default) for name, default in defaults.items()}
     return {name: value for name, value in own.items() if repr(value) != repr(defaults[name])}

@@ -28,7 +28,8 @@ def gpu_names(count: int) -> list[str]:
 class Resources:
     """The cores and GPUs available to trials.
 
-    ``parallel`` fixes the number of concurrent trials, regardless of their needs. With 0, as many run as fit.
+    If ``parallel`` is positive, that many trials run at once, even if they have to share cores or GPUs. If it is 0, the
+    number is limited by the free cores and GPUs.
     """
 
     cores: int
@@ -39,7 +40,11 @@ class Resources:
         return len(taken) >= self.parallel if self.parallel else sum(each.cores for each in taken) >= self.cores
 
     def allocate(self, config: Config, taken: Sequence[Allocation]) -> Allocation | None:
-        """Return an allocation, or None if the trial does not fit yet. A trial larger than the machine runs alone."""
+        """Choose the cores and GPUs for a trial, or return None if the trial has to wait for others to end.
+
+        ``taken`` holds the allocations of the running trials. A trial that needs more cores than the machine has is
+        given all of them.
+        """
         pattern = registry.build(config.pattern, config.pattern_options)
         cores = min(self.cores, config.threads * sum(role.count for role in pattern.roles(config.workers)))
         on_gpus = config.device != "cpu" and pattern.capabilities.supports_gpus and config.workers <= len(self.gpus)

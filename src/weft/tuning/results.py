@@ -21,10 +21,12 @@ State = Literal["waiting", "running", "finished", "pruned", "failed"]
 
 
 class Result(msgspec.Struct, frozen=True):
-    """A trial's result at a pause or at its end.
+    """A trial's result at a pause or at the end of its run.
 
-    ``metrics`` holds the validation metrics, and the seconds and bytes so far. ``part`` is the fraction of the run
-    done.
+    Attributes:
+        step: The step at which the trial was evaluated.
+        metrics: The validation metrics, plus the training time and the bytes sent per worker so far.
+        part: The fraction of the run's steps that were done.
     """
 
     step: int
@@ -88,19 +90,23 @@ class Study:
 
     @property
     def searched(self) -> list[Trial]:
-        """The trials of the search, without the repeats of finalists."""
+        """The trials that the search proposed. This excludes the reruns of the best trials with other seeds."""
         return [trial for trial in self.trials if trial.repeat_of is None]
 
     def repeats(self, trial: Trial) -> list[Trial]:
         return [each for each in self.trials if each.repeat_of == trial.number and each.ended]
 
     def over_seeds(self, trial: Trial, metric: str) -> list[float]:
-        """Return ``metric`` for the trial and for each of its finished repeats."""
+        """Return the final value of ``metric`` for each seed with which the trial's settings finished training."""
         return [each.metrics[metric] for each in (trial, *self.repeats(trial)) if each.state == "finished"]
 
     @cached_property
     def finalists(self) -> dict[int, dict[str, float]]:
-        """The mean metrics of the trials that finished with the most seeds, by trial number and best first."""
+        """The metrics of the candidates for best trial, keyed by trial number and ordered from best to worst.
+
+        The candidates are the trials that finished with the largest number of seeds. The metrics that are goals are
+        averaged over those seeds.
+        """
         goals = self.definition.goals
         seeds = {t.number: len(self.over_seeds(t, goals[0].metric)) for t in self.searched if t.state == "finished"}
         most = [self.trials[number] for number, count in seeds.items() if count == max(seeds.values())]
@@ -112,7 +118,7 @@ class Study:
 
     @property
     def front(self) -> list[Trial]:
-        """The Pareto front of the finalists, best first by the first goal."""
+        """The Pareto-optimal trials among ``finalists``, ordered from best to worst by the first goal."""
         return [self.trials[number] for number in pareto_front(self.finalists, self.definition.goals)]
 
     @property
@@ -122,7 +128,7 @@ class Study:
 
     @property
     def ranking(self) -> list[Trial]:
-        """The searched trials, ordered by how far they got and then by their results."""
+        """The trials from best to worst. A trial that got further in successive halving ranks higher."""
         order = ranked({t.number: t.metrics for t in self.searched if t.results}, self.definition.goals)
         order.sort(key=lambda n: (self.trials[n].state != "finished", -len(self.trials[n].results)))
         numbers = [*(t.number for t in self.front), *self.finalists, *order, *(t.number for t in self.searched)]

@@ -1,4 +1,4 @@
-"""Execution of trials, each up to its next pause, on a fork server that imports torch only once."""
+"""Trains each trial until it pauses or finishes. Trials reuse a fork server, so they do not import torch again."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ class Runner:
         self.gpus: tuple[str, ...] = ()
 
     def submit(self, work: Callable[[Session], T], gpus: tuple[str, ...] = ()) -> Future[T]:
-        """Schedule ``work`` on this thread.
+        """Schedule ``work`` on the runner's thread, and return its future.
 
-        Its processes see only ``gpus``, or the launcher's GPUs if that is empty.
+        The processes that ``work`` starts see only the GPUs in ``gpus``. If ``gpus`` is empty, they see the same GPUs
+        as the launcher.
         """
         return self._thread.submit(lambda: work(self._open(gpus)))
 
@@ -80,7 +81,10 @@ class Outcome(NamedTuple):
 
 
 def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts, session: Session) -> Outcome:
-    """Start the run in ``path`` or resume it from its latest checkpoint, and train up to ``interrupts.pause_at``."""
+    """Train a trial until it finishes or reaches ``interrupts.pause_at``, and return its latest result.
+
+    If ``path`` already holds an unfinished run, training resumes from its latest checkpoint.
+    """
     folder = RunFolder(path)
     with contextlib.suppress(Paused):
         if not RunFolder.holds_run(path):

@@ -1,7 +1,7 @@
-"""Sampling of the next trial with Optuna's TPE.
+"""Proposes the hyperparameters of the next trial, using Optuna's TPE sampler.
 
-The sampler works on an in-memory copy of the study. A proposal is therefore added to the shared study atomically, and a
-duplicate can be discarded and sampled again.
+The sampler works on an in-memory copy of the study. This way, a duplicate proposal can be discarded without leaving a
+trace, and the accepted one is added to the shared study in a single write.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ def frozen(
 
 
 def propose(definition: Definition, searched: Sequence[Trial]) -> Params:
-    """Return the next point to try. A space with no more points than trials is searched as a grid."""
+    """Return the hyperparameters of the next trial.
+
+    If the study has enough trials to cover every point of the space, the points are tried in order instead of sampled.
+    """
     tried = [trial.params for trial in searched]
     if (points := grid(definition.space, definition.trials)) is not None:
         return next(point for point in points if point not in tried)

@@ -1,7 +1,7 @@
-"""A launcher's scheduling loop: record ended trials, take over abandoned ones, and start as many as fit.
+"""The scheduling loop of a study, which records results, resumes abandoned trials and starts new ones.
 
-Each iteration reads the shared study and makes its decisions under the study's lock. Launchers coordinate only through
-the study and its folder.
+Several launchers (`weft tune` processes) can work on one study. They coordinate only through the study's storage and
+folder, and each makes its decisions while it holds the study's lock.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class Running:
 
 
 class Search:
-    """The scheduler of one launcher. It appends to ``runners`` as needed, and the caller closes them all."""
+    """The scheduler that runs a study's trials in this process.
+
+    When it needs another ``Runner``, it appends one to ``runners``. The caller must close every runner in that list.
+    """
 
     def __init__(
         self, storage: Storage, task_class: type | None, resources: Resources, runners: list[Runner], watcher: Watcher
@@ -179,7 +182,7 @@ class Search:
                 self._save(trial)
 
     def _revive_pruned(self, failed: Trial) -> None:
-        """Revive the trials in the bracket that were pruned only because the ``failed`` trial ranked above them."""
+        """Reconsider the pruned trials in the bracket of ``failed``, and resume those that now make the cut."""
         searched, untold = self._searched, self.storage.unreported_trials()
         for trial in halving.bracket_of(failed, searched):
             may_go_on = trial.state == "pruned" and trial.number in untold
@@ -188,10 +191,10 @@ class Search:
                 self._save(trial)
 
     def _report_ended(self) -> None:
-        """Report ended trials to Optuna.
+        """Report the final state of each ended trial to Optuna.
 
-        Optuna's states are final, and a failure can revive a pruned trial. That one is reported once its bracket has
-        ended.
+        A pruned trial is reported only after its whole bracket has ended. Until then, it may be resumed because a
+        better trial fails, and Optuna does not allow a final state to change.
         """
         for trial in (self.trials[number] for number in self.storage.unreported_trials()):
             deciding = halving.bracket_of(trial, self._searched) if trial.state == "pruned" else [trial]
@@ -218,7 +221,8 @@ class Search:
     def _early_trial_running(self) -> bool:
         """Return True if one of the first trials is still running.
 
-        Diverging trials end sooner than those that learn.
+        The search waits for such a trial before it gives up, because trials that diverge end sooner than those that
+        learn.
         """
         return any(trial.state == "running" for trial in self.trials[: self._failed_before + MAX_INITIAL_FAILURES])
 
@@ -236,7 +240,7 @@ class Search:
         return trial
 
     def _start(self, trial: Trial, taken: Sequence[Allocation]) -> bool:
-        """Start the trial, or record that it is invalid. Return False if it cannot start yet."""
+        """Start ``trial``, or mark it as failed if its settings are invalid. Return False if it has to wait."""
         try:
             config = self.definition.arguments(trial.params, trial.repeat).config(self.task_class)
         except ConfigError as error:  # an incompatible combination of values
@@ -262,7 +266,10 @@ class Search:
         return max((each for each in self.runners if each not in busy), key=lambda each: each.gpus == allocation.gpus)
 
     def _wait_for_others(self) -> None:
-        """Sleep for one iteration. Raise DeadlineExceeded if other launchers' trials have stopped writing events."""
+        """Sleep briefly while other launchers run the remaining trials.
+
+        Raise DeadlineExceeded if none of those trials has written an event for ``SILENCE_S`` seconds.
+        """
         running = [trial for trial in self.trials if trial.state == "running"]
         sizes = dict.fromkeys((trial.number for trial in running), 0)
         for number in sizes:

@@ -27,9 +27,10 @@ FORMS = "Write LOW..HIGH, LOW..HIGH:log or A,B,C"
 
 
 class Dimension(msgspec.Struct, frozen=True, kw_only=True):
-    """One searched setting, with either ``choices`` or a range.
+    """One setting of the search space, with either a list of ``choices`` or a range from ``low`` to ``high``.
 
-    For a pattern option, ``patterns`` lists the patterns that have it. It is sampled only under those.
+    If the setting is a pattern option, ``patterns`` names the patterns that accept it. The setting is sampled only for
+    trials that use one of those patterns.
     """
 
     name: str
@@ -46,7 +47,7 @@ class Dimension(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def option(self) -> str:
-        """The name without its owner prefix, such as "task."."""
+        """The setting's name without a "task.", "pattern." or "run." prefix."""
         return self.name.removeprefix(f"{self.owner}.")
 
     @property
@@ -81,7 +82,11 @@ def split_assignments(texts: Iterable[str]) -> dict[str, str]:
 
 
 def parse_dimension(name: str, values: Any) -> Dimension:
-    """Parse a command-line string, a list of choices, or a tuple (low, high) or (low, high, "log")."""
+    """Parse the values to search for the setting ``name``.
+
+    ``values`` is a string in the syntax of `--space`, a list of choices, or a range given as (low, high) or (low, high,
+    "log").
+    """
     if isinstance(values, tuple):
         if len(values) < 2 or values[2:] not in ((), ("log",)):
             raise ConfigError(
@@ -142,9 +147,15 @@ def option_types(cls: type) -> dict[str, str]:
 
 
 def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Collection[str]) -> Dimension:
-    """Resolve whether the setting belongs to the task, the pattern or the run, and convert its values to its type.
+    """Find out whether a setting belongs to the task, the pattern or the run.
 
-    ``of_task`` comes from ``option_types``. ``patterns`` lists the patterns that trials may use.
+    Args:
+        dimension: The parsed setting.
+        of_task: The type name of each of the task's options.
+        patterns: The patterns that trials may use.
+
+    Returns:
+        A copy of ``dimension`` with its ``owner`` set and its choices converted to the option's type.
     """
     name, by_pattern = dimension.name, {each: option_types(cls) for each, cls in PATTERNS.items()}
     of_patterns = {option: kind for each in patterns for option, kind in by_pattern[each].items()}
@@ -170,7 +181,7 @@ def with_owner(dimension: Dimension, of_task: Mapping[str, str], patterns: Colle
 
 
 def _typed(text: str, kinds: Collection[str]) -> Value:
-    """Convert a choice to a number, a bool or None if the option's type allows it. The owner validates the value."""
+    """Convert a choice to a number, a bool or None if the option's types allow that. Otherwise, return the text."""
     if text.lower() == "none" and "none" in kinds:
         return None
     if "Any" in kinds or "object" in kinds:
@@ -187,7 +198,10 @@ def _typed(text: str, kinds: Collection[str]) -> Value:
 
 
 def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a task would receive the string "none" where ``given`` has the choice None."""
+    """Raise ConfigError if None is a choice for a task option whose type does not allow None.
+
+    The task would otherwise receive the string "none". ``given`` is the search space as the user passed it.
+    """
     for each in space:
         values = given[each.name]
         if each.owner == "task" and isinstance(values, list) and None in values and None not in each.choices:
@@ -198,7 +212,11 @@ def check_none_accepted(space: Iterable[Dimension], given: Mapping[str, Any]) ->
 
 
 def _is_integer(dimension: Dimension, kind: str) -> bool:
-    """Return True for an integer range. The option's type decides, so momentum=0..1 is a float range."""
+    """Return True if a range should be sampled as integers.
+
+    The option's declared type decides, so momentum=0..1 is sampled as floats. Raise ConfigError if the range does not
+    fit that type.
+    """
     if dimension.choices or "Any" in kind:
         return dimension.integer
     if "float" in kind.split("|"):
@@ -215,7 +233,7 @@ def _is_integer(dimension: Dimension, kind: str) -> bool:
 
 
 def grid(space: Iterable[Dimension], most: int) -> list[Params] | None:
-    """Return every point of the space, or None if there are more than ``most``.
+    """Return every point of the space, or None if the space is continuous or has more than ``most`` points.
 
     If the pattern is searched, it must be the first dimension.
     """

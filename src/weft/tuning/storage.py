@@ -1,7 +1,7 @@
-"""The storage that launchers share. An Optuna journal or database holds the trials, and file locks mark who runs them.
+"""Stores a study in an Optuna journal or database, so that several launchers can work on it together.
 
-A lock is released when its process dies. A running trial without a lock has therefore lost its launcher, and no
-heartbeat is needed to detect that.
+A launcher holds a file lock for each trial that it runs, and the lock is released if the launcher dies. A trial that is
+marked as running but is not locked has therefore been abandoned. No heartbeat is needed to detect that.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ def _convert(saved: Any, kind: type[T]) -> T:
 
 
 class _JournalGuard(JournalFileOpenLock):
-    """A replacement for Optuna's journal lock that only removes a partial line left by a killed launcher.
+    """A stand-in for Optuna's journal lock that does not lock, but repairs the journal before each write.
 
-    Writers already hold the study's lock, and Optuna's lock would outlive a killed launcher by 30 s.
+    It removes the partial last line that a killed launcher may have left. Writers already hold the study's lock, and
+    Optuna's own lock would block them for 30 s after a launcher is killed.
     """
 
     def __init__(self, path: Path) -> None:
@@ -64,9 +65,12 @@ class _JournalGuard(JournalFileOpenLock):
 
 
 class Storage:
-    """A study in a database or, if ``url`` is empty, in a journal file in ``folder``.
+    """The storage of a study's definition and trials. Call the methods that write only inside ``with locked()``.
 
-    ``url`` may end in #NAME to select one of several studies. Write only inside ``locked``.
+    Args:
+        folder: The folder for the study's locks and runs.
+        url: A database URL, which may end in #NAME to select one of several studies. If it is empty, the study is
+            stored in a journal file in ``folder``.
     """
 
     def __init__(self, folder: Path, url: str = "") -> None:
@@ -156,7 +160,10 @@ class Storage:
             yield
 
     def claim(self, what: int | str) -> IO[Any] | None:
-        """Lock a trial or the study until the returned file is closed. Return None if it is already locked."""
+        """Try to take a lock without blocking. Return the lock's open file, or None if the lock is already held.
+
+        ``what`` is a trial number, or "study" for the whole study. Close the file to release the lock.
+        """
         with self._explained():
             (self.folder / LOCKS).mkdir(parents=True, exist_ok=True)
             file = (self.folder / LOCKS / str(what)).open("a")

@@ -58,7 +58,11 @@ def _with_spread(study: Study, trial: Trial, metric: str) -> str:
 
 
 def remarks(study: Study) -> list[str]:
-    """Return a line per cause of failure, and one on whether the best trial's lead exceeds the noise."""
+    """Return the notes to print below the results table.
+
+    There is one line for each cause of failure. If several trials are finalists, a last line says whether the lead of
+    the best one exceeds the noise between seeds, or how to find that out.
+    """
     failed: dict[str, list[Trial]] = {}
     for trial in study.trials:
         if trial.failure:
@@ -83,7 +87,10 @@ def remarks(study: Study) -> list[str]:
 
 
 def winners(study: Study) -> list[tuple[str, str]]:
-    """Return a summary and the command to reproduce it for the best trial, or for each trial on the Pareto front."""
+    """Return a (summary, command) pair for the best trial, or for each trial on the Pareto front.
+
+    The command reproduces the trial with `weft run`.
+    """
     goals = study.definition.goals
     label = "best" if len(goals) == 1 else "on the Pareto front"
     seed = f" with seed {study.definition.seed}" if study.definition.seeds > 1 else ""

@@ -67,7 +67,9 @@ class Live(Watcher):
         shown.width = self.console.measure(shown, options=self.console.options.update_width(1000)).maximum
         self.console.print(Text(f"\n{table.title(study)}", "bold"), shown, crop=False)  # never truncate a number
         if len(rows) > shown.row_count:
-            self._say(f"{len(rows) - shown.row_count} more trials are not shown. See the HTML page, or use --show.")
+            hidden = len(rows) - shown.row_count
+            more = "1 more trial is" if hidden == 1 else f"{hidden} more trials are"
+            self._say(f"{more} not shown. See the HTML page, or use --show.")
         if study.importance:
             self._say("importance: " + ", ".join(f"{name} {format_share(x)}" for name, x in study.importance.items()))
             if caveat := importance_caveat(study.ranking):

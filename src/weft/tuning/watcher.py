@@ -11,7 +11,7 @@ from weft.utils.safe_text import sanitize
 
 
 class Watcher:
-    """The base class for callbacks. It only issues each of the runs' warnings once, as a Python warning."""
+    """The base class for a study's progress callbacks. By default, it only issues warnings as Python warnings."""
 
     _warned = 0
 
@@ -19,10 +19,13 @@ class Watcher:
         pass
 
     def on_turn(self, trials: Sequence[Trial], total: int, running: Mapping[int, float], warned: Sequence[str]) -> None:
-        """Called about twice per second.
+        """Called after each iteration of the scheduler, about twice per second.
 
-        ``running`` maps this launcher's trials to the fraction of their steps done. ``warned`` holds all warnings so
-        far.
+        Args:
+            trials: All trials of the study so far.
+            total: The number of trials that the search will propose in all.
+            running: The fraction of steps done for each trial that this process runs, by trial number.
+            warned: All warnings so far. The base class passes the new ones to ``on_warning``.
         """
         for text in warned[self._warned :]:
             self._warned += 1
@@ -35,4 +38,4 @@ class Watcher:
         """Called when a trial has finished, was pruned, or has failed."""
 
     def on_killed(self, trial: Trial, why: str) -> None:
-        """Called when a trial lost a process and will resume from its checkpoint."""
+        """Called when a trial's worker or launcher was killed. The trial will resume from its latest checkpoint."""
