@@ -42,11 +42,11 @@ from weft.serialization.bounded_json import TOO_DEEP, has_too_deep_line, is_too_
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The parts of one file, and its size and modification time when it was scanned.
+    """The index of one file: where its parts are, and its size and modification time when it was scanned.
 
     ``cuts`` holds the start of each part and the end of the last, as byte offsets (row groups or batches for Parquet).
-    ``counts`` holds the number of records in each part. Defaults are not serialized, so they do not affect
-    ``Index.digest``.
+    ``counts`` holds the number of records in each part. Fields with default values are not serialized, so they do not
+    affect ``Index.digest``.
     """
 
     path: str
@@ -113,7 +113,7 @@ class Format(ABC):
 
 @dataclass(frozen=True)
 class Rows:
-    """A block backed by an array, or by one array per column."""
+    """An in-memory part of a file, stored as one array or as one array per column."""
 
     columns: Columns
 
@@ -149,8 +149,8 @@ class Npy(Format):
         if begin + shape[0] * row != size:
             raise DataError(
                 f"{path} is truncated or corrupt. Its header declares {shape[0]} rows of {row} bytes at offset "
-                f"{begin} ({begin + shape[0] * row} bytes in total), but the file has {size} bytes. Write the file "
-                "again."
+                f"{begin}. That requires {begin + shape[0] * row} bytes in total, but the file has {size} bytes. "
+                "Write the file again."
             )
         check_length(row, most, path, "a row")
         counts = _equal_parts(shape[0], max(1, part_bytes // max(row, 1)))
@@ -327,7 +327,7 @@ class TextLines:
 
 
 class _Table(Format):
-    """Base class for formats with named columns. Numeric columns become typed arrays, and others Python objects.
+    """Base class for formats with named columns. Numeric columns are read as typed arrays, and others as objects.
 
     The schema maps each column to its type. A trailing ``?`` marks an integer or boolean column with missing values,
     which is read as float64. An unusable column has ``ERROR_PREFIX`` followed by an error message instead of a type.
@@ -358,10 +358,12 @@ class _Table(Format):
 
 @dataclass(frozen=True)
 class Csv(_Table):
-    """Delimited text files and spreadsheets.
+    """The format for delimited text files and spreadsheets.
 
-    The layout is detected by ``weft.data.tables.layout``, and ``stated`` overrides it. The type of a column is inferred
-    from all its values unless ``types`` specifies it, as in ``Csv(types={"id": "string"})``.
+    Args:
+        types: Explicit column types, as in ``Csv(types={"id": "string"})``. The type of any other column is inferred
+            from all its values.
+        stated: Options, such as the separator or the header line, that override the detected layout.
     """
 
     name = "csv"
@@ -422,10 +424,10 @@ class Csv(_Table):
 
 @dataclass(frozen=True)
 class Parquet(_Table):
-    """Parquet files. Each row group is a part, unless one is too large once decoded.
+    """The format for Parquet files, which are read one row group at a time.
 
-    In that case the rows are rewritten to a temporary file in smaller batches, because a row group has no random
-    access.
+    If a decoded row group is too large for the shuffle buffer, the file is first copied to a temporary file with
+    smaller batches, because a row group does not support random access.
     """
 
     name = "parquet"
@@ -485,7 +487,7 @@ SAMPLED_ROWS, MEASURED_ROWS = 16, 1024  # initial and maximum rows per batch whe
 
 
 def _decoded_sizes(parquet: Any, index: int, most: int) -> list[tuple[int, float]]:
-    """Return the number of rows and decoded bytes for consecutive chunks of a row group.
+    """Estimate the decoded size of a row group, as a list of (rows, bytes) for consecutive chunks of its rows.
 
     Parquet stores only the encoded size, which can be thousands of times smaller. The size of numeric columns follows
     from their length, but dictionary-encoded strings have to be read.
@@ -519,7 +521,7 @@ def _tables(parquet: Any, rows: int, **selection: Any) -> Iterator[Any]:
 
 
 def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
-    """Write one Arrow batch for each part of ``entry``."""
+    """Copy a Parquet file to ``out`` in Arrow IPC format, with one record batch for each part of ``entry``."""
     pa = arrow()
     tables, waiting, num = _tables(parquet, entry.table["rows"]), [], 0
     with pa.ipc.new_file(pa.PythonFile(out, "w"), _without_dictionaries(parquet.schema_arrow)) as writer:
@@ -535,7 +537,7 @@ def _write_batches(parquet: Any, out: BinaryIO, entry: FileIndex) -> None:
 
 
 class ArrowRows:
-    """A block backed by an Arrow table. Each column is converted when it is accessed."""
+    """An in-memory part of a Parquet file. Each column is converted to an array when it is accessed."""
 
     def __init__(self, table: Any, schema: Mapping[str, str], path: str, first: int) -> None:
         self.table, self.schema, self.path, self.first = table, schema, path, first
@@ -626,7 +628,7 @@ class _parquet_errors:
 
 
 def _equal_parts(records: int, largest: int) -> list[int]:
-    """Return sizes that sum to ``records``, are at most ``largest``, and differ by at most 1."""
+    """Split ``records`` into as few nearly equal parts of at most ``largest`` as possible, and return their sizes."""
     parts = -(-records // largest)
     return [records * (k + 1) // parts - records * k // parts for k in range(parts)]
 

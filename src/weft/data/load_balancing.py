@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 HALF = 8  # steps in each half of the measurement window
 GAIN = 0.05  # minimum predicted reduction of the slowest worker's time, as a fraction
-MAX_FIXED = 0.5  # upper bound on a / t; see `learn_fixed`
+MAX_FIXED = 0.5  # upper bound on a / t; see `estimate_fixed_costs`
 MIN_SIZE_CHANGE = 0.25  # minimum relative change in n that is used to estimate a
 
 
@@ -47,8 +47,9 @@ def equal_batch_sizes(batch: int, world: int) -> tuple[int, ...]:
 def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[int, ...]:
     """Return the local batch sizes that minimize the slowest worker's time.
 
-    The sizes sum to ``batch`` and are at least ``least`` each. Each example goes to the worker that would finish it
-    first, which is optimal because time grows with n. Runs in O(batch log ranks).
+    The sizes sum to ``batch``, and each is at least ``least``. Examples are assigned one by one to the worker that
+    would finish soonest with one more example. This greedy choice is optimal because a worker's time grows with its
+    batch size.
     """
     world = len(workers.fixed)
     if batch < least * world:
@@ -68,10 +69,17 @@ def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[
 def decide(
     shares: Sequence[int], older: Sequence[float], newer: Sequence[float], fixed: Sequence[float], least: int = 1
 ) -> Decision | None:
-    """Return new local batch sizes, or None if the predicted gain is too small.
+    """Propose new local batch sizes, or return None if they would not speed up the slowest worker enough.
 
-    ``older`` and ``newer`` are each rank's seconds per step in two consecutive windows. The proposal is based on their
-    mean, but must gain at least ``GAIN`` in each window separately, which filters out noise.
+    The proposal is based on the mean of two measurement windows. To filter out noise, it must reduce the predicted step
+    time by the fraction ``GAIN`` in each window separately.
+
+    Args:
+        shares: Current local batch size of each rank.
+        older: Seconds per step of each rank in the first window.
+        newer: Seconds per step of each rank in the second window.
+        fixed: Estimated seconds per step of each rank that do not depend on the batch size.
+        least: Minimum local batch size.
     """
     seconds = [(a + b) / 2 for a, b in zip(older, newer, strict=True)]
     both, *each = (TimingModel.seen(shares, s, fixed) for s in (seconds, older, newer))
@@ -82,7 +90,7 @@ def decide(
 
 
 def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], now_s: float, then_s: float) -> str:
-    """Explain a rebalancing by the worker whose local batch changes by the largest factor."""
+    """Return a log message that explains a rebalancing, citing the worker whose batch size changes most."""
     who = max(range(len(old)), key=lambda r: abs(math.log(new[r] / old[r])))
     pace = [1e3 * t / n for t, n in zip(seconds, old, strict=True)]
     others = sorted(p for r, p in enumerate(pace) if r != who)
@@ -99,11 +107,16 @@ def estimate_fixed_costs(
     before: tuple[Sequence[int], Sequence[float]],
     after: tuple[Sequence[int], Sequence[float]],
 ) -> list[float]:
-    """Estimate each rank's fixed cost a from its (local batch size, seconds) before and after a rebalancing.
+    """Estimate the part of each rank's step time that does not depend on its batch size.
 
-    A rank whose local batch barely changed keeps its previous estimate. An error in a affects the size of each
-    adjustment but not the fixed point, at which all ranks take equally long. With a capped at t / 2, an adjustment is
-    at most twice as large as it should be.
+    A rank whose local batch size barely changed keeps its previous estimate. A wrong estimate changes how large each
+    adjustment is, but the sizes still settle where all ranks take equally long. Estimates are capped at half the step
+    time, which limits overshooting.
+
+    Args:
+        fixed: Previous estimate for each rank, in seconds.
+        before: Local batch sizes and step times of all ranks before a rebalancing.
+        after: The same values after the rebalancing.
     """
     learned = list(fixed)
     for r, (n0, t0, n1, t1) in enumerate(zip(*before, *after, strict=True)):
@@ -128,7 +141,7 @@ class Balancer:
         self._warm = False  # the first step with new shapes is slow, so it is ignored
 
     def observe(self, seconds: Sequence[float]) -> Decision | None:
-        """Record each rank's seconds for a full global batch. Return a decision if the local batch sizes change."""
+        """Record how many seconds each rank took for one step. Return a ``Decision`` if the batch sizes change."""
         if not self._warm:
             self._warm = True
             return None

@@ -1,8 +1,7 @@
 """Partitioners: deterministic rules that assign each example to a shard.
 
-Shards are derived from an array with one owner per example, so they are disjoint and cover the dataset. Every shard
-holds at least one example. The cost is O(n log n), plus a Python loop over the distinct labels or keys. The kinds of
-skew follow Li et al. 2022, "Federated Learning on Non-IID Data Silos".
+Every example belongs to exactly one shard, and every shard holds at least one example. The kinds of skew follow Li et
+al. 2022, "Federated Learning on Non-IID Data Silos".
 """
 
 from __future__ import annotations
@@ -62,7 +61,11 @@ class Partitioner(ABC):
 
     @abstractmethod
     def _owners(self, groups: Indices, shards: int, rng: np.random.Generator) -> Indices:
-        """Return the shard of each example. ``groups`` (n,) holds label or key codes in 0..K-1, or zeros if unused."""
+        """Return the shard of each example.
+
+        ``groups`` has shape (n,) and holds each example's label or key as an integer from 0. It is all zeros if the
+        partitioner uses neither.
+        """
 
     def _codes(self, n: int, values: npt.ArrayLike | None, what: str) -> Indices:
         if values is None:
@@ -323,10 +326,19 @@ def parse(text: str) -> Partitioner:
 
 
 def alike(owner: Indices, seed: int, known: npt.ArrayLike, others: npt.ArrayLike) -> Indices:
-    """Assign additional examples, such as a validation set, to shards in the same per-label proportions as ``owner``.
+    """Assign extra examples, such as a validation set, to shards so that they follow the training set's partition.
 
-    ``known`` holds the labels of the examples in ``owner``, and ``others`` those of the additional examples. A label
-    that is not in ``known`` is split in proportion to the shard sizes.
+    Each label is spread over the shards in the same proportions as in the training set. A label that does not occur
+    there is spread in proportion to the shard sizes.
+
+    Args:
+        owner: Shard of each training example.
+        seed: Random seed.
+        known: Label of each training example.
+        others: Label of each extra example.
+
+    Returns:
+        The shard of each extra example.
     """
     known, others = np.asarray(known), np.asarray(others)
     result, rng = np.empty(len(others), np.int64), keyed(seed, "alike")
@@ -359,7 +371,10 @@ def position_in_group(group: Indices) -> Indices:
 
 
 def members(items: Indices, group: Indices) -> list[Indices]:
-    """Split ``items`` by their group 0, 1, ..., preserving their order. Every group must be non-empty."""
+    """Split ``items`` into one array per group, preserving their order.
+
+    ``group[i]`` is the group number of ``items[i]``. Groups are numbered from 0, and none may be empty.
+    """
     return np.split(items[np.argsort(group, kind="stable")], np.cumsum(np.bincount(group))[:-1])
 
 
@@ -369,18 +384,18 @@ def _shuffled_members(groups: Indices, rng: np.random.Generator) -> list[Indices
 
 
 def _equal_split(n: int, parts: int) -> Indices:
-    """Assign ``n`` items to ``parts`` consecutive runs of nearly equal length, and return the run of each item."""
+    """Split ``n`` items into ``parts`` contiguous blocks of nearly equal size, and return each item's block index."""
     return np.arange(n) * parts // n
 
 
 def _proportional_split(n: int, shares: npt.NDArray[np.float64]) -> Indices:
-    """Assign ``n`` items to consecutive runs in proportion to ``shares``, and return the run of each item."""
+    """Split ``n`` items into contiguous blocks with the fractions ``shares``, and return each item's block index."""
     cuts = np.rint(np.cumsum(shares[:-1]) * n)
     return np.searchsorted(cuts, np.arange(n), side="right")
 
 
 def _top_up(owner: Indices, shards: int, min_size: int, rng: np.random.Generator) -> Indices:
-    """Move random examples out of the currently largest shard until every shard has at least ``min_size``."""
+    """Move random examples from the largest shards to those with fewer than ``min_size``, updating ``owner``."""
     missing = np.maximum(min_size - np.bincount(owner, minlength=shards), 0)
     # Vectorized: number each shard's examples in random order, then take those with the highest numbers.
     order = rng.permutation(len(owner))

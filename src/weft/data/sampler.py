@@ -1,8 +1,8 @@
 """Resumable distributed sampler that yields every example exactly once per epoch, on exactly one rank.
 
-An epoch is a permutation of all examples. Global batch t is ``order[t*B:(t+1)*B]``, and each rank takes its part of it.
-The order depends only on the seed, the epoch and how many examples were consumed at each world size, so the state is a
-few integers. The cost is O(n log n) per epoch and O(B) per step.
+Each epoch is a permutation of all examples. It is divided into consecutive global batches, and each rank takes its part
+of every batch. A *segment* is a stretch of an epoch that ran at one world size. The remaining order can be recomputed
+from the seed, the epoch and the length of each segment, so the saved state is only a few integers.
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ class Draw(NamedTuple):
 
 
 class Sampler:
-    """The sampler of one rank.
+    """A distributed sampler that returns this rank's example indices for each global batch.
 
-    All ranks must use the same arguments, except for ``rank``, and call ``next`` in lockstep. ``batch`` is the global
+    All ranks must use the same arguments, except for ``rank``, and call ``next`` once per step. ``batch`` is the global
     batch size. The last batch of an epoch may be smaller.
 
-    With ``Shuffle``, the global batches do not depend on the world size. Each is split evenly, or as set by ``cut``.
-    With a fixed partition, each rank samples only from its own shard. The shards are interleaved in proportion to their
-    sizes so that they end together, which can leave a rank with an empty local batch.
+    With ``Shuffle``, the global batches do not depend on the world size. Each is split evenly among the ranks, unless
+    ``cut`` sets other sizes. With a fixed partition, each rank samples only from its own shard. The shards are
+    interleaved in proportion to their sizes so that they end together, which can leave a rank with an empty local
+    batch.
 
     Raises DataError if there are more ranks than examples, or if the data cannot be partitioned.
     """
@@ -89,7 +90,10 @@ class Sampler:
         return draw
 
     def companion(self, index: int) -> int:
-        """Return another example to batch with ``index``, from the same rank's partition if that has one."""
+        """Return a second example with which to pad a batch that contains only example ``index``.
+
+        With a fixed partition, it comes from the same shard, unless that shard has no other example.
+        """
         own = () if self._owner is None else np.flatnonzero(self._owner == self._owner[index])
         if len(own) < 2:
             return opposite(index, 0, self.num_examples)
@@ -155,7 +159,7 @@ class Sampler:
         return self.partitioner.owners(self.num_examples, world, self.seed, self._labels, self._keys)
 
     def _arrange(self) -> Indices:
-        """Return the order of the epoch's examples from the start of the current segment."""
+        """Return the examples that were still unseen when the current segment began, in the order they are sampled."""
         left = keyed(self.seed, "epoch", self.epoch).permutation(self.num_examples)
         for world, drawn in self._past:
             unseen = np.ones(self.num_examples, np.bool_)
@@ -173,20 +177,26 @@ def bounds_of(shares: Sequence[int], world: int, batch: int) -> list[int]:
 
 
 def part_of(count: int, bounds: Sequence[int], rank: int) -> tuple[int, int]:
-    """Return the start and end of ``rank``'s part of ``count`` examples, in proportion to ``bounds``."""
+    """Return the start and end of ``rank``'s slice of a batch of ``count`` examples.
+
+    ``bounds`` holds the cumulative local batch sizes for a full batch, and is scaled to ``count``.
+    """
     return count * bounds[rank] // bounds[-1], count * bounds[rank + 1] // bounds[-1]
 
 
 def opposite(index: int, start: int, size: int) -> int:
-    """Return the index halfway around a ring of ``size`` from ``start``, as neighbors may be near-duplicates."""
+    """Return the index half a range away from ``index``, wrapping around within [start, start + size).
+
+    A distant example is preferred because adjacent examples may be near-duplicates.
+    """
     return start + (index - start + size // 2) % size
 
 
 def _merge(examples: Indices, owner: Indices | None) -> Indices:
     """Interleave the shards in proportion to their sizes, preserving the order within each shard.
 
-    Example j of a shard of size m is placed at (j + 1/2) / m. In any prefix, a shard's count deviates from its
-    proportional count by at most 1/2 + shards/2 * f, where f is the shard's fraction of the data.
+    Example j of a shard of size m is sorted by the key (j + 1/2) / m, so all shards are consumed at about the same
+    relative rate.
     """
     if owner is None:
         return examples

@@ -1,7 +1,7 @@
-"""Keyed random number generation, which avoids saving or sharing random state.
+"""Random number generators derived from a seed and a key, so that no random state has to be saved or shared.
 
-The same key, such as (seed, purpose, epoch), gives the same numbers in every process and on every machine. Different
-keys give independent streams.
+The same seed and key, such as ``(0, "epoch", 3)``, give the same numbers in every process. Different keys give
+independent streams.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import numpy.typing as npt
 
 
 def keyed(seed: int, *key: str | SupportsIndex) -> np.random.Generator:
-    """Return a new generator for a key, as in ``keyed(seed, "epoch", 3).permutation(n)``. Takes about 20 us."""
+    """Return a new generator derived from ``seed`` and ``key``, as in ``keyed(seed, "epoch", 3).permutation(n)``."""
     entropy = int.from_bytes(_digest(seed, key), "little")
     return np.random.Generator(np.random.Philox(np.random.SeedSequence(entropy)))
 
 
 def key_int(seed: int, *key: str | SupportsIndex) -> int:
-    """Return a 63-bit seed for a key, as in ``torch.manual_seed(key_int(seed, "step", step, rank))``. Takes 3 us."""
+    """Derive a 63-bit seed from ``seed`` and ``key``, as in ``torch.manual_seed(key_int(seed, "step", step))``."""
     return int.from_bytes(_digest(seed, key)[:8], "little") >> 1
 
 
@@ -35,9 +35,10 @@ def _digest(seed: int, key: tuple[str | SupportsIndex, ...]) -> bytes:
 def shuffled(
     items: npt.NDArray[np.int64], owner: npt.NDArray[np.int64], seed: int, *key: str | SupportsIndex
 ) -> npt.NDArray[np.int64]:
-    """Sort ``items`` by owner, and shuffle the items of each owner independently of the other owners.
+    """Group ``items`` by owner, and shuffle each owner's items independently of the other owners.
 
-    The sort key is a SplitMix64 hash (Steele et al. 2014) of the key, owner and item. 1,000 items take 0.1 ms.
+    ``owner[i]`` is the owner of ``items[i]``. The order within a group comes from a SplitMix64 hash (Steele et al.
+    2014) of the seed, key, owner and item.
     """
     start = np.full(1, key_int(seed, *key), np.uint64)
     numbers = _mixed(_mixed(start + _GOLDEN * owner.astype(np.uint64)) + _GOLDEN * items.astype(np.uint64))

@@ -1,8 +1,8 @@
 """Resumable distributed sampler for ``Shards`` that yields every record exactly once per epoch.
 
 Each rank owns entire shards and reads their parts in random order, shuffling the records of ``GROUP`` parts at a time.
-As in ``sampler``, the state is a few integers and the ranks do not communicate. The cost is O(parts) per epoch and
-O(batch) per step. Record indices are materialized only for the current group.
+As with ``Sampler``, the saved state is a few integers and the ranks do not communicate. Record indices are held in
+memory only for the parts that are currently being shuffled.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ class Group(NamedTuple):
 
 
 class ShardSampler:
-    """The sampler of one rank for a sharded dataset.
+    """A distributed sampler that returns this rank's record indices for each global batch of a ``Shards`` dataset.
 
-    All ranks must use the same arguments, except for ``rank``, and call ``next`` in lockstep. Each global batch is
+    All ranks must use the same arguments, except for ``rank``, and call ``next`` once per step. Each global batch is
     split in proportion to the number of records that each rank owns. All ranks therefore finish together, but a local
     batch may be empty.
 
-    Ownership is the same in every epoch. If the world size changes, the rest of the epoch is reassigned: each partly
-    consumed group, and the unread parts of each shard, go to a single rank.
+    A rank owns the same shards in every epoch. If the world size changes, the unread records of the current epoch are
+    redistributed among the new ranks.
 
     Raises DataError if there are more ranks than shards.
     """
@@ -72,7 +72,10 @@ class ShardSampler:
         return Draw(own, total, epoch, last)
 
     def companion(self, index: int) -> int:
-        """Return another record to batch with ``index``, from the same part if that has one."""
+        """Return a second record with which to pad a batch that contains only record ``index``.
+
+        It comes from the same part, unless that part has no other record.
+        """
         part = int(np.searchsorted(self._first, index, side="right")) - 1
         if self._sizes[part] < 2:
             return opposite(index, 0, self.num_examples)
@@ -116,7 +119,7 @@ class ShardSampler:
             *self._past, (_, self._drawn) = segments
 
     def _arrange(self) -> None:
-        """Compute the order of the current segment by replaying the earlier segments."""
+        """Work out which records this rank has left to read, by replaying the epoch at each earlier world size."""
         self._place = keyed(self.seed, "parts", self.epoch).permutation(len(self._sizes))  # position of each part
         begun: list[Group] = []
         fresh: Sequence[Sequence[int]] = self._shards
@@ -131,12 +134,20 @@ class ShardSampler:
         self._skip(self._own_drawn)
 
     def _pieces(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]]) -> list[tuple[int, Group]]:
-        """Return the units to assign to ranks, with their sizes: partly consumed groups and unread parts of shards."""
+        """Return the remaining work as (number of records, group) pairs that can each be assigned to one rank.
+
+        Args:
+            begun: Groups that have been partly consumed.
+            fresh: The unread parts of each shard.
+        """
         pieces = [*begun, *(Group(tuple(parts), 0) for parts in fresh)]
         return [(self._remaining(piece), piece) for piece in pieces]
 
     def _groups_by_rank(self, begun: Sequence[Group], fresh: Sequence[Sequence[int]], world: int) -> list[list[Group]]:
-        """Return each rank's groups in reading order: partly consumed groups, then groups of its shuffled parts."""
+        """Assign the remaining work to ranks, and return each rank's groups in reading order.
+
+        A rank first finishes its partly consumed groups, and then reads its other parts in random order.
+        """
         hands: list[list[Group]] = []
         for hand in assign_to_ranks(self._pieces(begun, fresh), world):
             parts = sorted(
@@ -148,7 +159,11 @@ class ShardSampler:
         return hands
 
     def _rest(self, hands: Sequence[Sequence[Group]], drawn: int) -> tuple[list[Group], list[list[int]]]:
-        """Return the partly consumed groups and each shard's unread parts after all ranks consume ``drawn`` records."""
+        """Return the work that remains after the ranks together consume ``drawn`` records.
+
+        ``hands`` holds each rank's groups in reading order. The result is the partly consumed groups, and the unread
+        parts of each shard.
+        """
         begun: list[Group] = []
         untouched: set[int] = set()
         counts = apportion([sum(map(self._remaining, groups)) for groups in hands], drawn)
@@ -209,7 +224,7 @@ def check_enough_shards(index: Index, world: int) -> None:
 
 
 def assign_to_ranks(pieces: Sequence[tuple[int, Group]], world: int) -> list[list[tuple[int, Group]]]:
-    """Assign the pieces to ranks, largest first and each to the least loaded rank.
+    """Balance (size, group) pairs across ranks, by giving the largest remaining one to the least loaded rank.
 
     The maximum load is at most 4/3 of the optimum (Graham 1969).
     """
@@ -223,10 +238,10 @@ def assign_to_ranks(pieces: Sequence[tuple[int, Group]], world: int) -> list[lis
 
 
 def apportion(sizes: Sequence[int], drawn: int) -> list[int]:
-    """Return how many of the first ``drawn`` records of the interleaved order belong to each rank.
+    """Divide ``drawn`` records among the ranks in proportion to ``sizes``, and return each rank's count.
 
-    Record j of a rank with m records is placed at (j + 1/2) / m, and ties go to the lower rank. This is Webster's
-    (Sainte-Lague) method, so a rank's count never decreases as ``drawn`` grows.
+    This uses Webster's (Sainte-Lague) method, so a rank's count never decreases as ``drawn`` grows. Ties go to the
+    lower rank.
     """
     n, world = sum(sizes), len(sizes)
     # A rank has floor(t m + 1/2) records up to t = (drawn - world/2) / n. The sum falls short by 0 to `world`.

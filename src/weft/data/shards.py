@@ -1,8 +1,8 @@
 """Datasets that are streamed from files, and need not fit in memory.
 
-The files are scanned once, assigned to workers by shard, and read part by part. ``shard_sampler`` orders the record
-indices so that a reader that caches ``GROUP`` parts reads each part once per epoch. The only shuffle state is the
-position in that order.
+The files are scanned once and divided into *parts*, which are blocks of records that are loaded at once. A *shard* is a
+sequence of parts that is assigned to one worker. ``ShardSampler`` shuffles the records of ``GROUP`` parts at a time, so
+a reader that caches that many parts loads each part once per epoch.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Index(msgspec.Struct, frozen=True):
         return [count for file in self.files for count in file.counts]
 
     def digest(self) -> str:
-        """Return a hash of everything that the order of the records depends on."""
+        """Return a hash of the index, which is used to check that a resumed run reads the same data."""
         return blake2b(msgspec.json.encode(self), digest_size=8).hexdigest()
 
 
@@ -166,7 +166,7 @@ class Shards:
         return found
 
     def scan(self) -> Index:
-        """Count the records of every file, from its header if possible and otherwise in one pass with bounded memory.
+        """Scan the files to count their records and validate their content, without loading them fully into memory.
 
         Returns:
             An index of the files and their parts.
@@ -272,9 +272,9 @@ class Shards:
 
 
 class Reader:
-    """Access to the records of ``Shards`` by index, with an LRU cache of ``GROUP`` parts.
+    """A map-style dataset over the records of ``Shards``, which keeps the ``GROUP`` most recently used parts in memory.
 
-    Each time it loads a part, it opens the file and checks that it has not changed since the scan.
+    Whenever the reader loads a part, it checks that the file has not changed since the scan.
     """
 
     def __init__(self, shards: Shards, index: Index) -> None:
@@ -310,7 +310,11 @@ class Reader:
         return assemble(pieces, len(numbers))
 
     def missing(self, numbers: Indices) -> str:
-        """Describe a record among ``numbers`` that has NaN in a column that is used, or return "" if there is none."""
+        """Look for a missing value (NaN) in the records with the given indices, and describe where it is.
+
+        Only the columns that the transform reads are checked, or all columns if there is no transform. Returns "" if no
+        value is missing.
+        """
         records, shards = self.records(numbers), self.shards
         if not isinstance(records, Lazy):
             return ""
@@ -368,7 +372,10 @@ def check_unchanged(file: BinaryIO, entry: FileIndex) -> None:
 
 
 def assemble(pieces: Sequence[tuple[Indices, Columns]], total: int) -> Columns:
-    """Scatter each piece's records to their positions in one array, or in one array per column."""
+    """Merge records from several parts into one batch of ``total`` records.
+
+    Each piece is a pair of positions in the batch and the records to put there.
+    """
     if len(pieces) == 1:
         return pieces[0][1]  # already in order
     like = pieces[0][1]

@@ -1,4 +1,4 @@
-"""Detection of validation examples that also occur in the training set, where metrics measure memorization."""
+"""Detection of validation examples that also occur in the training set, which inflates validation metrics."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def count_leaked(train: Any, test: Any) -> int:
 
 
 def rows(examples: Tensor) -> Iterator[bytes | None]:
-    """Yield the bytes of each example, or None if all its elements are equal."""
+    """Yield the bytes of each example. Constant examples, such as blank images, yield None instead."""
     numbers = examples.detach().cpu().flatten(1).float().numpy()
     constant = (numbers == numbers[:, :1]).all(1)
     for row, says_nothing in zip(np.ascontiguousarray(numbers), constant, strict=True):

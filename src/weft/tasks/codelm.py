@@ -1,7 +1,7 @@
 """Byte-level language modeling on the source of Python's standard library, validated on unseen packages.
 
 The model follows GPT-2 (Radford et al. 2019), with pre-norm blocks and an output head tied to the embedding. Position
-embeddings are learned or rotary. At size ``small``, a step on 8 x 128 bytes takes about 0.3 s on one core.
+embeddings are learned or rotary.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ SHAPES = {
 
 
 def read_packages(root: Path) -> dict[str, bytes]:
-    """Return the concatenated source of each top-level module or package, sorted by name and then by path."""
+    """Map the name of each top-level module or package under ``root`` to its concatenated source files."""
     files: list[tuple[str, ...]] = []
     for folder, inside, names in os.walk(root):
         # Skip folders that are not importable, such as site-packages, lib-dynload and config-3.11-x86_64.
@@ -73,7 +73,7 @@ def read_packages(root: Path) -> dict[str, bytes]:
 
 
 def is_held_out(package: str) -> bool:
-    """Return True for the validation packages: one in ten, chosen by a hash of the name so that it is portable."""
+    """Return True if the package is used for validation. A hash of the name selects about one package in ten."""
     return key_int(0, "codelm", "held-out", package) % 10 == 0
 
 
@@ -90,7 +90,7 @@ class Corpus(NamedTuple):
 
 @functools.lru_cache(maxsize=1)
 def read_corpus(root: Path, seq_len: int) -> tuple[Corpus, Corpus]:
-    """Return the training and validation corpora. Reading the 10 MB of text takes about 0.1 s."""
+    """Return the training and validation corpora for the source files under ``root``."""
     texts = read_packages(root)
     train = {name: text for name, text in texts.items() if not is_held_out(name)}
     test = {name: text for name, text in texts.items() if is_held_out(name)}
@@ -178,7 +178,7 @@ class ByteTransformer(nn.Module):
         self._initialise(layers)
 
     def _initialise(self, layers: int) -> None:
-        """Initialize as in GPT-2, scaling down the 2L residual projections to keep the residual variance constant."""
+        """Initialize the weights as in GPT-2, which scales down the residual projections according to the depth."""
         for name, p in self.named_parameters():
             if name.endswith(("out.weight", "down.weight")):
                 nn.init.normal_(p, std=0.02 / math.sqrt(2 * layers))
@@ -254,12 +254,12 @@ class ByteLM(Task):
         )
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """Return the loss in nats per byte. Windows have equal length, so this is also the mean over examples."""
+        """Return the mean next-byte cross-entropy, in nats per byte."""
         logits, targets = self._predict(model, batch)
         return F.cross_entropy(logits, targets)
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        # On one core, a fused step takes 3 ms for `small` and 16 ms for `medium`. Unfused, it takes 8 ms and 60-100 ms.
+        # The fused step is several times faster, even on CPU.
         return torch.optim.AdamW(params, lr=self.lr, betas=ADAM_BETAS, weight_decay=self.weight_decay, fused=True)
 
     def schedule(self, optimizer: torch.optim.Optimizer, total_steps: int) -> torch.optim.lr_scheduler.LRScheduler:

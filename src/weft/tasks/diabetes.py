@@ -28,9 +28,9 @@ Model = Literal["linear", "mlp"]
 
 
 def read_diabetes() -> tuple[Tensor, Tensor]:
-    """Return the unscaled float64 features (442, 10) and targets (442,). Raises TaskError without scikit-learn.
+    """Return the unscaled float64 features (442, 10) and targets (442,).
 
-    The files are read directly, because importing scikit-learn takes almost a second.
+    The data files are read directly to avoid the slow import of scikit-learn. Raises TaskError if it is not installed.
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:

@@ -1,7 +1,7 @@
 """Classification of scikit-learn's 8 x 8 grayscale handwritten digits (Alpaydin & Kaynak 1998).
 
 The models use neither BatchNorm nor dropout, so training on several workers matches a single process. The default 15
-epochs take about a second on one core and reach a validation accuracy of about 0.98.
+epochs reach a validation accuracy of about 0.98.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ BRIGHTEST = 16
 
 
 def read_digits() -> tuple[Tensor, Tensor]:
-    """Return float32 images (1797, 1, 8, 8) in [0, 1] and int64 labels (1797,). Raises TaskError without scikit-learn.
+    """Return float32 images (1797, 1, 8, 8) in [0, 1] and int64 labels (1797,).
 
-    The file is read directly, because importing scikit-learn takes almost a second.
+    The data file is read directly to avoid the slow import of scikit-learn. Raises TaskError if it is not installed.
     """
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:

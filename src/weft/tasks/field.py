@@ -56,9 +56,9 @@ def by_patch(image: Tensor) -> Tensor:
 
 
 class FourierFeatures(nn.Module):
-    """Fourier features: sines and cosines of a position at many frequencies.
+    """A layer that encodes 2D coordinates as sines and cosines at random frequencies.
 
-    Without them a network learns only a blurred image.
+    Without this encoding, the network learns only a blurred image.
     """
 
     def __init__(self, finest: float) -> None:

@@ -77,7 +77,7 @@ class Stream(NamedTuple):
 
 @functools.lru_cache(maxsize=1)
 def generate(num: int, seed: int) -> Stream:
-    """Generate ``num`` transactions deterministically from ``seed``. 120,000 take about 0.2 s."""
+    """Generate ``num`` transactions deterministically from ``seed``."""
     rng = keyed(seed, "fraud", num)
     num_cards, num_merchants = max(1, num // PER_CARD), max(REGIONS * CATEGORIES, num // PER_MERCHANT)
 
@@ -168,7 +168,7 @@ def figures(
 
 
 def earlier_mean(values: Floats, card: Ints) -> Floats:
-    """Return the mean of ``values`` over each card's earlier transactions, with shape (N,).
+    """Return, for each transaction, the mean of ``values`` over the earlier transactions of the same card.
 
     The mean is smoothed by counting the running mean over all cards as one extra observation.
     """
@@ -183,7 +183,15 @@ def earlier_mean(values: Floats, card: Ints) -> Floats:
 
 
 def count_before(group: Ints, hour: Floats, oldest: float, newest: float, counted: npt.NDArray[Any]) -> Floats:
-    """Sum ``counted`` over each transaction's group in the time window [hour - oldest, hour - newest)."""
+    """For each transaction, sum a value over the earlier transactions of its group within a time window.
+
+    Args:
+        group: Group of each transaction, such as its card or merchant.
+        hour: Time of each transaction in hours, in ascending order.
+        oldest: How many hours before the transaction the window starts.
+        newest: How many hours before the transaction the window ends (exclusive).
+        counted: The value to sum, for each transaction.
+    """
     order, _ = by_group(group)
     # Shift each group to a disjoint time range, so that one search handles all groups.
     place = group[order] * (hour.max() + 2 * oldest) + hour[order]
@@ -194,7 +202,7 @@ def count_before(group: Ints, hour: Floats, oldest: float, newest: float, counte
 
 
 def by_group(group: Ints) -> tuple[Ints, Ints]:
-    """Return the indices sorted by group and then time, and the start of the group at each sorted position."""
+    """Return the indices that stably sort ``group``, and the start of each sorted element's group in that order."""
     order = np.argsort(group, kind="stable")
     return order, np.searchsorted(group[order], group[order])
 
@@ -217,9 +225,10 @@ BINS, SPAN = 16_384, 16.0  # a bin is 1/512 of a logit wide
 
 
 def score_histogram(logits: Tensor, labels: Tensor) -> Tensor:
-    """Return (2, BINS) histograms of the scores of negatives and positives, to sum over batches and workers.
+    """Return histograms of the logits of the negative and the positive examples, with shape (2, BINS).
 
-    Logits are clamped to [-SPAN, SPAN] and binned uniformly. Scores in the same bin count as ties, and NaN ranks last.
+    Unlike average precision itself, histograms can be summed over batches and workers. Logits are clamped to [-SPAN,
+    SPAN] and binned uniformly. NaN goes into the lowest bin.
     """
     scaled = (logits.double().nan_to_num(nan=-SPAN) + SPAN) * (BINS / (2 * SPAN))
     place = scaled.clamp(0, BINS - 1).long() + BINS * labels.long()

@@ -44,7 +44,7 @@ class Records(NamedTuple):
 
 @functools.cache
 def read_records() -> Records:
-    """Read the dataset file directly, because importing scikit-learn takes almost a second."""
+    """Load the breast cancer dataset, reading its file directly to avoid the slow import of scikit-learn."""
     spec = importlib.util.find_spec("sklearn")
     if spec is None or spec.origin is None:
         raise TaskError('The breast cancer dataset requires scikit-learn. Install it with pip install "weft[tasks]".')
@@ -59,7 +59,15 @@ def read_records() -> Records:
 
 
 def deal(malignant: np.ndarray[Any, np.dtype[np.int64]], number: int) -> tuple[np.ndarray[Any, Any], ...]:
-    """Return each record's hospital and a mask of the validation records, using ``number`` as the seed."""
+    """Randomly assign the records to hospitals and to the validation set.
+
+    Args:
+        malignant: Label of each record.
+        number: Random seed.
+
+    Returns:
+        The hospital of each record, and a boolean mask of the validation records.
+    """
     rng = keyed(number, "hospitals")
     site, held_out = np.empty(len(malignant), np.int64), np.zeros(len(malignant), np.bool_)
     for shares, label in zip(SITES, (1, 0), strict=True):

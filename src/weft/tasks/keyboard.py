@@ -70,7 +70,7 @@ def read_people(root: Path) -> dict[str, list[list[str]]]:
 
 @functools.lru_cache(maxsize=1)
 def read_corpus(vocabulary: int) -> Corpus:
-    """Build the corpus from this Python's standard library, which takes a second or two."""
+    """Build a next-word corpus from the standard library's docstrings, using the ``vocabulary`` most common words."""
     root = Path(sysconfig.get_path("stdlib"))
     people = read_people(root)
     if len(people) < 2:

@@ -2,14 +2,14 @@
 
 Each file of Python's standard library is a user, and each name that it calls is an item. ``open(path)``,
 ``os.open(path)`` and ``self.open()`` all count as ``open``, and repeated calls count once. A fifth of each file's names
-is held out and ranked among all names outside the file's training set. The popularity baseline (``len``,
-``isinstance``) finds about a fifth of them.
+is held out and ranked among all names outside the file's training set. Always recommending the most popular names, such
+as ``len`` and ``isinstance``, gives a recall@10 of about 0.2.
 
 The model is matrix factorization with item biases (Koren et al. 2009), stored in embeddings with sparse gradients. Each
-bias starts at the item's log frequency, so the vectors only have to learn deviations from it.
+bias starts at the item's log frequency, so the vectors only have to learn deviations from popularity.
 
 The loss is a sampled softmax with uniform negatives that are shared across the batch (Jean et al. 2015, arXiv
-1412.2007). An L2 penalty on the file and name vectors of each example prevents memorization.
+1412.2007). An L2 penalty on the file and name vectors of each example reduces overfitting.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.02, "sgd": 40.0}
 
 @functools.cache
 def standard_library() -> Path:
-    """Return the standard library's path. It is cached because every step needs it, and a lookup takes 0.1 ms."""
+    """Return the directory of Python's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def read_calls(root: Path) -> dict[str, set[str]]:
-    """Return the names that each file calls, sorted by path. Files that cannot be parsed are skipped."""
+    """Map the path of each Python file under ``root`` to the names it calls, skipping files that cannot be parsed."""
     calls: dict[str, set[str]] = {}
     for folder, inside, names in os.walk(root):
         inside[:] = [name for name in inside if name.isidentifier() and name not in LEFT_OUT]
@@ -91,7 +91,7 @@ class Table(NamedTuple):
 
 
 def split(calls: Mapping[str, set[str]]) -> Table:
-    """Drop rare names and files with few calls, then hold out a fifth of each file's names, seeded by its path."""
+    """Drop rare names and files with few calls, then hold out a random fifth of each file's names for validation."""
     files_of = Counter(name for names in calls.values() for name in names)
     names = sorted(name for name, num in files_of.items() if num >= MIN_FILES)
     column = {name: k for k, name in enumerate(names)}
@@ -108,7 +108,7 @@ def split(calls: Mapping[str, set[str]]) -> Table:
 
 @functools.lru_cache(maxsize=1)
 def read_table(root: Path) -> Table:
-    """Build the table of about 600 files and 760 names. This takes 2-3 s, almost all of it for parsing."""
+    """Parse the Python files under ``root``, and return the table of which file calls which name."""
     table = split(read_calls(root))
     if not table.files:
         raise TaskError(
@@ -133,9 +133,16 @@ class Factors(nn.Module):
         self.bias = nn.Embedding.from_pretrained(popularity[:, None], freeze=False, sparse=True)
 
     def forward(self, files: Tensor, names: Tensor, others: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Score ``files`` (B,) against their own ``names`` (B,) and the shared negatives ``others`` (C,).
+        """Score a batch of (file, name) pairs, and score each file against a shared set of negatives.
 
-        Returns the positive scores (B, 1), the negative scores (B, C) and each pair's summed squared norms (B,).
+        Args:
+            files: File indices, with shape (B,).
+            names: Index of a name that each file calls, with shape (B,).
+            others: Name indices of the negatives, with shape (C,).
+
+        Returns:
+            The positive scores (B, 1), the negative scores (B, C), and the squared L2 norm of each pair's embeddings
+            (B,) for regularization.
         """
         file, name = self.file(files), self.name(names)
         own: Tensor = (file * name).sum(1, keepdim=True) + self.bias(names)
@@ -191,7 +198,11 @@ class Recommend(Task):
         return Factors(len(known), known.sum(0).add(1).log(), self.dim)
 
     def data(self) -> tuple[TensorDataset, TensorDataset]:
-        """Return training examples (file, name) and validation examples (file, known (I,) bool, held (I,) bool)."""
+        """Return the training and validation datasets.
+
+        A training example is a (file, name) pair. A validation example is a file index and two boolean masks over all
+        names, which mark the file's training names and its held-out names.
+        """
         table = self.table()
         held_out = TensorDataset(torch.arange(len(table.files)), table.known, table.held)
         return TensorDataset(*table.pairs.unbind(1)), held_out
@@ -244,7 +255,7 @@ class Recommend(Task):
 
 
 def recall(scores: Tensor, held: Tensor) -> Tensor:
-    """Return the fraction of each row's ``held`` items (B, I) that are among its ``TOP`` highest scores."""
+    """Return each row's recall at ``TOP``, given ``scores`` and a mask ``held`` of the relevant items, both (B, I)."""
     best = scores.topk(min(TOP, scores.shape[1]), dim=1).indices
     found: Tensor = held.gather(1, best).sum(1).double() / held.sum(1)
     return found

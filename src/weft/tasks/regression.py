@@ -6,7 +6,10 @@ from torch import Tensor
 
 
 def squares(predicted: Tensor, target: Tensor) -> dict[str, tuple[Tensor, float]]:
-    """Return the sums and counts for ``Task.evaluate``, over all elements of two tensors of the same shape."""
+    """Return the (sum, count) pairs that ``Task.evaluate`` reports for a regression batch.
+
+    They cover the squared errors, the targets and the squared targets. ``mean_squares`` turns them into metrics.
+    """
     predicted, target = predicted.double(), target.double()
     n = target.numel()
     return {
@@ -17,7 +20,7 @@ def squares(predicted: Tensor, target: Tensor) -> dict[str, tuple[Tensor, float]
 
 
 def mean_squares(totals: dict[str, tuple[Tensor, float]]) -> tuple[Tensor, Tensor]:
-    """Return the mean squared error and the variance of the targets. R2 is 1 minus their ratio."""
+    """Return the mean squared error and the variance of the targets, from the accumulated results of ``squares``."""
     error, target, squared = (
         total / count for total, count in (totals[k] for k in ("loss", "target", "squared_target"))
     )

@@ -45,9 +45,8 @@ def rate(x: float, delayed: float) -> float:
 def mackey_glass(length: int, *, delay: int = DELAY, substeps: int = 10, past: float = 1.2) -> list[float]:
     """Return x(0), ..., x(length - 1) of the Mackey-Glass series, where x(t) = ``past`` for t <= 0.
 
-    The equation is integrated by RK4 with ``substeps`` steps per unit of time. The step divides the delay, so x(t -
-    tau) is a stored value at full steps. Half steps use cubic Hermite interpolation, whose error has the same order as
-    RK4.
+    The equation is integrated by RK4 with ``substeps`` steps per unit of time. Delayed values that fall between two
+    steps are computed by cubic Hermite interpolation, whose error has the same order as RK4.
     """
     h, lag = 1 / substeps, delay * substeps
     x = [past] * (lag + 1)  # x[lag + n] is x(n h)
@@ -224,7 +223,7 @@ class Series(Task):
         return TensorDataset(train), TensorDataset(test)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        """Return the mean squared error. All examples have ``ahead`` targets, so it is also the mean over examples."""
+        """Return the mean squared error of the forecast."""
         return F.mse_loss(*self._predict(model, batch))
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
@@ -255,7 +254,7 @@ class Series(Task):
         return model(seen), following
 
     def _windows(self, stretches: list[Tensor]) -> Tensor:
-        """Return the float32 windows (N, window + ahead) that do not cross a gap in time."""
+        """Return all sliding windows within each segment, as a float32 tensor of shape (N, window + ahead)."""
         width = self.window + self.ahead
         windows = [some.unfold(0, width, 1).float() for some in stretches if len(some) >= width]
         return windows[0] if len(windows) == 1 else torch.cat(windows)
@@ -275,7 +274,7 @@ class Series(Task):
         need = self.window + self.ahead
         if num_test < need or cut < need:
             raise DataError(
-                f"{name} has {len(series)} values, and the last {num_test} are used for validation, but "
+                f"{name} has {len(series)} values, and the last {num_test} are used for validation. However, "
                 f"window={self.window} with ahead={self.ahead} needs {need} values in each split. Use a smaller "
                 f"window, or provide at least {math.ceil(need / HELD_OUT)} values."
             )
@@ -288,9 +287,9 @@ class Series(Task):
         for part, where in zip(parts, (f"first {cut}", f"last {num_test}")):
             if (longest := max(map(len, part))) < need:
                 raise DataError(
-                    f"{name} has gaps in time, and the longest segment in its {where} values has length {longest}, "
-                    f"but window={self.window} with ahead={self.ahead} needs {need}. Use a smaller window, or set "
-                    "missing=drop to join the segments."
+                    f"{name} has gaps in time, and the longest segment in its {where} values has length {longest}. "
+                    f"However, window={self.window} with ahead={self.ahead} needs {need}. Use a smaller window, or "
+                    "set missing=drop to join the segments."
                 )
         return parts
 

@@ -32,9 +32,9 @@ def make_optimizer(rule: Rule, params: Iterable[nn.Parameter], lr: float) -> tor
 
 
 def disable_sparse_checks() -> None:
-    """Explicitly disable torch's checks of sparse indices, unless they have been enabled.
+    """Silence torch's warning that sparse invariant checks are implicitly disabled.
 
-    They are off by default, but torch warns of that in Adagrad's sparse step unless it is set explicitly.
+    Adagrad's sparse step triggers the warning unless the setting is explicit. Checks that the user enabled stay on.
     """
     checks = torch.sparse.check_sparse_tensor_invariants
     if not checks.is_enabled():

@@ -108,7 +108,10 @@ class Text(ByteLM):
 
     @contextmanager
     def _opened(self, path: str) -> Iterator[tuple[BinaryIO, int]]:
-        """Yield the decoded file and its size in bytes. Binary files are rejected later, when ``Shards`` scans them."""
+        """Open a file as decompressed, decoded text, and yield it with its size in bytes.
+
+        This does not reject binary files, because ``Shards`` does so when it scans them.
+        """
         with open_file(path) as file:
             text = plain(file, path, identify(file, path, encoding=self.encoding, cure=""))
             yield text, os.fstat(text.fileno()).st_size
@@ -120,5 +123,5 @@ class Text(ByteLM):
 
 
 def held_out(nbytes: int, share: int) -> int:
-    """Return the number of bytes at the end of a file that are reserved for validation."""
+    """Return how many bytes at the end of a file are reserved for validation: a tenth, but at most ``share``."""
     return min(nbytes // HELD_OUT, share)

@@ -47,7 +47,7 @@ JOINERS = "\u200c\u200d"
 NO_WIDTH = "\u200b"  # zero-width space, which separates words in Thai
 MIN_COUNT = 5  # minimum count in the training text for a word to enter the vocabulary
 HELD_OUT = 10  # the last tenth of a file is used for validation
-NOISE_EXPONENT = 0.75  # negatives are sampled in proportion to count ** FLATTENED
+NOISE_EXPONENT = 0.75  # negatives are sampled in proportion to count ** NOISE_EXPONENT
 NO_FILE = "none"
 LEARNING_RATES: dict[Rule, float] = {"adagrad": 0.1, "adam": 0.01, "sgd": 60.0}
 
@@ -63,9 +63,13 @@ class Corpus(NamedTuple):
 
 @functools.lru_cache(maxsize=1)
 def read_corpus(path: Path | None, changed: int, vocabulary: int, encoding: str = AUTO) -> Corpus:
-    """Tokenize the file at ``path``, or the standard library (1.1 million words, 0.5 s) if it is None.
+    """Tokenize a text, build its vocabulary, and return the training and validation documents as token IDs.
 
-    ``changed`` is the file's modification time, and serves only to invalidate the cache.
+    Args:
+        path: The text file, or None to use the source of Python's standard library.
+        changed: The file's modification time. It is only part of the cache key, so that an edited file is read again.
+        vocabulary: Maximum number of words in the vocabulary.
+        encoding: Encoding of the file.
     """
     train, test = _documents(path, encoding)
     counts: collections.Counter[str] = collections.Counter()
@@ -120,8 +124,8 @@ def last_change(path: Path) -> int:
 def pairs(documents: Sequence[Ints], chance: npt.NDArray[np.float64], window: int, rng: np.random.Generator) -> Ints:
     """Return the (center, context) pairs of the documents, with shape (N, 2).
 
-    Each word is first kept with probability ``chance[word]``. Each remaining word then samples a window size from 1 to
-    ``window``, so closer words form more pairs.
+    Frequent words are first subsampled: each occurrence is kept with probability ``chance[word]``. A window size from 1
+    to ``window`` is then sampled for each center word, so closer words form more pairs.
     """
     found = [np.empty((0, 2), np.int64)]
     for words in documents:
@@ -134,7 +138,7 @@ def pairs(documents: Sequence[Ints], chance: npt.NDArray[np.float64], window: in
 
 
 def kept(counts: Ints, subsample: float) -> npt.NDArray[np.float64]:
-    """Return each word's probability of being kept: min(1, sqrt(subsample / frequency)) (paper, equation 5)."""
+    """Return the probability of keeping each word during subsampling (Mikolov et al. 2013, equation 5)."""
     return np.minimum(1, np.sqrt(subsample * counts.sum() / counts)) if subsample else np.ones(len(counts))
 
 
@@ -174,7 +178,7 @@ def prepare(
     test_pairs: int,
     encoding: str = AUTO,
 ) -> Prepared:
-    """Build the training and validation pairs. The standard library's 4 million pairs take about a second."""
+    """Build and cache the training pairs, and the validation pairs with their fixed negatives."""
     corpus = read_corpus(path, changed, vocabulary, encoding)
     num = len(corpus.words)
     if rows and rows < num:
@@ -218,7 +222,12 @@ def prepare(
 
 
 def win_rate(true: Tensor, false: Tensor) -> Tensor:
-    """Return the fraction of its negatives (B, K) that each positive score (B, 1) beats. A tie counts as half."""
+    """Return the fraction of its negatives that each example's positive outscores. A tie counts as half.
+
+    Args:
+        true: Positive scores, with shape (B, 1).
+        false: Negative scores, with shape (B, K).
+    """
     return ((true > false).double() + 0.5 * (true == false)).mean(1)
 
 
@@ -356,7 +365,8 @@ class WordVec(Task):
     def _scores(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
         """Return the scores of the context words (B, 1) and of the negatives (B, K).
 
-        The negatives come from the batch if it has any, and are otherwise sampled with torch's global generator.
+        Validation batches include their negatives. For training batches, they are sampled with torch's global
+        generator.
         """
         pair, *brought = batch
         words, near = pair.long().unbind(1)
@@ -383,5 +393,10 @@ class WordVec(Task):
 
 
 def nats(true: Tensor, false: Tensor) -> Tensor:
-    """Return the negative-sampling loss of each example, with shape (B,). This is equation 4 of the paper, negated."""
+    """Return each example's negative-sampling loss (Mikolov et al. 2013, equation 4), with shape (B,).
+
+    Args:
+        true: Positive scores, with shape (B, 1).
+        false: Negative scores, with shape (B, K).
+    """
     return F.softplus(-true).sum(1) + F.softplus(false).sum(1)

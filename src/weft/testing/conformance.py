@@ -1,8 +1,8 @@
 """Conformance tests for ``Link`` implementations.
 
-Each test in ``LAWS`` is called as ``law(make, world)`` and raises an error if the link violates it. ``make(world)``
-returns a function that runs ``fn(link)`` on every rank and returns their outcomes. ``in_threads`` and ``in_processes``
-build ``make`` from a function that creates one rank's link.
+Each test in ``LAWS`` is called as ``law(make, world)``, where ``world`` is the number of ranks, and raises an error if
+the link misbehaves. Create ``make`` with ``in_threads`` or ``in_processes``, passing a function that creates the link
+of one rank.
 
 Example:
     make = in_processes(connect=lambda rank, world, shared, deadline_s: MyLink(...), prepare=lambda world: ...)
@@ -37,7 +37,13 @@ GRACE_S = 30.0  # time past the link's timeout after which a rank counts as hung
 
 @dataclass
 class Outcome:
-    """The result of one rank: its return ``value``, its ``error`` (TimeoutError if it hung), or whether it ``died``."""
+    """The result of running a test function on one rank.
+
+    Attributes:
+        value: The function's return value.
+        error: The exception that it raised, or a TimeoutError if the rank hung.
+        died: Whether the rank's process exited or was stopped without reporting a result.
+    """
 
     value: Any = None
     error: BaseException | None = None
@@ -73,9 +79,12 @@ def in_threads(connect: Connect, prepare: Prepare = lambda world: None) -> Make:
 def in_processes(
     connect: Connect, prepare: Prepare = lambda world: None, clean_up: Callable[[Any], None] = lambda shared: None
 ) -> Make:
-    """Return a ``make`` function that forks one process per rank.
+    """Return the ``make`` argument for the tests in ``LAWS``, running each rank in a forked process.
 
-    The parent calls ``clean_up`` after all have exited.
+    Args:
+        connect: Function that creates one rank's link, called as ``connect(rank, world, shared, deadline_s)``.
+        prepare: Function that the parent calls with the world size before forking. Its result is ``shared``.
+        clean_up: Function that the parent calls with ``shared`` after all ranks have exited.
     """
 
     def make(world: int) -> Run:
@@ -153,7 +162,7 @@ class _Processes:
             os._exit(0)
 
     def _collect(self, children: dict[int, tuple[int, int]], until: float) -> list[Outcome]:
-        """Read each rank's outcome. A stopped process counts as dead once all the others have exited."""
+        """Wait for each rank's outcome. A process suspended by SIGSTOP counts as dead once all others have exited."""
         pipes = {pipe: rank for rank, (_, pipe) in children.items()}
         data = dict.fromkeys(children, b"")
         while pipes and time.monotonic() < until:
@@ -297,7 +306,7 @@ def allocated_buffers_are_reduced(make: Make, world: int) -> None:
 
 
 def all_gather_keeps_rank_order(make: Make, world: int) -> None:
-    """Check that all-gather accepts uneven and zero lengths in dim 0, and neither modifies nor aliases its input."""
+    """Check that all-gather returns copies in rank order, even if their lengths in dim 0 differ or are zero."""
     cases: list[tuple[Callable[[int], tuple[int, ...]], torch.dtype]] = [
         (lambda rank: (rank, 3), torch.float32),
         (lambda rank: (world - rank,), torch.int64),
@@ -446,7 +455,7 @@ def _refuses(call: Callable[[], Any]) -> bool:
 
 
 def messages_go_one_way(make: Make, world: int) -> None:
-    """Check that messages of any length arrive in order, even at a late receiver and between collectives."""
+    """Check that ``send`` and ``receive`` deliver messages in order, and are rejected unless there are two ranks."""
 
     def fn(link: Link) -> None:
         if link.world != 2:
@@ -487,7 +496,10 @@ def bytes_sent_are_as_predicted(make: Make, world: int) -> None:
 
 
 def a_mismatch_names_the_ranks(make: Make, world: int) -> None:
-    """Check that mismatched collectives raise on every rank and name the ranks, and that the next call raises too."""
+    """Check that every rank raises ``Mismatch`` if one rank calls a different collective.
+
+    The error must name that rank and both call sites, and the link must reject any later call.
+    """
     if world == 1:
         return
     odd = world - 1
@@ -563,7 +575,7 @@ def a_killed_peer_is_named(make: Make, world: int) -> None:
 
 
 def a_frozen_peer_is_named(make: Make, world: int) -> None:
-    """Check that every other rank reports a stopped peer when the timeout expires."""
+    """Check that if one rank is suspended, all others time out with an error that names that rank."""
     run = make(world)
     if world == 1 or not run.processes:
         return

@@ -1,4 +1,4 @@
-"""The table reader. It detects encodings, separators, headers and number formats.
+"""A reader for CSV files and spreadsheets that detects their encoding, separator, header and number format.
 
-Do not add heuristics. An unusual file gets a clear error and an explicit option.
+Do not add more heuristics here. An unusual file should raise a clear error that names the option to set.
 """

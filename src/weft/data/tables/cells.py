@@ -59,7 +59,10 @@ def rough_value(number: str, *, grouped: bool = False) -> float:
 
 
 def rough_int(digits: str) -> int:
-    """Return the value of at most the last 100 digits, for format detection. ``int`` rejects very long strings."""
+    """Parse the last 100 digits of a string as an integer.
+
+    ``int`` rejects very long strings, and format detection does not need the exact value.
+    """
     return int(digits[-100:])
 
 
@@ -72,7 +75,10 @@ def has_digit(cell: str) -> bool:
 
 
 def kind_of_cells(cells: Iterable[str]) -> str:
-    """Return "number" or "date" if most non-missing cells are one, "" if all are missing, and otherwise "text"."""
+    """Classify a column as "number", "date" or "text" from its non-missing cells. Return "" if it has none.
+
+    A column counts as numbers or dates if at least the fraction ``MOSTLY`` of those cells are of that kind.
+    """
     filled = [cell for cell in cells if cell not in MISSING]
     if not filled:
         return ""
@@ -90,5 +96,5 @@ def trimmed(cells: list[str]) -> list[str]:
 
 
 def fit(cells: list[str], width: int) -> list[str]:
-    """Pad with empty cells, or truncate, to ``width`` cells."""
+    """Return exactly ``width`` cells, by truncating the row or padding it with empty cells."""
     return (cells + [""] * width)[:width]

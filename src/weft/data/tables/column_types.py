@@ -99,7 +99,7 @@ def _may_be_ids(texts: Any, decimal: str) -> bool:
 
 
 class ColumnTypes:
-    """Incremental inference of column types over the parts of a file."""
+    """A scanner that infers the type of each column of a text table, one part of the file at a time."""
 
     def __init__(self, table: TableFormat, given: Mapping[str, str], file: BinaryIO) -> None:
         self.table, self.given, self.file = table, given, file
@@ -145,7 +145,7 @@ class ColumnTypes:
         return records.num_rows, {name: classify(records[name], self.table.decimal) for name in open_ones}
 
     def _parse_numeric(self, data: bytes, part: Part, kinds: dict[str, str]) -> tuple[int, dict[str, PartType]] | None:
-        """Parse the part directly as the numeric types seen so far. Return None if it does not match them."""
+        """Try the fast path: parse the part with the numeric column types inferred so far. Return None on failure."""
         import pyarrow as pa
         from pyarrow import compute as pc
 
@@ -246,7 +246,10 @@ def codes(separator: str) -> str:
 
 
 def records_in(data: bytes, part: Part, table: TableFormat, file: BinaryIO, *only: str) -> Any:
-    """Parse a part into an Arrow table of strings. Raises DataError for a wrong number of cells or invalid quoting."""
+    """Parse a part into an Arrow table of strings, limited to the columns in ``only`` if any are given.
+
+    Raises DataError if a record has the wrong number of cells or invalid quoting.
+    """
     parsed = _parse_text(data, part, table, file, only)
     if b'\\"' in data and (escape := re.search(ESCAPED % re.escape(table.separator).encode(), data)):
         line = lines_before(file, part.begin) + data.count(b"\n", 0, escape.start()) + 1
@@ -310,7 +313,7 @@ def _parse_text(data: bytes, part: Part, table: TableFormat, file: BinaryIO, onl
 
 
 def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, list[str]]]:
-    """Yield the first line (from 1) and the cells of each record in ``data``."""
+    """Yield the 1-based line number at which each record in ``data`` starts, and the record's cells."""
     lines = io.StringIO(allow_long_cells(decoded(data)), newline="")
     reader, before = csv.reader(lines, delimiter=table.separator, skipinitialspace=True), 0
     for cells in reader:
@@ -320,7 +323,7 @@ def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, lis
 
 
 def line_of(data: bytes, table: TableFormat, name: str, value: str) -> int:
-    """Return the first line (from 1) that has ``value`` in column ``name``."""
+    """Return the 1-based line number of the first record with ``value`` in column ``name``, or 1 if none has it."""
     at, records = table.columns.index(name), numbered_records(data, table)
     return next((line for line, cells in records if at < len(cells) and cells[at].strip() == value.strip()), 1)
 

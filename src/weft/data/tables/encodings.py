@@ -71,7 +71,7 @@ def marked_encoding(head: bytes) -> str:
 
 
 def is_surely_utf8(head: bytes) -> bool:
-    """Return True if ``head`` has a UTF-8 byte-order mark, or too many valid multibyte sequences to be chance."""
+    """Return True if ``head`` starts with a UTF-8 byte-order mark, or is valid UTF-8 with many non-ASCII bytes."""
     if head.startswith(codecs.BOM_UTF8):
         return True
     try:
@@ -118,7 +118,10 @@ def not_utf8(path: str, data: bytes, first_line: int = 1) -> DataError:
 
 
 def readings(data: bytes) -> list[tuple[str, str]]:
-    """Return the plausible encodings of ``data``, each with its decoding of a word that distinguishes them."""
+    """Return the legacy encodings that plausibly fit ``data``, each with a sample word decoded in that encoding.
+
+    The word is chosen to differ between the encodings, so that the user can recognize the right one.
+    """
     lines = [line for line in data[: 16 * SAMPLE_BYTES].split(b"\n") if not line.isascii()]
     found: dict[str, str] = {}
     for encoding, text in decoded_by_all(b"\n".join(lines)[:SAMPLE_BYTES]):
@@ -136,7 +139,10 @@ def decoded_by_all(data: bytes) -> Iterator[tuple[str, str]]:
 
 
 def _strangeness(text: str) -> float:
-    """Return the number of implausible features per non-ASCII character, which is 0 for ordinary text."""
+    """Score how garbled a decoded text looks, as the number of oddities per non-ASCII character.
+
+    Oddities include control characters, symbols inside words, and words that mix scripts. Ordinary text scores 0.
+    """
     strange = wide = 0
     for before, c, after in zip(" " + text, text, text[1:] + " "):
         if c < "\x80":

@@ -66,7 +66,7 @@ DAMAGED = (
 
 
 class Content(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The steps that convert a file's bytes to UTF-8 text with newline-terminated lines."""
+    """A description of how a file is compressed and encoded, which ``plain`` uses to convert it to UTF-8 text."""
 
     packed: str = ""  # gzip, bz2, xz, zstd, zip or spreadsheet
     encoding: str = ""  # a Python codec name; empty for UTF-8
@@ -116,9 +116,17 @@ def identify(
 ) -> Content:
     """Detect the compression, encoding and line endings of a file.
 
-    With ``encoding="auto"``, the file is assumed to be UTF-8 unless its first bytes indicate UTF-16 or UTF-32. Binary
-    content raises a DataError that ends with ``cure``, and an empty ``cure`` skips that check. An unknown encoding or
-    sheet raises ConfigError.
+    Args:
+        file: The open file.
+        path: File name for error messages.
+        encoding: A codec name, ``"raw"`` to skip detection, or ``"auto"``, which assumes UTF-8 unless the first bytes
+            indicate UTF-16 or UTF-32.
+        sheet: Name of the sheet to read from a spreadsheet.
+        cure: Advice to append to the error for a binary file. An empty string disables the check for binary files.
+
+    Raises:
+        DataError: If the file is empty, corrupt or binary.
+        ConfigError: If ``encoding`` or ``sheet`` is unknown or does not fit the file.
     """
     if encoding == RAW:
         return Content()
@@ -332,7 +340,10 @@ def _workbook(file: BinaryIO, path: str) -> Any:
 
 
 def _sheet(file: BinaryIO, path: str, wanted: str) -> str:
-    """Return the name of the sheet to read: ``wanted``, the only sheet with a table, or the only non-empty sheet."""
+    """Return the name of the sheet to read.
+
+    Unless the user specified one in ``wanted``, this is the only sheet with a table, or else the only non-empty sheet.
+    """
     book = _workbook(file, path)
     names = list(book.sheet_names)
     if wanted:

@@ -1,7 +1,7 @@
-"""Conversion to CSV of tables that are named like CSV files or spreadsheets but use another format.
+"""Conversion of HTML tables, Excel 2003 XML and backslash-escaped CSV to standard CSV.
 
-Banks and web portals export HTML or Excel 2003 XML with a spreadsheet suffix. MySQL, Spark and others escape quotes
-with a backslash.
+Banks and web portals export HTML or XML under a spreadsheet suffix. MySQL, Spark and others escape quotes with a
+backslash.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ MAIN_TABLE_RATIO = 4  # a page's main table must have this many times the cells 
 
 
 def detect_foreign_format(head: bytes) -> str:
-    """Return ``HTML`` or ``BACKSLASHES`` based on the first bytes of a text, or "" for standard CSV."""
+    """Detect a nonstandard table format from a file's first bytes. Return ``HTML``, ``BACKSLASHES`` or "" for CSV."""
     if PAGE.match(head):
         return HTML
     if b'\\"' not in head or not ESCAPED_QUOTE.search(head):
@@ -182,7 +182,7 @@ def _page_as_csv(chunks: Iterator[bytes], path: str) -> Iterator[bytes]:
 
 
 def uncalculated(file: BinaryIO) -> str:
-    """Return an explanation and a remedy if the spreadsheet has formulas without cached values, and otherwise ""."""
+    """Return an error hint if the spreadsheet has formulas that were never calculated, and "" otherwise."""
     if not zipfile.is_zipfile(file):
         return ""
     with zipfile.ZipFile(file) as archive:

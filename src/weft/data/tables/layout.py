@@ -124,7 +124,11 @@ class Row(NamedTuple):
 def open_table(
     file: BinaryIO, path: str, options: TableOptions, max_line_bytes: int = MAX_LINE_BYTES
 ) -> tuple[Content, BinaryIO, TableFormat]:
-    """Return how the file is stored, its content as UTF-8 text, and the layout of its table."""
+    """Convert a file to UTF-8 text if necessary, and detect the layout of its table.
+
+    Returns:
+        The file's compression and encoding, an open file with the text, and the layout.
+    """
     content = identify(file, path, encoding=options.encoding, sheet=options.sheet)
     text = plain(file, path, content)
     from_sheet = content.packed == "spreadsheet"
@@ -140,7 +144,7 @@ def open_table(
 def detect_format(
     file: BinaryIO, path: str, options: TableOptions, *, from_sheet: bool = False, max_line_bytes: int = MAX_LINE_BYTES
 ) -> TableFormat:
-    """Detect the layout of a table. ``from_sheet`` marks text converted from a spreadsheet, with known separators."""
+    """Detect the layout of a table. Set ``from_sheet`` if the text is CSV that was converted from a spreadsheet."""
     rows = _first_rows(file, path, max_line_bytes)
     rows, separator = _stated_separator(rows, options)
     if from_sheet:
@@ -184,7 +188,7 @@ def _kinds(rows: list[list[str]], width: int) -> list[str]:
 
 
 def allow_long_cells(text: str) -> str:
-    """Return ``text`` after making sure that the csv module, whose default limit is 128 KiB, accepts its cells."""
+    """Raise the csv module's field size limit (128 KiB by default) if ``text`` exceeds it, and return ``text``."""
     if len(text) > csv.field_size_limit():
         csv.field_size_limit(max(len(text), 2**31 - 1))  # in one step, because the limit is shared by all threads
     return text
@@ -218,10 +222,10 @@ def _without_comment_signs(rows: list[Row], separator: str) -> list[list[str]]:
 
 
 def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, path: str) -> list[str]:
-    """Return ``names`` if the header of a space-separated table has at most one word per column.
+    """Check that the header of a space-separated table has at most one word per column, and return ``names``.
 
-    Otherwise a name contains a space, which would shift the later names. In that case, raise DataError, or return no
-    names if ``header`` was set explicitly.
+    Extra words mean that a name contains a space, so names cannot be matched to columns. This raises DataError, unless
+    the user set ``header`` explicitly. In that case, an empty list is returned and the columns are numbered.
     """
     if len(cells) <= len(names):
         return names
@@ -235,7 +239,7 @@ def _one_word_each(cells: list[str], row: Row, names: list[str], header: str, pa
 
 
 def _check_quotes(rows: list[Row], separator: str, path: str) -> None:
-    """Raise DataError if a row spans several lines without a properly quoted value that does."""
+    """Raise DataError if a stray quote has merged several lines into one row."""
     for row in rows:
         if (
             "\n" in row.text.rstrip("\r\n")
@@ -299,7 +303,10 @@ def _stated_separator(rows: list[Row], options: TableOptions) -> tuple[list[Row]
 
 
 def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) -> tuple[str, str]:
-    """Return the column separator and the decimal separator, which may still be ``AUTO``."""
+    """Detect the column separator if it is ``AUTO``, and return it together with the decimal separator.
+
+    The decimal separator is returned unchanged, unless the table is a single column of numbers with decimal commas.
+    """
     if separator != AUTO:
         return separator, decimal
     candidates = [s for s in SEPARATORS if s != decimal]
@@ -314,7 +321,10 @@ def _split_or_decimal(rows: list[Row], separator: str, decimal: str, path: str) 
 
 
 def _score(rows: list[Row], separator: str) -> float:
-    """Score a separator from 0 to 1 by how consistently it splits the rows into cells without other separators."""
+    """Score a candidate separator from 0 to 1.
+
+    The score is high if most rows split into the same number of cells, and few cells contain another separator.
+    """
     cells = [split(row.text, separator) for row in rows]
     wide = Counter(len(c) for c in cells if len(c) > 1)
     if not wide:
@@ -387,7 +397,7 @@ def _one_column_of_decimals(rows: list[Row], path: str) -> bool:
 
 
 def _check_row_names(cells: list[list[str]], row: Row, width: int, path: str) -> None:
-    """Check that records with one more value than the header start with a row name, as written by R.
+    """Check that a table whose records have one more value than its header starts with row names, as in R exports.
 
     Raises DataError otherwise, because the last column may be unnamed or a decimal comma may have split a number.
     """
@@ -430,7 +440,10 @@ def _after_blank(file: BinaryIO, begin: int, separator: str) -> int:
 
 
 def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str], footer: str) -> int:
-    """Return the offset after the last record, excluding blank rows and totals. Raises DataError if it is ambiguous."""
+    """Return the byte offset after the last record, excluding trailing blank rows and totals.
+
+    Raises DataError if ``footer`` is "auto" and a trailing line could be either a record or a footer.
+    """
     blank = b"\r\n \t" + separator.encode()
     size = file.seek(0, io.SEEK_END)
     start = max(begin, size - TAIL)
@@ -460,9 +473,11 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
 
 
 def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
-    """Return True if the line has a word such as "Total" in a number or date column.
+    """Decide whether a line at the end of a table is a row of totals.
 
-    Returns None if the line may be a total or a note, and False if it is an ordinary record.
+    Returns:
+        True if it has a word such as "Total" in a number or date column, False if it is an ordinary record, and None if
+        it is ambiguous.
     """
     if text.count('"') % 2:
         return False
@@ -550,7 +565,7 @@ def _without_blank(data: bytes, separator: str) -> tuple[bytes, int]:
 
 
 def matches(data: bytes, expression: str) -> bool:
-    """Return True if ``expression`` matches anywhere in ``data``. This is several times faster than ``re.search``."""
+    """Return True if the regular expression matches anywhere in ``data``. Uses Arrow, which is faster than ``re``."""
     import pyarrow as pa
     from pyarrow import compute as pc
 

@@ -66,7 +66,7 @@ def _other(mark: str) -> str:
 
 
 def _sign_of(cell: str) -> tuple[str, bool]:
-    """Return the decimal separator that the cell suggests, and whether it could be a thousands separator instead."""
+    """Return the decimal separator that a cell suggests, and whether the cell is ambiguous, as 1,234 is."""
     marks = [c for c in cell if c in ".,"]
     if not marks or not is_number(cell):
         return "", False
@@ -127,10 +127,10 @@ class Amounts(NamedTuple):
 
 
 def amounts(texts: Any, decimal: str) -> Amounts:
-    """Convert strings like ``numbers``, but also accept amounts.
+    """Convert Arrow strings to float64, accepting financial notation as well as plain numbers.
 
     This covers currencies ($ 12), accounting negatives ((12) and 12-), percentages (12 % is 0.12) and Indian digit
-    grouping (10,00,000).
+    grouping (10,00,000). The result also lists the units that were found.
     """
     import pyarrow as pa
     from pyarrow import compute as pc

@@ -1,4 +1,4 @@
-"""Small tables of numbers that configure a run, read with the same reader as training data."""
+"""Reading of small numeric tables that configure a run. They support the same file formats as training data."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from weft.errors import DataError
 
 
 def read_numbers(path: str, names: Sequence[str]) -> Iterator[tuple[int, list[float]]]:
-    """Yield the line number of each record and its values in the columns ``names``, with NaN for missing values.
+    """Yield the line number of each record and its values in the requested columns, with NaN for missing values.
 
-    ``names`` are lowercase and match the header in any case. Raises DataError if a column is missing or holds text.
+    ``names`` must be lowercase, and are matched against the header case-insensitively. Raises DataError if a column is
+    missing or contains text.
     """
     with open_file(path) as file:
         _, text, table = open_table(file, path, TableOptions())

@@ -31,10 +31,14 @@ class Part(NamedTuple):
 def record_ends(
     file: BinaryIO, *, quoted: bool, base: int = 0, path: str = "", end: int | None = None
 ) -> Iterator[Indices]:
-    """Yield arrays of the offsets just past each record, in ascending order, at about 1 GB/s.
+    """Scan a file in chunks, and yield an array with the end offsets of the records in each chunk.
 
-    The file must be positioned at ``base``, the start of a record. Each newline ends a record. If ``quoted`` is True,
-    empty lines are skipped, and so are newlines that follow an odd number of quotes.
+    Args:
+        file: The file to scan, already positioned at ``base``.
+        quoted: Whether to apply CSV rules, under which empty lines and newlines inside quotes do not end a record.
+        base: Byte offset of the first record.
+        path: File name for error messages.
+        end: Byte offset at which to stop, or None to scan to the end of the file.
     """
     last_byte, line_begin, num_quotes, opened_at = NEWLINE, base, 0, 0
     while chunk := file.read(CHUNK if end is None else min(CHUNK, end - base)):
@@ -67,9 +71,14 @@ def record_ends(
 
 
 def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | None, path: str) -> Iterator[Part]:
-    """Yield parts of at least ``part_bytes`` (the last may be shorter) that end at a record boundary.
+    """Group consecutive records into parts of at least ``part_bytes`` bytes. The last part may be shorter.
 
-    A record may be ``most`` bytes long if the parts go into a shuffle buffer, and otherwise ``MAX_LINE_BYTES``.
+    Args:
+        ends: End offsets of the records, as yielded by ``record_ends``.
+        begin: Byte offset of the first record.
+        part_bytes: Minimum size of a part.
+        most: Maximum size of a record in bytes, or None for ``MAX_LINE_BYTES``. A longer record raises DataError.
+        path: File name for error messages.
     """
     last, count = begin, 0
     for some in ends:
@@ -95,7 +104,7 @@ def pieces(ends: Iterable[Indices], begin: int, part_bytes: int, most: int | Non
 
 
 def cut(ends: Iterable[Indices], begin: int, part_bytes: int, most: int, path: str) -> tuple[list[int], list[int]]:
-    """Return the boundaries of the parts, including the end of the last one, and the number of records in each."""
+    """Group records as ``pieces`` does, and return the byte offsets that delimit the parts and their record counts."""
     parts = list(pieces(ends, begin, part_bytes, most, path))
     return [begin, *(part.end for part in parts)], [part.lines for part in parts]
 

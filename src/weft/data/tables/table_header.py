@@ -40,8 +40,16 @@ class Header(NamedTuple):
 def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wanted: str, path: str) -> Header:
     """Find the header among the first rows of a table.
 
-    ``cells`` holds the rows and ``lines`` their line numbers. ``wanted`` is a line number, "no" or "auto". Raises
-    ConfigError if that line does not exist, and DataError if the rows are ambiguous.
+    Args:
+        cells: The first rows, split into cells.
+        lines: Line number of each row in the file.
+        width: Number of columns.
+        wanted: The user's ``header`` option: a line number, "no" or "auto".
+        path: File name for error messages.
+
+    Raises:
+        ConfigError: If the requested line is not among ``lines``.
+        DataError: If the header cannot be identified unambiguously.
     """
     top = _TopRows(cells, lines, width, path)
     if wanted == "no":
@@ -50,7 +58,7 @@ def find_header(cells: Sequence[list[str]], lines: Sequence[int], width: int, wa
 
 
 class _TopRows:
-    """The first rows of a table, with the kind of each column inferred from the later ones."""
+    """A header detector that compares the first rows of a table with the column types of the rows below them."""
 
     def __init__(self, cells: Sequence[list[str]], lines: Sequence[int], width: int, path: str) -> None:
         self.cells, self.lines, self.width, self.path = cells, lines, width, path
@@ -83,7 +91,7 @@ class _TopRows:
         return len(trimmed(row)) > max(1, self.width // 2) or (self.width <= 2 and len(row) >= self.width)
 
     def _names(self, k: int) -> list[str]:
-        """Return row ``k`` as column names, adding the empty name that R omits above its row names."""
+        """Return row ``k`` as column names. If the row lacks a name for the first column, as in R exports, add ""."""
         row = self.cells[k]
         is_short = len(row) == self.width - 1 > 1 and self.kinds[-1]
         return [unicodedata.normalize("NFC", cell) for cell in fit(["", *row] if is_short else row, self.width)]
@@ -104,8 +112,8 @@ class _TopRows:
     def _may_name(self, k: int) -> bool:
         """Return True if row ``k``, which has words in number or date columns, can be a header and not a bad record.
 
-        Any numbers in the row must be plausible names: distinct, and either integers or far outside their column's
-        range. If they are not, but the row has a word in a date column, it is ambiguous and DataError is raised.
+        Any numbers in the row must be plausible column names: distinct, and either integers or far outside their
+        column's range. A row that fails this test but has a word in a date column is ambiguous, and raises DataError.
         """
         row = self.cells[k]
         beside = [
@@ -146,9 +154,9 @@ class _TopRows:
         return Header(end, self._names(whole[0] if whole else self.start))
 
     def _after_units(self, k: int) -> int:
-        """Return the first record from row ``k`` on, skipping rows of only words, such as units.
+        """Return the index of the first data row at or after row ``k``, skipping text-only rows such as units.
 
-        A row whose only word contains a digit counts as a record with a malformed value.
+        A row whose only word contains a digit counts as a data row with a malformed value.
         """
         while k + 1 < len(self.cells):
             words, fitting = self._count_words(k)
@@ -162,7 +170,7 @@ class _TopRows:
     def _numbers_as_names(self) -> list[str]:
         """Return the first row if its numbers are column names, such as the 0, 1, 2 that pandas writes.
 
-        Returns an empty list if they are values, and raises DataError if they could be either.
+        Returns an empty list if the row is data, and raises DataError if it could be either a header or data.
         """
         first, *rest = [fit(row, self.width) for row in self.cells[self.start :] if len(trimmed(row)) <= self.width]
         columns = [[row[k] for row in rest] for k in range(self.width)]
@@ -193,7 +201,7 @@ class _TopRows:
 
 
 def _beside_words(first: list[str], columns: list[list[str]], kinds: list[str], above: list[str]) -> bool | None:
-    """Return whether a first row that mixes words with the numbers ``above`` is a header, or None if ambiguous."""
+    """Return whether a first row that contains both words and numbers is a header, or None if it is ambiguous."""
     if any(cell and cell in column for cell, column, kind in zip(first, columns, kinds) if kind == "text"):
         return False  # a word that recurs in its column is a value, such as a label
     return True if _are_consecutive(above) else None
@@ -209,7 +217,7 @@ def _are_consecutive(cells: list[str]) -> bool:
 
 
 def _breaks_count(cell: str, column: list[str]) -> bool:
-    """Return True if ``column`` is an evenly spaced counter and ``cell``, the value above it, does not fit it."""
+    """Return True if ``column`` counts in equal steps and the cell above it is not part of that sequence."""
     if len(column) < 5 or not all(map(str.isdecimal, column)):
         return False
     steps = {rough_int(b) - rough_int(a) for a, b in pairwise(column)}

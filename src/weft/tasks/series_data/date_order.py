@@ -51,9 +51,10 @@ UNIX = (10**9, 4 * 10**9)  # Unix times in seconds, from 2001 on
 
 
 def date_order(cells: Sequence[str]) -> Order | None:
-    """Return the order of a column of dates, or None if the cells are not dates or are all equal.
+    """Return whether a column of dates is "ascending", "descending" or unsorted ("none").
 
-    An ambiguous date such as 01/02/2024 is tried both day-first and month-first. One ordered reading is enough.
+    Returns None if the cells are not dates, or if all dates are equal. Ambiguous dates such as 01/02/2024 are tried
+    both day-first and month-first, and the column counts as sorted if either interpretation is.
     """
     cells = list(map(_normalize_date, cells))
     dates = [cell for cell in cells if DATE.fullmatch(cell) and not re.match(r"\d+:", cell)]
@@ -65,9 +66,9 @@ def date_order(cells: Sequence[str]) -> Order | None:
 
 
 def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
-    """Return the order of dates whose year, month and day are in three of these columns.
+    """Return the sort order of a table that stores the year, month and day in three separate columns.
 
-    Returns None if there are no such dates, or if they are not ordered.
+    Returns None if no three of ``columns`` form a sorted sequence of dates.
     """
     numbers = [[rough_int(cell) for cell in cells] for cells in columns if all(map(str.isdecimal, cells))]
     years, months, days = (
@@ -82,9 +83,9 @@ def split_date_order(columns: Sequence[Sequence[str]]) -> Order | None:
 
 
 def time_order(cells: Sequence[str]) -> Order | None:
-    """Return the order of a column of years, weeks (2024-W05) or evenly spaced Unix times.
+    """Return the sort order of a column of years, weeks (2024-W05), months (07/2023) or evenly spaced Unix times.
 
-    A year may occur once or span several rows. Returns None if the cells are none of these, or are not ordered.
+    A year may repeat over several rows. Returns None if the column holds other values or is not sorted.
     """
     if len(cells) < FEW:
         return None
@@ -115,7 +116,10 @@ def _is_regular(years: Sequence[float]) -> bool:
 
 
 def jump_back(cells: Sequence[str], order: Order) -> tuple[str, str] | None:
-    """Return two adjacent cells between which time jumps far against ``order``, as at the start of another series."""
+    """Find a large jump against the sort order of a time column, which suggests that another series starts there.
+
+    Returns the cells before and after the jump, or None if there is no such jump.
+    """
     if _are_counted(cells):
         return _jump(cells, list(map(rough_value, cells)), order)
     dates = [cell for cell in cells if DATE.fullmatch(_normalize_date(cell))]
@@ -129,10 +133,17 @@ def jump_back(cells: Sequence[str], order: Order) -> tuple[str, str] | None:
 
 
 def time_parser(cells: Sequence[str], order: Order) -> Callable[[str], float | None] | None:
-    """Return a function that converts a time in the format of ``cells`` to a number, or None if there is no such
-    format.
+    """Infer the time format of a column, and return a function that parses one cell.
 
-    The function returns minutes for dates, and None for a cell that it cannot parse.
+    The function converts a date to minutes and a numeric time, such as a year, to its value. For a cell that it cannot
+    parse, it returns None.
+
+    Args:
+        cells: A sample of the column.
+        order: The column's sort order, which is used to resolve ambiguous dates such as 01/02/2024.
+
+    Returns:
+        The function, or None if no format fits the sample.
     """
     if _are_counted(cells):
         return lambda cell: rough_value(cell) if is_number(cell) else None
@@ -150,7 +161,10 @@ def _are_counted(cells: Sequence[str]) -> bool:
 
 
 def _moments(dates: Sequence[str], reading: tuple[bool, bool]) -> list[float]:
-    """Return the dates in minutes, or an empty list if any of them is invalid under ``reading``."""
+    """Convert dates to minutes using one of ``READINGS``.
+
+    Return an empty list if any date is invalid in that format.
+    """
     moments = [_moment(cell, reading) for cell in dates]
     return [moment for moment in moments if moment is not None] if None not in moments else []
 
@@ -173,9 +187,10 @@ def _jump(cells: Sequence[str], moments: list[float], order: Order, least: float
 
 
 def row_order(cells: Sequence[str]) -> Order | None:
-    """Return the order of a strictly monotonic column, such as an index or an ID.
+    """Return the sort order of a column that looks like a row index or an ID.
 
-    Returns None if the column is not monotonic, or if it may be a measurement.
+    Returns None unless the column is strictly monotonic. Unevenly spaced fractional numbers also give None, because
+    they are probably measurements.
     """
     if len(cells) < FEW:
         return None
@@ -222,7 +237,7 @@ def _normalize_date(cell: str) -> str:
 
 
 def month_of(word: str) -> str:
-    """Return the entry of ``MONTHS`` for a month name, or "" if ``word`` is not one."""
+    """Return the three-letter English abbreviation of a month name in any supported language, or "" for other words."""
     word = "".join(c for c in unicodedata.normalize("NFKD", word.lower()) if c.isalpha())
     number = FOREIGN_MONTHS.get(word[:4]) or FOREIGN_MONTHS.get(word[:3])
     return MONTHS[number - 1] if number else word[:3] if word[:3] in MONTHS else ""

@@ -31,7 +31,10 @@ def check_missing(missing: str) -> None:
 
 
 def fill(values: Values, missing: Missing) -> Values:
-    """Fill or drop the NaNs in ``values``. Leading NaNs are always dropped, and ``interpolate`` drops trailing ones."""
+    """Fill or drop the NaNs in ``values`` according to the ``missing`` strategy.
+
+    Leading NaNs are always dropped. With ``"interpolate"``, trailing NaNs are dropped too.
+    """
     known = np.flatnonzero(~np.isnan(values))
     if missing == "drop" or len(known) in (0, len(values)):
         return values[known]
@@ -45,9 +48,9 @@ def fill(values: Values, missing: Missing) -> Values:
 
 
 class MissingMarkers:
-    """The user's comma-separated markers for missing values, such as "n.a.,-999".
+    """The values that the user declared as missing with ``na_values``, such as "n.a.,-999".
 
-    In a table with decimal commas, "-999,9" is a single marker.
+    Markers are separated by commas. In a table with decimal commas, "-999,9" is a single marker.
     """
 
     def __init__(self, na_values: str, decimal: str) -> None:
@@ -99,9 +102,14 @@ def _is_sentinel(value: float) -> bool:
 
 
 def _is_far(value: float, count: int, others: Values) -> bool:
-    """Return True if ``value`` lies far outside the range of the sorted ``others``, relative to their spacing.
+    """Return True if a suspected sentinel is too far from the rest of the data to be a real measurement.
 
-    The test is stricter for a value that occurs only once, and for 99, because these may be real.
+    The test is stricter for a value that occurs only once, and for 99 and -99, because these are more often real.
+
+    Args:
+        value: The suspected sentinel.
+        count: Number of times that it occurs.
+        others: The other distinct values, in ascending order.
     """
     is_long, middle = abs(value) != 99, len(others) // 2
     if value > 0:

@@ -1,4 +1,4 @@
-"""Remedies to suggest for a non-numeric cell in a series."""
+"""Advice for the error that is raised when a time series contains a non-numeric cell."""
 
 from __future__ import annotations
 
@@ -14,9 +14,14 @@ INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
 
 
 def remedy_for(cell: str, missing: Missing, name: str, others: Sequence[str], *, is_only_column: bool) -> str:
-    """Return the remedy, without a final period, for an error about ``cell``.
+    """Return advice on how to fix a non-numeric cell, without a final period.
 
-    ``name`` is the name of its column, and ``others`` is a sample of that column's cells.
+    Args:
+        cell: The invalid cell.
+        missing: The user's strategy for missing values.
+        name: Name of the cell's column.
+        others: A sample of the cells in that column.
+        is_only_column: Whether the table has no other column.
     """
     cell = cell.strip()
     if cell == name:

@@ -1,4 +1,4 @@
-"""Inference of a series' direction and gaps in time from the other columns of its table."""
+"""Use of a table's date or index columns to find the chronological order of its rows and any gaps in time."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class TimeOrder:
             self.gaps = find_gaps(lambda row: clock(_cell(texts[row])), len(texts))
 
     def _check_tells_time(self, column: str, cells: Sequence[str]) -> None:
-        """Raise DataError if a descending numeric column is not named like a time or an ID. It may be a countdown."""
+        """Raise DataError if a descending numeric column may be a countdown, as its name suggests no time or ID."""
         name = self._name(column)
         if self.table.has_header and all(map(is_number, cells)) and not (name.isdecimal() or TIME_OR_ID.search(name)):
             raise DataError(
@@ -142,7 +142,7 @@ class TimeOrder:
         return pa.chunked_array([chunk for part in parts for chunk in part.chunks], pa.string())
 
     def _spread(self, column: str) -> list[str]:
-        """Sample cells evenly from the entire file, because a column that falls at first may rise later."""
+        """Return non-empty cells of a column, sampled evenly from the entire file rather than only its first rows."""
         texts = self.texts(column)
         return _filled(texts[:: 1 + len(texts) // (SAMPLE * len(self.parts))])
 
@@ -161,6 +161,6 @@ def _filled(column: Any) -> list[str]:
 
 
 def _first(column: Any) -> list[str]:
-    """Return the first non-empty cells, or a wider sample if they are all equal, as when a date spans many rows."""
+    """Return the first non-empty cells of a column. If they are all equal, sample the whole column instead."""
     cells = _filled(column[:SAMPLE])
     return cells if len(set(cells)) > 1 else _filled(column[:: 1 + len(column) // SAMPLE])

@@ -56,9 +56,13 @@ MIDNIGHT = re.compile(r"[^:]*|.*[T ]00:00(:00.*)?")
 
 
 def series_key_column(times: Sequence[str], others: Mapping[str, Sequence[str]]) -> str | None:
-    """Return the column, such as a city or a sensor, that distinguishes rows with the same time, or None.
+    """Return the name of a column, such as a city or a sensor, that distinguishes rows with the same time.
 
-    ``others`` maps the other columns to their cells, in the same rows as ``times``.
+    Such a column shows that the table holds several series. Returns None if there is no such column.
+
+    Args:
+        times: The cells of the time column.
+        others: The cells of the other columns for the same rows, by column name.
     """
     kinds = {name: kind_of_cells(cells) for name, cells in others.items()}
     moments = list(zip(times, *(cells for name, cells in others.items() if kinds[name] == "date")))
@@ -80,7 +84,10 @@ def series_key_column(times: Sequence[str], others: Mapping[str, Sequence[str]])
 
 
 def cycling_column(columns: Mapping[str, Sequence[str]]) -> str | None:
-    """Return a text column that cycles through a few values (A, B, A, B), which indicates interleaved series."""
+    """Return the name of a text column that cycles through a few values (A, B, A, B), or None if there is none.
+
+    Such a column indicates that several series are interleaved.
+    """
     return next((name for name, cells in columns.items() if _take_turns(cells)), None)
 
 
@@ -102,9 +109,9 @@ def _name_months_or_days(words: Collection[str]) -> bool:
 
 
 def _are_ids(moments: Sequence[tuple[str, ...]], cells: Sequence[str], spans: Sequence[int]) -> bool:
-    """Return True if most times have the same set of distinct integers, and these look like IDs.
+    """Return True if ``cells`` look like series IDs, because the same set of integers recurs at most timestamps.
 
-    Integers that evenly cover one of ``spans``, such as the hours 0 to 23, are part of the time instead.
+    Integers that evenly cover a period in ``spans``, such as the hours 0 to 23, are part of the time and not IDs.
     """
     at_once = defaultdict[tuple[str, ...], list[str]](list)
     for moment, cell in zip(moments, cells):

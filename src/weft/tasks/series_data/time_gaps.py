@@ -13,9 +13,11 @@ LONG = 5  # a gap is longer than this many typical intervals
 
 
 def find_gaps(clock: Callable[[int], float | None], num: int) -> list[int]:
-    """Return the indices of the rows that follow a gap.
+    """Return the indices of the rows that follow an unusually long gap in time.
 
-    ``clock`` maps each of the ``num`` rows to its time, or to None if that is missing. Times may rise or fall.
+    Args:
+        clock: Function that returns the time of a row, or None if the row has no time. Times may rise or fall.
+        num: Number of rows.
     """
     start, first = next(((row, known) for row in range(num) if (known := clock(row)) is not None), (num, 0.0))
     if num - start < FEW:
@@ -45,9 +47,16 @@ def _most(lengths: Sequence[float]) -> float:
 
 
 def _longer_than(least: float, shortest: float, time: Callable[[int], float], num: int) -> dict[int, float]:
-    """Find the intervals longer than ``least`` by bisection, and return their lengths by the row that ends them.
+    """Find long intervals between consecutive rows by bisection, which avoids parsing the time of every row.
 
-    A range of rows is skipped if it is too short to hold such an interval when all others take ``shortest``.
+    Args:
+        least: Report the intervals that are longer than this.
+        shortest: Assumed minimum interval, which is used to skip ranges that cannot contain a long one.
+        time: Function that returns the time of a row.
+        num: Number of rows.
+
+    Returns:
+        A dict that maps the row after each long interval to the interval's length.
     """
     found = {}
     spans = [(0, time(0), num - 1, time(num - 1))]

@@ -1,4 +1,4 @@
-"""Reading of one table column as a chronological series of finite numbers."""
+"""Functions that read one column of a table as a time series, in chronological order."""
 
 from __future__ import annotations
 
@@ -41,8 +41,15 @@ def read_series(
 ) -> list[Values]:
     """Read a column in chronological order, as a list of segments that are split at gaps in time.
 
-    ``choose`` returns the position of the column. Raises a DataError with the line and column if a value is not a
-    finite number, or is missing when ``missing="refuse"``. In a single-column table, an empty line is a missing value.
+    Args:
+        path: The table file. If it has a single column, an empty line is a missing value.
+        stated: Options that override the detected layout.
+        choose: Function that receives the table's layout and returns the index of the column to read.
+        missing: How to handle missing values.
+        na_values: Comma-separated markers for missing values, "auto" or "no".
+
+    Raises:
+        DataError: If a value is not a finite number, or is missing when ``missing="refuse"``.
     """
     with open_file(path) as file:
         content, text, table = open_table(file, path, stated)
