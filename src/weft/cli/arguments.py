@@ -68,9 +68,9 @@ RunArgument = Annotated[Path, typer.Argument(help="The run folder.")]
 
 
 def data_option(data: str) -> str:
-    """Turn a data path into the task option ``data=PATH``, with an absolute path.
+    """Convert the value of ``--data`` to the task option ``data=PATH``, with an absolute path.
 
-    Checks that the file exists, which is possible for any task before it is imported.
+    A missing file is reported here, before the slow import of the task.
     """
     from weft.data.shards import check_files_exist
 

@@ -18,7 +18,10 @@ SIGPIPE_STATUS = 141  # the exit status that shells report for SIGPIPE
 
 
 class PipedConsole(SafeConsole):
-    """A console that ends the command on a broken pipe (`weft run ... | head`). A run saves a checkpoint first."""
+    """A console that ends the command when its pipe is closed, as in `weft run ... | head`.
+
+    If training is in progress, the run saves a checkpoint before it stops.
+    """
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
@@ -30,10 +33,11 @@ class PipedConsole(SafeConsole):
 
 
 class Terminal(RunDisplay):
-    """The console display of a run.
+    """Shows the progress and the result of a run on the console.
 
-    With ``as_json``, it writes to stderr to keep stdout for the JSON. ``quiet`` is True if another process of the run
-    prints the output.
+    Args:
+        as_json: Whether to print the result as JSON. All other output then goes to stderr.
+        quiet: Whether another process of the run is responsible for printing the output.
     """
 
     def __init__(self, as_json: bool, quiet: bool) -> None:

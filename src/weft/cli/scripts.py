@@ -30,7 +30,10 @@ class LaunchCommand(TyperCommand):
             raise
 
     def _with_default_steps(self, args: list[str]) -> list[str]:
-        """Give a bare ``--check-equivalence`` its value, unless it comes after the script's name."""
+        """Add the default step count to a ``--check-equivalence`` that has no value.
+
+        The script's arguments are unchanged.
+        """
         takes_value = {flag for each in self.params if not getattr(each, "is_flag", True) for flag in each.opts}
         args, place = list(args), 0
         while place < len(args) and args[place].startswith("-") and args[place] != "--":

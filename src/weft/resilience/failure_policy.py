@@ -1,4 +1,4 @@
-"""The policy for process failures. It returns decisions with their reasons, and leaves acting on them to the caller."""
+"""Decides how a run responds when a process fails. The caller carries out the decisions."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from weft.errors import CommError, WeftError
 
 @dataclass(frozen=True)
 class Failure:
-    """The way in which a process failed.
+    """A description of how a process failed.
 
     Attributes:
-        signal: The signal that killed it, or 0.
-        kind: The class name of the error it raised, if any.
-        blames: The processes that it named as the cause.
+        signal: The signal that killed the process, or 0.
+        kind: The class name of the exception that the process raised, if any.
+        blames: The other processes that this one reported as the cause.
     """
 
     member: int
@@ -42,9 +42,9 @@ class Failure:
 
     @property
     def is_tolerable(self) -> bool:
-        """Whether the others can continue, because the cause is not a task error that they would hit too.
+        """Whether the other processes can continue, because they are not expected to hit the same error.
 
-        This holds if the process was killed, lost its connection, or ran out of memory.
+        This is True if the process was killed, lost its connection, or ran out of memory.
         """
         return self.is_secondary or not self.kind or self.is_out_of_memory
 
@@ -70,13 +70,13 @@ class FailureRecord:
         self.tolerated = [failure for failure in self.tolerated if failure.member != member]
 
     def spares(self, failure: Failure, may_go: bool, came_later: bool = False) -> bool:
-        """Record ``failure``, and return True if training continues without the process.
+        """Record ``failure``, and return True if training can continue without the failed process.
 
-        After one fatal failure, all later ones count as fatal, because they may reveal the cause.
+        Once a fatal failure is recorded, all later ones count as fatal too, because they may reveal the root cause.
 
         Args:
-            may_go: Whether other processes can take over its work.
-            came_later: Whether it joined the running job. Any error of such a process is tolerated.
+            may_go: Whether other processes can take over the work of the failed process.
+            came_later: Whether the process joined a running job. If so, the kind of error does not matter.
         """
         if may_go and (failure.is_tolerable or came_later) and not self.failures:
             self.tolerated.append(failure)
@@ -100,9 +100,9 @@ class RestartBudget:
         self._when: dict[int, list[tuple[float, object]]] = {}
 
     def take(self, member: int, now: float, place: object) -> bool:
-        """Use one restart, or return False if none is left.
+        """Count a restart of process ``member`` and return True, or return False if it has reached the limit.
 
-        ``place`` identifies the run's progress or restart point.
+        ``place`` identifies how far the run has progressed, so that repeated failures at the same point are recognized.
         """
         recent = [(when, at) for when, at in self._when.get(member, ()) if now - when < self.WITHIN_S or at == place]
         may = len(recent) < self.MOST
@@ -117,11 +117,15 @@ class RestartBudget:
 def root_cause(
     failures: Sequence[Failure], stopped: Collection[int] = (), roles: Mapping[int, str] | None = None
 ) -> Failure:
-    """Return the root cause among ``failures``.
+    """Return the failure that most likely caused the others.
 
-    This is the first failure that is not a secondary communication error. Without one, it is a ``stopped`` process, or
-    else the process that the others blame most. Blamed processes that reported nothing take precedence, since one that
-    timed out was itself waiting for another. ``roles`` gives each process's role, if they differ.
+    The first failure that is not a secondary communication error is chosen. If all are secondary, the cause is a
+    suspended process, or else the process that the others blame most often. Among blamed processes, those that reported
+    nothing come first, because a process that reported a timeout was itself waiting for another.
+
+    Args:
+        stopped: The processes that are suspended.
+        roles: The role of each process, if the roles differ.
     """
     for failure in failures:
         if not failure.is_secondary:
@@ -148,7 +152,7 @@ class Decision:
 
 
 def decide(failure: Failure, may_restart: bool) -> Decision:
-    """Decide to restart if that is allowed, unless the failure is deterministic."""
+    """Decide whether to restart the run. Errors that would recur, such as a bad config, never lead to a restart."""
     kind = getattr(errors, failure.kind, None)
     deterministic = isinstance(kind, type) and issubclass(kind, WeftError) and not issubclass(kind, CommError)
     if deterministic:

@@ -27,7 +27,7 @@ FORMS = {
 
 
 class Best(msgspec.Struct, frozen=True):
-    """The best evaluation by ``metric``. ``metrics`` holds all of its metrics, with None for non-finite values."""
+    """The best evaluation so far, as judged by ``metric``. ``metrics`` holds its results, with None if non-finite."""
 
     metric: str
     direction: str
@@ -57,7 +57,7 @@ class Scores(msgspec.Struct, frozen=True):
 
 
 def none_to_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:
-    """Convert None back to NaN, which JSON cannot represent."""
+    """Replace None with NaN. Scores store non-finite metrics as None, because JSON cannot represent them."""
     return {name: math.nan if value is None else value for name, value in metrics.items()}
 
 
@@ -71,7 +71,10 @@ class Criterion:
     min_delta: float = 0.0
 
     def improved(self, best: Best | None, step: int, metrics: dict[str, float | None]) -> Best | None:
-        """Return this evaluation if it beats ``best`` by more than ``min_delta``. A non-finite value never does."""
+        """Return a new ``Best`` if ``metrics`` improves on ``best`` by more than ``min_delta``, and None otherwise.
+
+        A non-finite value never counts as an improvement.
+        """
         if (value := metrics.get(self.metric)) is None:
             return None
         if best is not None and (old := best.metrics[self.metric]) is not None:
@@ -134,9 +137,9 @@ def criteria_of(config: Config, goals: Mapping[str, str]) -> tuple[Criterion | N
 
 @dataclass
 class Scoreboard:
-    """A process's scores and the rules that update them.
+    """Tracks a run's evaluation results, to select the best checkpoint and to decide when to stop early.
 
-    ``every`` is the number of steps between monitored evaluations. It is 0 if nothing monitors them.
+    ``every`` is the number of steps between evaluations, or 0 if no option or scheduler depends on their results.
     """
 
     keep: Criterion | None = None
@@ -148,13 +151,13 @@ class Scoreboard:
     is_cut_off: bool = False
 
     def restore(self, saved: Scores) -> None:
-        """Resume from a checkpoint's scores. Records for a different metric or direction are reset."""
+        """Restore the scores from a checkpoint, and discard those tracked for another metric or direction."""
         best = saved.best if matches_criterion(self.keep, saved.best) else None
         to_beat, waited = (saved.to_beat, saved.waited) if matches_criterion(self.stop, saved.to_beat) else (None, 0)
         self.scores = Scores(saved.step, saved.metrics, best, to_beat, waited)
 
     def counts(self, step: int) -> bool:
-        """Return True if the evaluation at ``step`` is monitored. Extra ones, such as at a pause, are not."""
+        """Return True if an evaluation at ``step`` updates the scores. Unscheduled ones, such as at a pause, do not."""
         if not self.every or not step or self.is_cut_off:
             return False
         return step % self.every == 0 or step == self.total_steps
@@ -164,7 +167,7 @@ class Scoreboard:
         return self.counts(step) and (self.scores.step < step or bool(self.stop_reason(self.scores)))
 
     def after(self, step: int, metrics: Mapping[str, float]) -> Scores:
-        """Return the scores including this evaluation. Repeated evaluations of a step count once."""
+        """Return new scores that include the evaluation at ``step``. Evaluating a step again changes nothing."""
         old = self.scores
         if step <= old.step:
             return old

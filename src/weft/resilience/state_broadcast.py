@@ -17,9 +17,10 @@ from weft.resilience.checkpoint.state import decode, encode
 
 
 def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict[str, Any]:
-    """Send the ``state`` of rank ``root`` to the ranks that pass None. Other ranks get their own state back.
+    """Broadcast a state dict from rank ``root``. All ranks must call this together.
 
-    Nothing is unpickled. A receiving rank raises DamagedCheckpoint if the checksum does not match.
+    A rank that passes ``state=None`` gets the root's state, and any other rank gets its own ``state`` back. Nothing is
+    unpickled. A receiving rank raises DamagedCheckpoint if the checksum does not match.
     """
     tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}

@@ -1,4 +1,4 @@
-"""Injection of slow compute and slow loading. The faults wrap the task's methods, so the training loop is unchanged."""
+"""Simulates slow compute and slow data loading by wrapping a task's methods, without changing the training loop."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def _slow(task: Task, factor: float, is_due: Callable[[], bool]) -> None:
 
 
 def uncontended_time() -> float:
-    """Return a clock that excludes the time this thread spent waiting for a core, where Linux reports that.
+    """Return a time in seconds that excludes the time this thread spent waiting for a CPU, if Linux reports it.
 
     An injected slowdown should scale a worker's own work, and not its contention with other processes.
     """
@@ -74,7 +74,7 @@ def _sleep(seconds: float) -> None:
 
 
 class _Slower(torch.autograd.Function):
-    """An identity function that makes backward sleep for ``extra`` times the duration of forward and backward."""
+    """An identity function that sleeps after the backward pass, for ``extra`` times the forward and backward time."""
 
     @staticmethod
     def forward(ctx: Any, loss: Tensor, extra: float, forward_s: float) -> Tensor:

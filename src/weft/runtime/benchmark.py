@@ -69,10 +69,10 @@ def measure(seat: ProcessHandle) -> None:
 
 
 def time_candidates(seat: ProcessHandle) -> None:
-    """Time training steps of the candidate pipelines.
+    """Time the training steps of several candidate pipeline configurations.
 
-    As many candidates as fit in memory are loaded side by side. They take turns, so that drift in the machine's speed
-    affects all of them equally. Rank 0 decides which candidates stay in the race.
+    As many candidates as fit in memory are loaded at once. They run in turns, so that changes in the machine's speed
+    affect them equally. After each turn, rank 0 decides which candidates to keep timing.
     """
     order, begun = msgspec.convert(seat.spec.payload, Trial, strict=False), time.monotonic()
     config, rank = order.config, seat.spec.member
@@ -125,7 +125,7 @@ def report_gpus(seat: ProcessHandle) -> None:
 
 
 def report_default_facts(seat: ProcessHandle) -> None:
-    """Report stand-in facts for a benchmark without a task: 25 MB of matrices, trained by AdamW."""
+    """Describe a placeholder model to the driver, for a benchmark without a task: 25 MB of matrices and AdamW."""
     config = msgspec.convert(seat.spec.payload["config"], Config, strict=False)
     payload = seat.spec.payload
     device, why = choose_device(config, None, payload["per_host"], payload["shares_gpus"])
@@ -153,7 +153,10 @@ def row(members: Sequence[int], found: LinkSpeed) -> dict[str, object]:
 
 
 def measure_codec(compress: str, order: MeasureRequest, link: Link, device: torch.device) -> ExchangeOption:
-    """Measure one exchange with ``compress``. Its bytes are counted as in the plan, including any warm-up."""
+    """Measure the encoding time, decoding time and traffic of one exchange with the codec ``compress``.
+
+    The traffic is the average that the plan predicts, which includes any warm-up steps.
+    """
     config, facts, world = order.config, order.facts, order.config.workers
     pattern = registry.build(config.pattern, {**config.pattern_options, "compress": compress})
 
@@ -203,10 +206,14 @@ def compressed_shapes(facts: Facts) -> list[tuple[str, tuple[int, ...]]]:
 
 
 def rounds(order: MeasureRequest, sums: Sequence[int], gathers: int = 0) -> int:
-    """Count the sequential message rounds in an exchange.
+    """Count the sequential message rounds in an exchange, which determine its latency.
 
-    A ring all-reduce takes 2(p-1) rounds, and a small all-reduce or a gather takes one. On torch.distributed, each call
-    takes one more for its slots.
+    A ring all-reduce over p workers takes 2(p-1) rounds, and a small all-reduce or an all-gather takes one. With gloo
+    and NCCL, each call takes one extra round.
+
+    Args:
+        sums: The size of each all-reduce, in bytes.
+        gathers: The number of all-gathers.
     """
     slots = len(sums) + gathers if order.transport in ("gloo", "nccl") else 0
     return slots + gathers + sum(1 if n <= SMALL_BYTES else 2 * (order.config.workers - 1) for n in sums)

@@ -95,9 +95,10 @@ def save(
 def save_jointly(
     root: Path, parts: Mapping[str, checkpoint.State], link: Link, known: dict[str, Any]
 ) -> checkpoint.Saved | None:
-    """Save a checkpoint from several ranks, which must share a file system. Rank 0 creates the folder and commits it.
+    """Save a checkpoint to which several ranks write. The ranks must share a file system.
 
-    The other ranks return None. If any rank fails to write, all raise a CheckpointError that names it.
+    Rank 0 creates and commits the checkpoint and returns the result, while the other ranks return None. If a write
+    fails, every rank raises a CheckpointError that names the failed rank.
     """
     staging = ""
     if link.rank == 0:

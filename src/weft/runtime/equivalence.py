@@ -103,11 +103,11 @@ def load_gradients(folder: Path, step: int) -> tuple[SavedStep, Iterator[tuple[s
 
 
 def compare(seat: ProcessHandle) -> None:
-    """Compare the saved steps with a single process, and stop at the first that exceeds the tolerance.
+    """Compare the saved steps with a single process, and stop at the first step that exceeds the tolerance.
 
-    After each comparison, the reference applies the distributed gradient and not its own. Rounding errors therefore do
-    not accumulate, which AdamW would amplify for gradients near 0. An incorrect distributed optimizer step still shows
-    in the gradients of the next step.
+    After each comparison, the single process applies the distributed gradient instead of its own. This keeps rounding
+    errors from accumulating, which matters because AdamW amplifies them for gradients near 0. A bug in the distributed
+    optimizer step still shows up in the gradients of the next step.
     """
     order = msgspec.convert(seat.spec.payload, EquivalenceRequest, strict=False)
     torch.set_num_threads(order.config.threads)
@@ -134,7 +134,7 @@ def compare(seat: ProcessHandle) -> None:
 
 
 class ReferenceLoop:
-    """The plain training loop that the workers should match. It uses their examples and seeds, but not their loop."""
+    """A plain single-process training loop that serves as the reference. It uses the workers' examples and seeds."""
 
     def __init__(self, order: EquivalenceRequest, task: Task) -> None:
         config, self.loop, self.task = order.config, order.loop, task
@@ -185,9 +185,9 @@ class ReferenceLoop:
         self.buffers = {name: b.detach().clone() for name, b in self.model.named_buffers()}
 
     def run_global_batch(self) -> tuple[float, bool]:
-        """Compute gradients on the whole global batch. Return the loss, and whether it sampled random numbers.
+        """Compute gradients on the whole global batch, and return the loss and whether random numbers were used.
 
-        If it did, the result cannot match the workers, which each have their own seed.
+        A computation that uses random numbers cannot match the workers, because each worker has its own seed.
         """
         self._clear_gradients()
         self._begin(0)
@@ -211,7 +211,7 @@ class ReferenceLoop:
         return losses / weights
 
     def _as_stages(self, rank: int, microbatch: int) -> Callable[[Callable[[], Tensor]], Tensor]:
-        """Return a function that computes a loss. For a pipeline, it seeds each block as the stages do."""
+        """Return a wrapper that calls a loss function. For a pipeline, it seeds each block as the stages do."""
         if self.pipeline is None or self.pipeline.chunks:
             return lambda loss: loss()
         items = self.pipeline.items
@@ -257,7 +257,10 @@ class ReferenceLoop:
         return {name: p.grad for name, p in self.params.items() if p.grad is not None}
 
     def apply(self, gradients: Iterator[tuple[str, Tensor]]) -> None:
-        """Clip ``gradients`` and step the optimizer. Parameters with sparse gradients keep their own."""
+        """Step the optimizer and the scheduler with the distributed run's ``gradients``, after any clipping.
+
+        Where the reference computed a sparse gradient, that gradient is used instead.
+        """
         own = self.gradients()
         self._clear_gradients()
         for name, gradient in gradients:

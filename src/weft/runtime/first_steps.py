@@ -1,4 +1,4 @@
-"""The first steps of a run on temporary workers, for timing or for the equivalence check."""
+"""Runs the first steps of a run on temporary workers, for benchmarks and for the equivalence check."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ def first_steps(
     total_steps: int,
     watch: Callable[[Replica, Exchange, Update], None] | None = None,
 ) -> Iterator[Iterator[SafePoint]]:
-    """Start this process's role, and yield an iterator over its safe points.
+    """Set up this process for training, and yield an iterator that advances the training by one update at a time.
 
-    ``links`` holds the process's links by group name. Only permanent faults apply, such as a slow network or a slow
-    worker.
+    ``links`` maps group names to this process's links. Injected faults apply only if they last for the whole run, such
+    as a slow network or a slow worker.
     """
     torch.set_num_threads(config.threads)
     pattern, rank = registry.build(config.pattern, config.pattern_options), seat.spec.member

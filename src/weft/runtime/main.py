@@ -66,7 +66,7 @@ def pattern_of(config: Config) -> Pattern:
 
 
 def known_indexes(run_dir: str) -> dict[str, Index]:
-    """Return the shard indexes from the start of the run. The result is empty for a new run or for unsharded data."""
+    """Return the dataset shard indexes saved in the run folder, or an empty dict if there are no saved indexes."""
     path = Path(run_dir) / DATA
     if not run_dir or not path.is_file():
         return {}
@@ -103,7 +103,7 @@ def find_checkpoint(seat: ProcessHandle) -> None:
 
 
 def work(seat: ProcessHandle) -> None:
-    """Run a worker or server: open its links, load any checkpoint, and drive its role to the end."""
+    """Run one worker or server: connect to the other processes, load any checkpoint, and train until the run ends."""
     job = msgspec.convert(seat.spec.payload, Job, strict=False)
     config, rank = job.config, seat.spec.member
     assert job.facts is not None
@@ -203,9 +203,10 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
 
 @contextlib.contextmanager
 def closing_with_reason(endpoint: Endpoint, is_late: bool) -> Iterator[Endpoint]:
-    """Close ``endpoint`` on exit. After an error, tell the peers its cause and whether they can continue.
+    """Close ``endpoint`` on exit. After an error, tell the peers the cause and whether they can continue training.
 
-    ``is_late`` is True for a process that joined late. Its errors never end the run.
+    ``is_late`` is True for a process that was restarted or joined a running job. The peers always continue without such
+    a process.
     """
     try:
         yield endpoint

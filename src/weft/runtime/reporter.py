@@ -1,4 +1,4 @@
-"""Batching of a process's step reports into events for the driver."""
+"""Reports a process's training progress to the driver."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ USAGE_S = 1.0
 
 
 class Reporter:
-    """A sender of events to the driver. It combines many steps in one message."""
+    """Sends a process's events to the driver, and batches the statistics of consecutive steps into one message."""
 
     def __init__(
         self, seat: ProcessHandle, usage: Usage, world: int, lead: int = 0, clock: Callable[[], float] = time.monotonic

@@ -1,4 +1,4 @@
-"""The work between two updates: evaluation, checkpointing and stopping."""
+"""Evaluates, saves and stops a run at its safe points, which are the moments between two parameter updates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from weft.runtime.reporter import Reporter
 
 
 def drive(points: Any, reporter: Reporter, job: Job, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
-    """Run a role, and evaluate, save or stop at its safe points as configured. All processes decide the same way."""
+    """Run a role's training loop by iterating ``points``, and evaluate, save or stop between updates as configured."""
     span = spans.span if spans is not None else lambda name: contextlib.nullcontext()
     reporter.begin(reporter.step)
     reported = handled = reporter.step  # the last step that was reported, and the last that was fully handled
@@ -89,9 +89,10 @@ def evaluate_and_score(
     board: Scoreboard,
     span: Callable[[str], contextlib.AbstractContextManager[Any]],
 ) -> bool:
-    """Handle a safe point with a monitored evaluation. Return True if the run stops early.
+    """Evaluate, update the scores, and save a checkpoint if one is needed. Return True if the run stops early.
 
-    The evaluation runs first, so that the checkpoint includes its effects on the scores and the scheduler.
+    This is used when --keep-best, --stop-early or a scheduler depends on the evaluation. The evaluation runs before the
+    save, so that the checkpoint includes the new scores and scheduler state.
     """
     link, before, regroups = point.link or link, board.scores, point.link is not None
     reporter.flush()

@@ -140,7 +140,10 @@ class Process:
         self.end_first()
 
     def end_trial(self, lockstep: Lockstep, verdict: str | WeftError) -> NoReturn:
-        """Exit at once, so that the script's cleanup code does not save or upload a half-trained model."""
+        """Report the verdict of an equivalence trial to the launcher, and exit immediately.
+
+        The script's cleanup code is skipped, so that it cannot save or upload a half-trained model.
+        """
         if isinstance(verdict, str):
             self.note(verdict=verdict)
         else:
@@ -159,7 +162,10 @@ class Process:
                 notes.write(msgspec.json.encode(Note(self.launched.rank, **told)) + b"\n")
 
     def on_error(self, kind: type[BaseException], error: BaseException, stack: TracebackType | None) -> None:
-        """Replace ``sys.excepthook``. Weft's own errors become one line, which `weft launch` prints only once."""
+        """Report an uncaught exception and end the run. This is installed as ``sys.excepthook``.
+
+        Weft's own errors are shown without a traceback, and `weft launch` prints them once for all workers.
+        """
         if os.getpid() != self.pid or hasattr(sys, "ps1"):  # a child process, or an interactive prompt
             self.print_error(kind, error, stack)
             return

@@ -185,10 +185,10 @@ class AttachedRun:
         return training.begin_batch(slice_batch(whole, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
-        """Declare how many items this worker's loss averages over, if not its examples. Call this before backward.
+        """Weight this worker's loss by a count other than its number of examples. Call this before backward.
 
         Args:
-            count: The number of items, such as unpadded tokens.
+            count: The number of items that this worker's loss averages over, such as its non-padding tokens.
 
         Raises:
             DataError: If ``count`` is negative or not finite.
@@ -267,13 +267,15 @@ class AttachedRun:
         return total.numpy() if isinstance(value, np.ndarray) else total.tolist()
 
     def gather(self, tensor: Any) -> Any:
-        """Concatenate the rows of all workers in rank order. For a local batch, the result is the global batch.
+        """Concatenate the tensors of all workers along dimension 0, in rank order.
+
+        Gathering a local batch returns the global batch.
 
         Args:
             tensor: A tensor or an array, or tuples, lists and dicts of them.
 
         Raises:
-            Incompatible: If a tensor requires a gradient, because none flows through the result.
+            Incompatible: If a tensor requires gradients. This method is not differentiable.
 
         Example:
             predictions, labels = run.gather((logits.argmax(1), y))
@@ -386,7 +388,7 @@ class AttachedRun:
     def sync(self) -> None:
         """Average the workers' models now. This also happens automatically at the end of each epoch.
 
-        It affects only `localsgd` and `gossip`. With other patterns, the models are always equal.
+        Only `localsgd` and `gossip` need this call. With the other patterns, all workers always have the same model.
         """
         self._training().sync()
 

@@ -1,4 +1,4 @@
-"""Checkpoints of scripts. They use the same format as tasks, so `weft export`, `diff` and `ckpt` can read them."""
+"""Saves and loads the checkpoints of scripts, in a format that `weft export`, `diff` and `ckpt` can read."""
 
 from __future__ import annotations
 
@@ -118,10 +118,10 @@ def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str,
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
     if names:
         training.recorder.warn(
-            f"The checkpoint does not include {', '.join(names[:5])}, which changed during training and starts afresh "
-            "after a resume. Save such state as run.save(ema=ema.state_dict()), and restore it from the result of "
-            "run.load(). Random generators, and objects with a state_dict that are not modules, can be passed to "
-            "run.prepare instead.",
+            f"The checkpoint does not include {', '.join(names[:5])}. This state changed during training, and a "
+            "resumed run will not restore it. Save it explicitly, as in run.save(ema=ema.state_dict()), and restore "
+            "it from the result of run.load(). Random generators and non-module objects with a state_dict can be "
+            "passed to run.prepare instead.",
             about="unsaved",
         )
 
@@ -131,7 +131,10 @@ def gpu_generators(training: Training) -> list[torch.Generator]:
 
 
 def newest(training: Training, root: Path) -> Path | None:
-    """Return the latest intact checkpoint that worker 0 finds, or None. Raises CheckpointError if all are damaged."""
+    """Return the path of the latest intact checkpoint, as found by worker 0, or None if there are no checkpoints.
+
+    Raises CheckpointError if checkpoints exist but all of them are damaged.
+    """
     found, skipped = checkpoint.newest_good(root) if training.link.rank == 0 else (None, [])
     path, skipped = all_gather_object(training.link, [found and str(found.path), skipped])[0]
     if skipped and path is None:

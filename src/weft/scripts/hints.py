@@ -1,4 +1,4 @@
-"""Remedies for errors that a script meets only on several workers, and for the APIs of other libraries."""
+"""Hints for errors that are common on several workers, and Weft's equivalents of Accelerate and Fabric calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hooks through which Weft sees a script's loop. They leave no trace in copies or pickles of the model."""
+"""Hooks that let Weft observe a script's training loop without affecting copies or pickles of the model."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from torch import Tensor, nn
 
 
 class Hook:
-    """A module hook that is not compiled. Add a ``CleanCopies`` to the module to keep it out of copies."""
+    """Wraps a callback for use as a module hook, and keeps ``torch.compile`` from tracing it.
+
+    The wrapper also marks the hook as Weft's, so that ``CleanCopies`` can omit it when the module is copied or pickled.
+    """
 
     def __init__(self, call: Callable[..., Any]) -> None:
         self.call = torch.compiler.disable(call)
@@ -27,7 +30,7 @@ class Hook:
 
 
 class CleanCopies:
-    """A ``__getstate__`` override that omits every ``Hook`` from ``copy.deepcopy`` and ``torch.save`` of a module."""
+    """Overrides a module's ``__getstate__``, so that ``copy.deepcopy`` and ``torch.save`` leave out Weft's hooks."""
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module

@@ -1,4 +1,4 @@
-"""``weft launch``: run a script on several workers. It does not import torch."""
+"""The implementation of ``weft launch``, which runs a script on several workers without importing torch itself."""
 
 from __future__ import annotations
 
@@ -27,7 +27,12 @@ def launch(
     checked_steps: int = 0,
     tolerance: float | None = None,
 ) -> None:
-    """Run ``command``, a script and its arguments. First compare ``checked_steps`` steps with a single process."""
+    """Run a script on ``workers`` local processes.
+
+    Args:
+        command: The script and its arguments.
+        checked_steps: The number of steps to compare with a single process before training, or 0 to skip the check.
+    """
     if under_torchrun():
         raise ConfigError(
             "`weft launch` starts its own workers, but another launcher has started this process. Pass the script to "

@@ -94,7 +94,7 @@ class PreparedLoader:
 
     @property
     def resumed_at(self) -> int:
-        """The number of batches that the next pass skips because the run resumed within it. Otherwise 0."""
+        """The number of batches that the next pass skips after a mid-epoch resume, or 0 if it skips nothing."""
         self._is_offset_known = True
         return 0 if self._resumed is None else self._resumed.batches
 
@@ -135,7 +135,10 @@ class PreparedLoader:
         training.end_pass(steps)
 
     def _parts(self, progress: Progress, training: Training) -> Iterator[Part]:
-        """Continue from ``progress``. In a trial, the batches are lists of examples that are not collated yet."""
+        """Return an iterator over this worker's remaining local batches, starting at ``progress``.
+
+        During an equivalence check, each batch is a list of examples that has not been collated yet.
+        """
         own, done = self.original, progress.batches
         common = SharedRandomStream(progress.random_state, self._generators)
         share_of = training.share_rule(own.batch_size)
@@ -240,12 +243,12 @@ class PreparedLoader:
                 set_generator_state(generator, saved)
 
     def unsaved(self) -> list[str]:
-        """Return the names of the sampler's iterators, whose position no checkpoint can hold."""
+        """Describe each iterator that the sampler holds, because a checkpoint cannot save an iterator's position."""
         found = search([self.original.batch_sampler], lambda value: isinstance(value, Iterator | Dataset))
         return [f"the sampler's iterator {keys[-1]}" for keys, value in found if not isinstance(value, Dataset)]
 
     def saved_objects(self) -> list[Any]:
-        """Return the objects whose state ``state_dict`` covers."""
+        """Return the samplers and random generators whose state is included in ``state_dict()``."""
         own = self.original
         return [
             own.sampler,
@@ -256,7 +259,10 @@ class PreparedLoader:
 
 
 class LocalIndices:
-    """The batch sampler of a worker's own DataLoader. A loader with persistent workers keeps it for all passes."""
+    """A batch sampler that yields this worker's indices from ``batches``.
+
+    Each pass assigns new ``batches``, so that a DataLoader with persistent workers can be reused.
+    """
 
     batches: Iterable[list[Any]] = ()
 
@@ -269,7 +275,10 @@ def generators_in(owners: list[Any]) -> list[Any]:
 
 
 def init_loader_process(original: Callable[[int], None] | None, rank: int, worker_id: int) -> None:
-    """Mix the rank into all seeds, because a ``worker_init_fn`` or a dataset may set the same ones on every rank."""
+    """Call the script's ``worker_init_fn``, and then reseed the DataLoader process with a rank-dependent seed.
+
+    Otherwise, a ``worker_init_fn`` or a dataset that sets its own seeds would give every rank the same augmentations.
+    """
     if original is not None:
         original(worker_id)
     info = get_worker_info()
@@ -285,7 +294,10 @@ def uncollated(examples: Any) -> Any:
 def collate_part(
     collate: Callable[[list[Any]], Any], share_of: Callable[[int], LocalBatch], examples: list[Any]
 ) -> Part:
-    """Collate this worker's examples without advancing the shared random state that the stream is read with."""
+    """Collate this worker's part of a global batch from an ``IterableDataset``.
+
+    ``collate`` runs under a temporary seed, so that random augmentation does not make the workers' streams diverge.
+    """
     share, digest = share_of(len(examples)), checksum([examples[0], examples[-1]])
     if share.stop - share.start == share.total:
         return collate(examples), share, digest

@@ -1,4 +1,4 @@
-"""Splitting of a script's global batches into local batches, and checksums for comparing them."""
+"""Helpers that split a script's global batches between workers, and checksums that compare data across workers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,14 @@ MARK = "_weft_share"  # the attribute that tags a batch's tensors with their Sha
 
 
 class LocalBatch(NamedTuple):
-    """A local batch: examples ``start`` to ``stop`` of ``total``. ``copies`` workers process these same examples."""
+    """The part of a global batch that one worker processes.
+
+    Attributes:
+        start: The index of the worker's first example in the global batch.
+        stop: The index after the worker's last example.
+        total: The size of the global batch.
+        copies: The number of workers that process the same examples. This is 1 unless the batch is too small to split.
+    """
 
     start: int
     stop: int
@@ -48,7 +55,10 @@ class LocalBatch(NamedTuple):
 
 
 def mark(batch: Any, share: LocalBatch) -> None:
-    """Tag the batch's tensors with ``share``, so that the forward hook recognizes them even after prefetching."""
+    """Tag the tensors in ``batch`` with their position in the global batch.
+
+    The forward hook reads the tag to tell which batch it is given, even if the script prefetches batches.
+    """
     for _, tensor in tensors_in(batch):
         setattr(tensor, MARK, tuple(share))
 
@@ -118,6 +128,6 @@ def checksum_of_samples(tensors: Iterable[Tensor]) -> float:
 
 
 def are_close(numbers: Iterable[float]) -> bool:
-    """Return True if all numbers are equal up to rounding. Non-finite numbers match anything."""
+    """Return True if all numbers equal the first one up to rounding. Comparisons with NaN or infinity always pass."""
     first, *others = numbers
     return all(math.isclose(first, each, rel_tol=1e-6) or not math.isfinite(first + each) for each in others)

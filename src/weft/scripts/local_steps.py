@@ -66,7 +66,7 @@ class LocalTraining(Training):
             self._expected = checksum_of_samples(self.replica.params.values())
 
     def _follow_load(self) -> None:
-        """Rebase the outer optimizer if the parameters have changed without a step."""
+        """If the script has loaded new weights, make them the baseline from which parameter deltas are measured."""
         if self._expected is not None and self._expected != checksum_of_samples(self.replica.params.values()):
             self.exchange.rebase()
             self._was_rebased = True
@@ -172,9 +172,9 @@ class LocalTraining(Training):
             self._before_use()
 
     def _before_use(self, *unused: Any) -> None:
-        """Average the models before the script evaluates or saves, if it has left the loop.
+        """Average the workers' models before an evaluation or ``state_dict()`` that follows a ``break`` from the loop.
 
-        Inside the loop, the other workers may be several steps ahead, so this only warns.
+        Inside the training loop, this only warns, because the other workers may be several steps ahead.
         """
         if self._equal_at == self.lockstep.steps or self.replica.own is not None:
             return

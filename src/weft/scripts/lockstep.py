@@ -1,8 +1,8 @@
-"""Detection of workers that take different paths through a script.
+"""Detects workers that take different paths through a script.
 
-Before each exchange, the workers share a few bytes that identify the call they are about to make. If the calls differ,
-the pattern reconciles them where it can. Otherwise, all workers raise an error that names each one's source line,
-instead of timing out or reducing unrelated tensors.
+Before each collective, the workers exchange a few bytes that identify the call they are about to make. If the calls
+differ and the pattern cannot resolve the difference, all workers raise an error that shows each worker's source line.
+Without this check, they would time out or reduce unrelated tensors.
 """
 
 from __future__ import annotations
@@ -56,9 +56,13 @@ CALLS = list(Call)
 
 
 class Position(NamedTuple):
-    """A worker's position in the script: the call it is about to make, after how many steps and batches.
+    """The point that a worker has reached in the script.
 
-    ``detail`` is a number that goes with the call.
+    Attributes:
+        call: The call that the worker is about to make.
+        steps: The number of optimizer steps so far.
+        batches: The number of batches so far.
+        detail: A value to share with the other workers, such as a checksum or a weight.
     """
 
     call: Call
@@ -78,7 +82,11 @@ class Lockstep:
         self.reconcile: Callable[[Sequence[Position]], bool] = self.require_same_call
 
     def agree(self, call: Call, detail: float = 0.0) -> list[float]:
-        """Wait until ``call`` may proceed, and return each worker's ``detail``. Raises Mismatch if workers diverge."""
+        """Announce ``call`` to the other workers, wait until it may proceed, and return each worker's ``detail``.
+
+        While this worker is skipping a step, only its own ``detail`` is returned. Raises Mismatch if the workers
+        diverge.
+        """
         if self.link.world == 1 or self.skipping:
             return [detail]
         while True:

@@ -1,6 +1,6 @@
-"""Cheap checks of a script's loop that run in every launch with several workers.
+"""Inexpensive checks for common mistakes in a script's loop, which run whenever there are several workers.
 
-They report what Weft can see by itself. ``weft launch --check-equivalence`` is the general check.
+For a more thorough check, use ``weft launch --check-equivalence``.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ MIXED_WEIGHTS = (
 
 
 class LossChecks:
-    """Checks that each loss is the mean over one batch, which is what Weft's gradient weights assume."""
+    """Warns if a loss combines batches with different weights, or uses a different reduction than Weft assumes."""
 
     def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
-        """If ``is_verified``, the script has passed the equivalence check, and its reductions are not inspected."""
+        """Pass ``is_verified=True`` to skip the reduction check for a script that has passed the equivalence check."""
         self.world, self.sums, self.warn = world, sums, warn
         self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
@@ -63,14 +63,17 @@ class LossChecks:
         self._weights.clear()
 
     def on_evaluation(self) -> None:
-        """Drop the latest batch, which is used for evaluation although it was fetched with gradients enabled."""
+        """Stop treating the latest batch as a training batch, because the model was called with gradients disabled."""
         if self._has_fetched and self._pending and self._newest:
             self._pending.pop()
             self._newest.popitem()
         self._has_fetched = False
 
     def on_forward(self, share: LocalBatch | None) -> None:
-        """Record a forward pass. ``share`` is None if the input is untagged and may derive from any pending batch."""
+        """Record which batches a forward pass may have used.
+
+        ``share`` is the local batch that the input is tagged with. If it is None, any pending batch may have been used.
+        """
         self._weights |= {self._weight_of(each) for each in ([share] if share else self._pending)}
         if self._has_fetched and self._pending:
             self._pending.popleft()
@@ -109,7 +112,7 @@ class LossChecks:
 
 
 class UnpreparedSteps:
-    """A hook that reports optimizer steps before any ``run.prepare``, which are not distributed."""
+    """Reports optimizer steps that happen before ``run.prepare``, because such steps are not distributed."""
 
     #: Packages that own the training loop, by the class that users know.
     TRAINERS: ClassVar = {
@@ -140,10 +143,10 @@ class UnpreparedSteps:
 
 
 class OtherOptimizers:
-    """A check that rejects unprepared optimizers that train on the workers' local batches.
+    """Raises an error if an optimizer that was not prepared would make the workers' parameters diverge.
 
-    An optimizer that is created for a single batch, as for an adversarial perturbation, is allowed. So is one whose
-    gradients are equal on all workers.
+    An optimizer for tensors outside the model is allowed in two cases: it is used for a single batch, as for an
+    adversarial perturbation, or its gradients are equal on all workers.
     """
 
     def __init__(self, lockstep: Lockstep) -> None:
@@ -157,7 +160,12 @@ class OtherOptimizers:
             self._batch_of.update({each: -1 for each in gc.get_objects() if issubclass(type(each), Optimizer)})
 
     def check(self, optimizer: Optimizer, prepared: Iterable[Tensor], batch: int | None) -> None:
-        """Check a step of ``optimizer``. ``batch`` is the number of the local batch behind its gradients, if any."""
+        """Raise Incompatible if this step of an unprepared ``optimizer`` is not allowed.
+
+        Args:
+            prepared: The parameters of the prepared model.
+            batch: The number of the local batch that produced the gradients, or None if no local batch did.
+        """
         name, params = type(optimizer).__name__, parameters_of(optimizer)
         if {*map(id, params)} & {*map(id, prepared)}:
             raise Incompatible(
@@ -191,7 +199,7 @@ class BufferCheck:
         return bool(self._initial) and (step <= CHECKED_LOSSES or step & (step - 1) == 0)
 
     def checksum(self, step: int) -> float:
-        """Return the value that the workers compare before the exchange of ``step``, or 0 if there is no check."""
+        """Return a checksum of the buffers' changes, for comparison across workers. Return 0 if no check is due."""
         if not self.is_due(step):
             return 0.0
         now = {name: checksum(b) for name, b in self.model.named_buffers() if name in self._initial}

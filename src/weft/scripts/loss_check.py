@@ -1,6 +1,6 @@
-"""Inspection of a loss's autograd graph.
+"""Inspects the autograd graph of a loss, and warns if its reduction is not the one that Weft assumes.
 
-Only a mean over examples can be combined across workers without help from the script.
+Weft treats a loss as a mean over examples, unless the script passes ``reduction="sum"`` or calls ``run.weigh``.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ IGNORED_TARGETS = (
 
 
 def loss_warning(loss: Tensor, sums: bool, is_weighed: bool, examples: int) -> str:
-    """Return why the gradient may differ from that of a single process, or "" if the graph shows no reason.
+    """Return a warning if the gradient of ``loss`` may differ from that of a single process, and "" otherwise.
 
     Args:
         loss: The tensor on which the script calls backward.
         sums: Whether the script has declared that its loss is a sum.
         is_weighed: Whether the script has called ``run.weigh`` for this batch.
-        examples: The size of this worker's part of the batch.
+        examples: The size of this worker's local batch.
     """
     for node, divisors in terms(loss.grad_fn):
         reduction = getattr(node, "_saved_reduction", None)
@@ -76,12 +76,15 @@ def is_penalty(node: Any) -> bool:
 
 
 def ignored_by(node: Any) -> int:
-    """Return the node's ``ignore_index``, which torch exposes as an unsigned number."""
+    """Return the node's ``ignore_index`` as a signed integer. torch exposes it as an unsigned one."""
     return (int(node._saved_ignore_index) + 2**63) % 2**64 - 2**63
 
 
 def terms(root: Any) -> Iterator[tuple[Any, tuple[float, ...]]]:
-    """Yield the nodes that a loss is composed of, each with the numbers by which it is divided (NaN if unknown)."""
+    """Yield ``(node, divisors)`` for each term of a loss, by walking its autograd graph through arithmetic operations.
+
+    ``divisors`` holds the numbers that the term is divided by, with NaN for a divisor that is not a known scalar.
+    """
     left: list[tuple[Any, tuple[float, ...]]] = [(root, ())]
     seen = set()
     while left:

@@ -1,4 +1,4 @@
-"""Setup of a script's training: broadcast the initial parameters and open a suitable link."""
+"""Sets up distributed training for ``run.prepare``: checks the model, connects the workers and syncs the weights."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The worker processes of `weft launch`, from start to exit. This module does not import torch."""
+"""Starts, monitors and stops the worker processes of `weft launch`. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def run_workers(
     trial: TrialSettings | None = None,
     is_verified: bool = False,
 ) -> list[Note]:
-    """Run ``python ARGUMENTS`` on ``world`` workers, and return their notes.
+    """Run Python with ``arguments`` on ``world`` workers, and return the reports that they sent to the launcher.
 
     Raises:
-        MemberFailed: If a worker fails. Weft's own errors are raised as they are.
+        MemberFailed: If a worker fails. A ``WeftError`` from a worker is re-raised with its own type instead.
         Interrupted: If the user stops the workers.
     """
     defaults = {"OMP_NUM_THREADS": str(max(1, int(usable_cores()) // world)), HASH_SEED: "0"}
@@ -82,7 +82,7 @@ def run_workers(
 
 @contextlib.contextmanager
 def file_in_memory() -> Iterator[str]:
-    """Yield the path of a file that disappears with this process, however it ends."""
+    """Yield the path of an in-memory file, which leaves nothing on disk even if this process is killed."""
     fd = os.memfd_create("weft")
     try:
         yield f"/proc/{os.getpid()}/fd/{fd}"
@@ -102,9 +102,10 @@ def caught_signals() -> Iterator[list[int]]:
 
 
 class WorkerLog:
-    """The standard streams of a worker other than 0. Its input is empty, and its output goes to ``path``.
+    """Redirects the output of a worker other than worker 0 to the log file at ``path``, and gives it an empty stdin.
 
-    If worker 0 has a terminal, this worker gets a pseudo-terminal of the same size, because progress bars query it.
+    If worker 0 has a terminal, the worker gets a pseudo-terminal of the same size, because progress bars query the
+    size.
     """
 
     def __init__(self, path: Path) -> None:
@@ -122,7 +123,7 @@ class WorkerLog:
             os.set_blocking(self.terminal, False)
 
     def copy_output(self) -> bool:
-        """Append a block of the pseudo-terminal's output to the log. Return False if there is none."""
+        """Copy pending output from the pseudo-terminal to the log file. Return False if there was nothing to copy."""
         try:
             return bool(self.file.write(os.read(self.terminal, 1 << 16)))
         except OSError:
@@ -139,7 +140,7 @@ class WorkerLog:
 
 @contextlib.contextmanager
 def worker(program: Sequence[str], env: Mapping[str, str], streams: Sequence[int]) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a process. On exit, kill it and all that it has started."""
+    """Start a worker process, and kill its whole process group when the context exits."""
     stdin, stdout, stderr = (None if stream == fd else stream for fd, stream in enumerate(streams))
     process = subprocess.Popen(
         program,

@@ -1,4 +1,4 @@
-"""A script's random state, and the random stream that all workers share for ordering examples."""
+"""Helpers that save, restore, seed and share the random state of a script's workers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def broadcast_random_state(link: Link, generators: Sequence[torch.Generator] = (
 
 
 def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
-    """Seed the global CPU generators of torch, numpy and Python, and ``generators``, which may be of any of them."""
+    """Seed the global CPU generators of torch, NumPy and Python, and each generator in ``generators``."""
     torch.default_generator.manual_seed(seed)
     np.random.seed(seed % 2**32)
     random.seed(seed)
@@ -56,7 +56,7 @@ def seed_all(seed: int, generators: Sequence[Any] = ()) -> None:
 
 @contextmanager
 def temporary_seed(make_seed: Callable[[], int], generators: Sequence[Any] = ()) -> Iterator[None]:
-    """Apply ``seed_all`` within the block, and then restore the states from before ``make_seed`` was called."""
+    """Seed all generators with ``make_seed()`` inside the block, and restore their previous states afterward."""
     of_torch, of_others = torch.get_rng_state(), [generator_state(each) for each in generators]
     try:
         with preserve_host_rng():
@@ -69,16 +69,17 @@ def temporary_seed(make_seed: Callable[[], int], generators: Sequence[Any] = ())
 
 
 class SharedRandomStream:
-    """A random stream that continues from ``state``, regardless of what else the worker samples in between."""
+    """A random stream that is identical on all workers, no matter what other random numbers each worker samples."""
 
     def __init__(self, state: State, generators: Sequence[torch.Generator] = ()) -> None:
         self.state, self.generators = state, generators
 
     @contextmanager
     def drawing(self) -> Iterator[None]:
-        """Use the shared stream within the block.
+        """Switch the random generators to the shared stream inside the block.
 
-        A generator whose state matched the stream advances with it, as it would without Weft. The others are restored.
+        Afterward, each generator returns to its previous state. The exception is a generator that was already in sync
+        with the stream, which keeps its advanced state as it would without Weft.
         """
         own, before = get_state(self.generators), self.state
         set_state(before, self.generators)

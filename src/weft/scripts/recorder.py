@@ -1,4 +1,4 @@
-"""Recording of a script's run: worker 0 writes the config, plan and events, and feeds the trackers."""
+"""Records a script's run. Worker 0 writes the config, plan and events, and forwards metrics to the trackers."""
 
 from __future__ import annotations
 
@@ -33,9 +33,11 @@ class Warnings(Silent):
 
 
 class Recorder:
-    """The writer of a script's run folder.
+    """Writes the config, plan and events of a script's run to the run folder.
 
-    ``writes`` is True on worker 0. ``locks`` is True if no launcher holds the folder's lock already.
+    Args:
+        writes: Whether this process writes anything. This is True only on worker 0.
+        locks: Whether to lock the run folder. This is False if the launcher already holds the lock.
     """
 
     def __init__(self, folder: RunFolder, config: Config, writes: bool, locks: bool) -> None:
@@ -78,7 +80,7 @@ class Recorder:
             self.begin()
 
     def begin(self) -> None:
-        """Take over the run folder, and write the config, the plan and any buffered events."""
+        """Start recording: write the config, the plan and any buffered events to the run folder."""
         self.holds_earlier = False
         if self._plan is None or self._events is not None:
             return
@@ -121,7 +123,7 @@ class Recorder:
         self._observer.on_event(event)
 
     def warn(self, text: str, about: str = "") -> None:
-        """Log a warning once per text, or once per topic if ``about`` is given."""
+        """Log a warning unless it was logged before. Warnings with the same nonempty ``about`` count as duplicates."""
         if (about or text) not in self._warned:
             self._warned.add(about or text)
             self.tell("warning", text=text)
@@ -163,7 +165,7 @@ def changed_options(config: Config) -> dict[str, Any]:
 
 
 def plan_of(config: Config, facts: Facts, transport: str) -> Plan:
-    """Build the plan of a script's run. It has no length, because only the script knows how long it trains."""
+    """Build the plan of a script's run. The step count is 0, because only the script knows how long it trains."""
     pattern = registry.build(config.pattern, config.pattern_options)
     does, examples = pattern.roles(config.workers)[0].does, config.batch // config.workers
     return Plan(

@@ -1,4 +1,4 @@
-"""Rendezvous of a script's processes, and the choice of their transport."""
+"""Connects the processes of a script to each other, and chooses the transport between them."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ POLL_S = 0.01
 
 
 class Rendezvous:
-    """The rendezvous of the processes that `weft launch`, torchrun, srun or mpirun started together.
+    """Connects the processes that `weft launch`, torchrun, srun or mpirun started together.
 
-    Without a launcher, this process is the only one.
+    Without a launcher, the world size is 1.
     """
 
     def __init__(self, launched: Launched | None) -> None:
@@ -79,9 +79,12 @@ class Rendezvous:
         raise timeout_error(missing, self.deadline_s, "weft.attach()")
 
     def link(self, device: torch.device, nbytes: int = 0, messages: bool = False) -> Link:
-        """Open a new link between all workers, for exchanges of up to ``nbytes`` on ``device``.
+        """Open a new link between all workers.
 
-        Set ``messages`` for point-to-point messages or overlap with backward, which need sockets on the CPU.
+        Args:
+            device: The device of the tensors that will be exchanged.
+            nbytes: The size of the largest exchange, which determines how much shared memory is reserved.
+            messages: Whether to use sockets instead of shared memory, as point-to-point messages and overlap require.
         """
         if self.world == 1:
             return SoloLink()

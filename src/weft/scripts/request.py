@@ -64,7 +64,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     deadline_s: float | None = None
 
     def merged(self, other: Request, where: str) -> Request:
-        """Return this request updated with ``other``, whose source is ``where``. Raises ConfigError on a conflict."""
+        """Combine these settings with ``other``, and raise ConfigError if they conflict.
+
+        ``where`` names the source of ``other`` in the error message.
+        """
         said = {name: value for name, value in msgspec.structs.asdict(other).items() if value not in (None, {})}
         for name in said.keys() - {"options"}:
             own, theirs = self._meaning(name), other._meaning(name)
@@ -80,7 +83,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class TrialSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One trial of ``--check-equivalence``. ``tape`` is the folder that holds the recording of the single process."""
+    """The settings of a ``--check-equivalence`` trial. ``tape`` is the folder for the single process's recording."""
 
     tape: str
     steps: int
@@ -104,7 +107,7 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Note(msgspec.Struct, frozen=True):
-    """A worker's report to the launcher. ``error`` is the error that ended it, encoded by ``errors.to_wire``."""
+    """A worker's report to the launcher. If the worker failed, ``error`` holds the result of ``errors.to_wire``."""
 
     rank: int
     prepared: bool = False
@@ -185,7 +188,7 @@ def check_options(pattern: Pattern) -> None:
 
 
 def open_folder(run_dir: str | None, config: Config) -> RunFolder:
-    """Create a new run folder, or open that of a script's earlier run."""
+    """Create the run folder, or open it if it already holds an earlier run of a script."""
     name = f"{config.task.name}-{config.pattern}-{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     path = Path(run_dir or Path("runs", name)).absolute()
     if not RunFolder.holds_run(path):

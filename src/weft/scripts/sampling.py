@@ -1,7 +1,7 @@
-"""The global batches of one pass over a prepared loader, and their replay after a resume.
+"""Samples the global batches of a prepared loader, and replays them when a run resumes in the middle of an epoch.
 
-The script's own sampler runs on every worker with the random state of worker 0, so the global batches are those of a
-single process for any sampler.
+Every worker runs the script's own sampler with the random state of worker 0. All workers therefore get the global
+batches that a single process would get.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ NOT_REPLAYED = (
 
 @dataclass(eq=False)
 class Progress:
-    """The position within a pass. Checkpoints store the fields in this order."""
+    """The progress of one pass over a loader, which checkpoints store in field order."""
 
     random_state: State  # the state at the start of the pass
     batches: int = 0  # the number that the script has received
@@ -40,7 +40,7 @@ class Progress:
 
 
 def is_custom(batch_sampler: Any) -> bool:
-    """Return True unless the sampler is one of torch's, which neither react to training nor keep state."""
+    """Return True unless this is torch's ``BatchSampler`` around one of torch's stateless samplers."""
     return type(batch_sampler) is not data.BatchSampler or type(batch_sampler.sampler) not in TORCH_SAMPLERS
 
 
@@ -58,10 +58,10 @@ def draw_ahead(batch_sampler: Any, common: SharedRandomStream) -> Iterator[list[
 def draw_on_demand(
     sampler: SamplerState, common: SharedRandomStream, progress: Progress, warn: Callable[[str], None]
 ) -> Iterator[list[Any]]:
-    """Draw each batch as late as a DataLoader does, so that a custom sampler can follow the training.
+    """Yield the indices of each batch without sampling ahead, because a custom sampler may adapt to the training.
 
-    If the pass is resumed, the sampler repeats its draws from its state at the start of the pass, and then continues
-    from its state in the checkpoint.
+    After a resume, the sampler first replays the earlier batches of this pass from its state at the start of the pass.
+    Its state is then set to the one in the checkpoint.
     """
     saved_draws, saved_digest = progress.draws, progress.digest
     if saved_draws:
@@ -88,9 +88,14 @@ def draw_on_demand(
 def with_full_end(
     batches: Iterator[list[Any]], batch_sampler: Any, least: int, may_regroup: Callable[[int], bool]
 ) -> Iterator[list[Any]]:
-    """Fill up a last batch of fewer than ``least`` examples from the batch before it, if ``may_regroup(size)``.
+    """Yield ``batches``, and move examples from the second-to-last batch into a last batch that is too small.
 
-    The batches of a custom batch sampler may be groups, such as the documents of one query, and stay as they are.
+    Batches from a custom batch sampler are never changed, because they may be meaningful groups, such as the documents
+    of one query.
+
+    Args:
+        least: The minimum size of the last batch.
+        may_regroup: Takes the original size of the last batch, and returns whether examples may be moved.
     """
     if type(batch_sampler) is data.BatchSampler and isinstance(batch_sampler.sampler, Sized):
         full, rest = divmod(len(batch_sampler.sampler), batch_sampler.batch_size)
@@ -103,7 +108,7 @@ def with_full_end(
 
 
 def is_enumerated() -> bool:
-    """Return True if the running iterator is being advanced by an ``enumerate`` that starts at 0 or 1."""
+    """Guess whether the script is iterating the loader with an ``enumerate`` that starts at 0 or 1."""
     alive: list[Any] = [each.__reduce__()[1] for each in gc.get_objects() if type(each) is enumerate]
     return any(
         start <= 1 and (getattr(source, "gi_running", False) or isinstance(source, zip | itertools.islice))

@@ -1,4 +1,4 @@
-"""An adapter that lets the patterns' exchanges work on a script's model, and the weighting of its gradients."""
+"""Adapts a script's model to the interface that the patterns use, and scales each worker's gradients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from weft.patterns.update import Update
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
-    """Collect the facts that are available without a preflight step.
+    """Describe the parameters, buffers and device of ``model`` without running it.
 
     Raises Incompatible or ConfigError if the pattern cannot train this model.
     """
@@ -68,7 +68,10 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]]) -> Facts:
 
 
 class ScriptModel(PeerModel):
-    """A script's model as a ``PeerModel``. All workers have equal weight, because gradients are already scaled."""
+    """Wraps a script's model, so that the patterns can exchange its gradients and parameters as they do for a task.
+
+    All workers report the same weight, because their gradients are already scaled by their local batch sizes.
+    """
 
     def __init__(self, model: nn.Module, config: Config, facts: Facts, link: Link, tell: Callable[..., None]) -> None:
         ctx = Context(
@@ -116,7 +119,7 @@ class ScriptModel(PeerModel):
 
 
 class GradientWeight:
-    """Hooks that scale what a backward pass adds to the gradients. The usual factor of 1 installs no hooks."""
+    """Scales the gradients of each backward pass before they are accumulated. A factor of 1 installs no hooks."""
 
     def __init__(self) -> None:
         self.factor = 1.0
@@ -131,5 +134,5 @@ class GradientWeight:
             self._hooks = [(node, node.register_prehook(self._weighed)) for node in nodes]
 
     def _weighed(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
-        """Scale the gradients. A factor of 0 gives zeros, because the mean over no examples is NaN."""
+        """Scale the gradients. A factor of 0 returns zeros, because a loss over no examples can have NaN gradients."""
         return tuple(g if g is None else g * self.factor if self.factor else torch.zeros_like(g) for g in gradients)

@@ -1,4 +1,4 @@
-"""State that a script keeps outside the prepared objects: in its samplers, random generators and variables."""
+"""Finds and restores the state that a script keeps in its samplers, random generators and variables."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def script_frames() -> Iterator[FrameType]:
 
 
 def search(root: Any, is_leaf: Callable[[Any], bool], depth: int = MAX_DEPTH) -> Iterator[tuple[Keys, Any]]:
-    """Yield the values inside ``root`` for which ``is_leaf`` holds, each once and by its shortest path."""
+    """Search ``root`` breadth-first, and yield ``(path, value)`` for each nested value that satisfies ``is_leaf``."""
     queue, seen = deque[tuple[Keys, Any]]([((), root)]), {id(root)}
     while queue:
         keys, value = queue.popleft()
@@ -66,7 +66,10 @@ def _is_searched(value: Any) -> bool:
 
 
 def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
-    """Return the values for which ``is_leaf`` holds among the script's variables, by name. Datasets are skipped."""
+    """Search the script's variables, and return the values that satisfy ``is_leaf``, keyed by dotted name.
+
+    Datasets and DataLoaders are not searched.
+    """
     variables: dict[str, Any] = {}
     for frame in script_frames():
         variables = frame.f_globals | dict(frame.f_locals) | variables
@@ -90,7 +93,7 @@ def script_generators() -> list[Any]:
 
 
 class SamplerState:
-    """The attributes of a loader's samplers that have changed since the loader was prepared."""
+    """Tracks changes to the attributes of a loader's samplers, so that checkpoints can save and restore them."""
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         self.loader = loader
@@ -115,12 +118,12 @@ class SamplerState:
         }
 
     def changes(self) -> list[tuple[Keys, Any]]:
-        """Return the changed attributes in a form that a checkpoint can hold."""
+        """Return ``(path, value)`` for each sampler attribute that has changed since the loader was prepared."""
         now = self._snapshot()
         return [(keys, value) for keys, value in now.items() if not is_same(value, self._initial.get(keys, ...))]
 
     def restore(self, changes: list[tuple[Keys, Any]]) -> None:
-        """Return to the state in which ``changes()`` gave ``changes``."""
+        """Restore the samplers from an earlier result of ``changes()``."""
         reverted = {keys: self._initial[keys] for keys, _ in self.changes() if keys in self._initial}
         for keys, value in (reverted | dict(changes)).items():
             holder: Any = [self.batch_sampler]
@@ -135,7 +138,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def plain(value: Any) -> Any:
-    """Return a copy with Python's numbers in place of numpy's."""
+    """Convert NumPy scalars to Python scalars, including those nested in lists and tuples."""
     if type(value) in (list, tuple):
         return type(value)(map(plain, value))
     return value.item() if isinstance(value, np.generic) else value
@@ -152,7 +155,7 @@ def _saved(value: Any) -> Any:
 
 
 def _restore(holder: Any, key: Any, saved: Any) -> None:
-    """Write in place where possible, because the script may hold a reference to the value."""
+    """Restore one attribute or item of ``holder``, in place if possible, because the script may hold a reference."""
     value: Any = children_of(holder).get(key)
     if isinstance(saved, dict) and "generator" in saved:
         if is_generator(value):  # otherwise the sampler creates it on first use
@@ -175,7 +178,7 @@ def _restore(holder: Any, key: Any, saved: Any) -> None:
 
 
 def is_same(first: Any, second: Any) -> bool:
-    """Compare two saved attribute values."""
+    """Return True if two saved attribute values have the same type and contents."""
     if type(first) is not type(second):
         return False
     if isinstance(first, Tensor):
@@ -213,11 +216,12 @@ class UnsavedState:
         self.changed([], {})
 
     def changed(self, covered: list[Any], values: Mapping[str, Any]) -> list[str]:
-        """Return the names of the variables that have changed since an earlier call.
+        """Return the names of the variables that have changed since they were first seen, but are not checkpointed.
 
         Args:
-            covered: Objects that the checkpoint holds.
-            values: The values that the script passed to ``run.save``. It may have put a variable's state there.
+            covered: The objects that the checkpoint already includes.
+            values: The values that the script passed to ``run.save``. A variable whose state is among them counts as
+                saved.
         """
         known = {id(each) for each in (*covered, *self.model.parameters(), *self.model.buffers())}
         saved = [leaf for leaf in tree_leaves(dict(values)) if type(leaf) in (Tensor, nn.Parameter)]
@@ -234,9 +238,9 @@ class UnsavedState:
 
     @staticmethod
     def _fingerprint(value: Any, known: set[int], pointers: set[int]) -> str | None:
-        """Return a fingerprint of ``value``, or None if it has nothing to save.
+        """Return a fingerprint for detecting changes to ``value``, or None if its tensors are saved anyway.
 
-        This avoids ``state_dict()``, which may be a collective.
+        This does not call ``state_dict()``, which may be a collective operation.
         """
         if is_generator(value):
             return generator_state(value)

@@ -51,9 +51,10 @@ SAME_BLOCKS = (
 
 
 class LockstepLink(WrappedLink):
-    """A link that checks lockstep before each of torch's collectives, which can occur anywhere in a script.
+    """A link that checks before each collective that all workers are at the same point of the script.
 
-    In a skipped step, nothing is sent, and the computed results are discarded.
+    FSDP can start a collective anywhere in a script. While a step is being skipped, collectives send nothing and
+    produce placeholder results.
     """
 
     def __init__(self, lockstep: Lockstep) -> None:
@@ -62,7 +63,7 @@ class LockstepLink(WrappedLink):
 
     @contextlib.contextmanager
     def _together(self) -> Iterator[bool]:
-        """Check lockstep before a collective. Yield False if the step is skipped."""
+        """Check that all workers are starting a collective. Yield True to run it, or False if the step is skipped."""
         self.lockstep.agree(Call.PARTS)
         try:
             yield not self.lockstep.skipping
@@ -267,7 +268,10 @@ class ShardedTraining(Synchronous):
 
 
 def counter_of(tensor: Tensor) -> tuple[Tensor, int]:
-    """Return an empty tensor that shares the version counter of ``tensor``, and the current version."""
+    """Return an empty tensor that shares the version counter of ``tensor``, and the current version.
+
+    This allows detecting in-place writes to ``tensor`` without keeping its memory alive.
+    """
     counter = tensor.detach()
     counter.data = tensor.new_empty(0)
     return counter, counter._version

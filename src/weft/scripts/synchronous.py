@@ -65,7 +65,7 @@ class Synchronous(Training):
         self.take_gradients_of(skipper)
 
     def take_gradients_of(self, skipper: int) -> None:
-        """Match the gradients of the worker that skipped the step, which may have kept or cleared them."""
+        """Keep or clear the accumulated gradients, as rank ``skipper`` did when it skipped the step."""
         raise NotImplementedError
 
     def before_step(self, optimizer: Optimizer) -> None:

@@ -1,6 +1,6 @@
 """The base class that tracks a script's training loop through hooks on its model and optimizer.
 
-On its own, it implements a single process. Each pattern's subclass adds the communication.
+A single process uses the base class directly. Each pattern has a subclass that adds the communication.
 """
 
 from __future__ import annotations
@@ -101,7 +101,10 @@ class Training:
         """Set up the pattern's state."""
 
     def reconcile(self, positions: Sequence[Position]) -> bool:
-        """Reconcile the workers' positions. See ``Lockstep.reconcile``."""
+        """Decide whether this worker's call may proceed, given what all workers are doing.
+
+        See ``Lockstep.reconcile``.
+        """
         return self.lockstep.require_same_call(positions)
 
     @property
@@ -114,7 +117,11 @@ class Training:
 
     @property
     def examples(self) -> float:
-        """This worker's weight in a mean: its examples in the current batch, or else in its last pass."""
+        """This worker's default weight in ``run.mean``.
+
+        This is the count passed to ``run.weigh``, if any. Otherwise, it is the size of the current local batch, or the
+        number of examples in the last pass once the loop has ended.
+        """
         if self._counted is not None:
             return self._counted
         return self.share.examples if self.share is not None else self.seen
@@ -122,16 +129,17 @@ class Training:
     # -- batches
 
     def share_rule(self, batch_size: int | None) -> Callable[[int], LocalBatch]:
-        """Return a function that maps a global batch size to this worker's local batch.
+        """Return a function that maps the size of a global batch to this worker's part of it.
 
-        BatchNorm and ``.squeeze()`` need two examples per worker, which the last batch of an epoch may not provide.
+        BatchNorm and ``.squeeze()`` need two examples per worker. Where that matters, a last batch that is too small is
+        given to every worker in full.
         """
         rank, world, trains = self.link.rank, self.link.world, not self.evaluates
         has_two = (batch_size or 2 * world) >= 2 * world
         return lambda total: LocalBatch.of(total, rank, world, 1 + (has_two and (trains or self.reduces_batches)))
 
     def may_regroup(self, examples: int) -> bool:
-        """Decide whether a last evaluation batch that is too small to split takes examples from the one before."""
+        """Return True, with a warning, if a small last evaluation batch may take examples from the batch before it."""
         if not self.reduces_batches:
             self.recorder.warn(
                 f"The last evaluation batch has only {examples} example(s), so Weft regroups the last two batches to "
@@ -141,7 +149,7 @@ class Training:
         return not self.reduces_batches
 
     def outside_replay(self) -> AbstractContextManager[None]:
-        """Mark code that a trial must not intercept, such as the sampling and loading of examples."""
+        """Return a context manager that pauses the equivalence check's record and replay, as for loading data."""
         return nullcontext() if self.trial is None else self.trial.replay.paused()
 
     def begin_pass(self) -> int:
@@ -155,7 +163,7 @@ class Training:
         return self.lockstep.steps
 
     def begin_batch(self, batch: Any, share: LocalBatch, source: int = 0) -> Any:
-        """Return the batch as the script gets it. ``source`` identifies its loader."""
+        """Record the start of a local batch, and return it on the model's device. ``source`` identifies the loader."""
         batch = moved(batch, self.device)
         self.lockstep.batches += 1
         self.share, self._counted = share, None
@@ -181,17 +189,23 @@ class Training:
                 self.check_not_trained_by_hand()
 
     def check_not_trained_by_hand(self) -> None:
-        """Detect manual parameter updates. Called at batches 1, 2, 4, ... until a prepared optimizer first steps."""
+        """Raise an error if the script updates parameters manually in a way that makes the workers diverge.
+
+        This is called at batches 1, 2, 4, ... until a prepared optimizer takes its first step.
+        """
 
     def end_batch(self) -> None:
         self._asked = time.perf_counter()
 
     def leave_pass(self, steps_before: int) -> None:
-        """Leave a pass. This must not communicate, because it also runs after ``break`` or an exception."""
+        """Clean up after a pass over a loader. This must not communicate, because it also runs after an exception."""
         self.share = self._counted = None
 
     def end_pass(self, steps_before: int) -> None:
-        """Finish an exhausted pass. Workers share torch's random state until the next one, as a new split needs."""
+        """Finish a complete pass over a loader, and give all workers the torch random state of worker 0.
+
+        A random split of the data between epochs is then the same on all workers.
+        """
         self.lockstep.agree(Call.SYNC)
         self.link.broadcast([state := torch.get_rng_state()])
         torch.set_rng_state(state)
@@ -378,7 +392,7 @@ class Training:
     optimizers_differ = False
 
     def gradients(self) -> dict[str, torch.Tensor]:
-        """Return this worker's accumulated gradients, by parameter name. All workers call this together."""
+        """Return the accumulated gradients by parameter name. With a sharded model, all workers must call this."""
         return {name: p.grad.to_dense() for name, p in self.params.items() if p.grad is not None}
 
     def load_gradients(self, gradients: Mapping[str, torch.Tensor]) -> None:
@@ -388,9 +402,10 @@ class Training:
             p.grad = (gradient.to_sparse(1) if name in sparse else gradient.clone()).to(p.device)
 
     def exchange_state(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the pattern's shared state and this worker's own state. All workers call this together.
+        """Return the pattern's checkpoint state as (state common to all workers, state of this worker).
 
-        The model holds the global parameters until ``continue_run`` is called.
+        All workers must call this together. The model may hold the workers' average until ``after_checkpoint`` is
+        called.
         """
         return {}, {}
 
@@ -405,7 +420,7 @@ class Training:
             self.handles.pop().remove()
 
     def replace(self) -> None:
-        """End this training, because a later ``run.prepare`` has replaced its models."""
+        """Stop tracking these models and optimizers, because a later ``run.prepare`` call has replaced them."""
         self.sync()
         self.close()
         for optimizer in self.stepping if self.link.world > 1 else ():

@@ -47,7 +47,13 @@ SUGGESTED_FLAGS: dict[str, dict[str, str]] = {
 def unsupported_option_error(
     option: str, why: str, config: Config, transport: str, transports: Sequence[str]
 ) -> Incompatible:
-    """Return the error for an ``option`` that cannot be turned on. ``transports`` lists those that support it."""
+    """Build the error for ``option=on`` in a run that cannot support it.
+
+    Args:
+        why: The reason, as a lowercase clause.
+        transport: The transport that the run uses.
+        transports: The transports that support the option.
+    """
     helps = SUGGESTED_FLAGS[option].get(config.cluster, "") if transport not in (*transports, "nccl") else ""
     return Incompatible(
         f"{option}=on is not supported here: {why}. {f'Use {helps}, or leave' if helps else 'Leave'} it at auto."
@@ -267,9 +273,9 @@ class AllReduce(Pattern):
         return LinkPlan(members=f"{workers} workers", transport=transport, bytes_per_step=nbytes, what=what)
 
     def shared_link(self, facts: Facts, workers: int, bytes_for: Callable[[int, int], int], transport: str) -> LinkPlan:
-        """Return the traffic of a shared step.
+        """Return the planned traffic per step when the workers share the optimizer step (``shared_step``).
 
-        Each worker reads all gradients of its slice and writes that slice of the parameters.
+        Each worker reads every worker's gradients for its own slice, and writes that slice of the parameters.
         """
         (dtype, gradients), *_ = facts.gradient_bytes.items()
         running = facts.running
@@ -414,7 +420,7 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         return self.pattern.clip_norm is not None
 
     def resolved(self, facts: Facts, config: Config) -> AllReduce:
-        """Turn off ``shared_step`` and ``overlap`` if the run simulates attackers, which need an explicit exchange."""
+        """Return the pattern to run, with ``shared_step`` and ``overlap`` turned off if the run simulates attackers."""
         return self.pattern.alone() if config.attackers else self.pattern
 
     def choices(self, facts: Facts, config: Config, transport: str) -> dict[str, str]:

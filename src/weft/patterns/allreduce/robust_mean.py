@@ -1,8 +1,8 @@
 """Byzantine-robust gradient aggregation: every worker gathers all gradients and combines them with a robust rule.
 
-The gradient of a small local batch is noisy, and noise hides attacks. Each worker therefore takes the momentum over
-from the optimizer and sends its own momentum, which is less noisy (Karimireddy et al. 2021, arXiv 2012.10333). With
-honest workers and the mean as the rule, the step is unchanged.
+The gradient of a small local batch is noisy, and noise hides attacks. Momentum is therefore applied on each worker
+before the exchange instead of in the optimizer, which reduces the noise (Karimireddy et al. 2021, arXiv 2012.10333). If
+all workers are honest and the rule is the mean, this gives the same update.
 """
 
 from __future__ import annotations
@@ -79,9 +79,9 @@ class RobustMean(GradientAllReduce):
 
 
 class LocalMomentumBuffers(FlatBuffers):
-    """Flat buffers in which ``follow`` replaces this worker's gradients with their momentum.
+    """Gradient buffers that apply momentum on each worker, before the gradients are aggregated.
 
-    Checkpoints use the same format as the codecs: each rank saves its term of the mean.
+    Checkpoints store each rank's momentum divided by the world size, which is the format that the codecs use.
     """
 
     def __init__(self, params: Mapping[str, nn.Parameter], link: Link, momentum: Momentum) -> None:

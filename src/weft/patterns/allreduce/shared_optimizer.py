@@ -122,7 +122,7 @@ class SharedBuffers(FlatBuffers):
 
     @torch.no_grad()
     def all_reduce(self, link: Link, beside: Sequence[Tensor], number: int) -> None:
-        """All-reduce ``beside``, then sum this rank's slice of the gradients.
+        """All-reduce the extra tensors in ``beside``, and then sum this rank's slice of all ranks' gradients.
 
         The all-reduce also acts as a barrier: once it returns, every rank has written its gradients.
         """
@@ -137,9 +137,10 @@ class SharedBuffers(FlatBuffers):
         link.traffic.bytes_sent += link.world * self.sums[0].nbytes
 
     def whole(self, link: Link, parts: Mapping[str, Tensor]) -> Tensor | None:
-        """Concatenate every rank's ``parts`` into one flat tensor on rank 0, and return None on other ranks.
+        """Concatenate the slices of all ranks into one flat tensor on rank 0. The other ranks return None.
 
-        All ranks must call this. It overwrites the gradients with ``parts``.
+        All ranks must call this. ``parts`` maps parameter names to values that first overwrite this rank's gradient
+        slices. Pass an empty dict to gather the gradients themselves.
         """
         for name, tensor in parts.items():
             self.slices[name].grad.copy_(tensor)

@@ -50,9 +50,10 @@ def base_rounds(n: int, most: int) -> list[Partners]:
 
 
 def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
-    """Return rounds that average within groups and then across them, like a butterfly network.
+    """Return rounds that average within groups and then across groups, like a butterfly network.
 
-    No prime factor of the number of peers may exceed ``most + 1``.
+    ``most`` is the maximum number of partners per round. No prime factor of the number of peers may exceed ``most +
+    1``.
     """
     result: list[Partners] = []
     stride = 1
@@ -68,7 +69,7 @@ def _by_factors(peers: Sequence[int], most: int) -> list[Partners]:
 
 
 def _group_sizes(n: int, most: int) -> list[int]:
-    """Factor ``n`` into a few integers of at most ``most``. No prime factor of ``n`` may exceed ``most``."""
+    """Write ``n`` as a product of few factors, each no larger than ``most``. Its prime factors must be that small."""
     sizes: list[int] = []
     for factor in sorted(_factors(n), reverse=True):
         k = next((k for k, size in enumerate(sizes) if size * factor <= most), None)

@@ -28,7 +28,9 @@ def compressible_names(tensors: Mapping[str, Tensor]) -> list[str]:
 class CompressedMixing:
     """One peer's state for CHOCO-Gossip.
 
-    ``flat`` must hold the compressed tensors first. ``pull`` is the consensus step size.
+    Args:
+        flat: The buffers that hold the model, with the tensors to compress placed first.
+        pull: The consensus step size.
     """
 
     def __init__(self, link: Link, flat: FlatBuffers, spec: Spec, pull: float, seed: int) -> None:

@@ -17,8 +17,8 @@ from weft.patterns.update import Dense, Update
 class TrackedGradient:
     """A peer's estimate of the mean gradient over all peers.
 
-    Peers mix ``mean``, and each adds the change in its local gradient at every step. The average of the estimates
-    therefore always equals the average of the local gradients.
+    At every step, each peer adds the change in its local gradient to its estimate and mixes the estimate with its
+    neighbors. The average of the estimates therefore always equals the average of the local gradients.
     """
 
     def __init__(self, params: Mapping[str, nn.Parameter]) -> None:

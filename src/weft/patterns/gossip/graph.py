@@ -41,7 +41,12 @@ AGREED = 0.01  # the remaining fraction of the distance between peers that count
 
 
 class Kind(NamedTuple):
-    """A graph family. ``numbers`` maps each argument's name to its default, or to None if it is required."""
+    """A family of graphs, such as ``ring`` or ``regular``.
+
+    Attributes:
+        words: A description for messages.
+        numbers: The default of each numeric argument, or None for a required argument.
+    """
 
     words: str
     numbers: dict[str, float | None] = {}
@@ -139,7 +144,7 @@ class Graph:
 
     @cached_property
     def rounds_to_spread(self) -> int:
-        """The number of rounds in which information spreads between all peers, from any starting round."""
+        """The worst-case number of rounds that information from one peer needs to reach all other peers."""
         sends = [(w != 0).astype(np.float32) for w in self.rounds]
         most = 0
         for begin in range(len(sends)):
@@ -152,7 +157,7 @@ class Graph:
 
     @cached_property
     def rounds_to_exact_consensus(self) -> int:
-        """The number of rounds from the start until exact consensus, or 0 if consensus is only asymptotic."""
+        """The number of rounds until all peers hold exactly the mean, or 0 if they only converge to it gradually."""
         product, before = np.eye(self.peers), 1.0
         for count, matrix in enumerate(self.rounds, 1):
             product = matrix @ product
@@ -164,7 +169,7 @@ class Graph:
 
     @cached_property
     def rounds_to_agree(self) -> int:
-        """The number of rounds until the distance between peers has shrunk to the fraction ``AGREED``."""
+        """The estimated number of rounds until the peers' disagreement falls to ``AGREED`` times its initial value."""
         if self.rounds_to_exact_consensus or self.peers == 1:
             return self.rounds_to_exact_consensus
         product = np.eye(self.peers)
@@ -187,9 +192,9 @@ class Graph:
 
 @lru_cache(maxsize=8)
 def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
-    """Build the graph, identically in every process.
+    """Build the graph that the option value ``text`` describes. Every process gets the same graph.
 
-    Raise ConfigError if it does not exist for this number of peers or is not connected.
+    Raises ConfigError if the graph does not exist for this number of peers or is not connected.
     """
     spec = parse(text)
     if peers == 1 and spec.kind != FILE:
@@ -205,7 +210,7 @@ def make_graph(text: str, peers: int, seed: int = 0) -> Graph:
 
 
 def nearest_possible(text: str, peers: int) -> str:
-    """Return ``text`` if that graph exists for ``peers`` peers, and otherwise the most similar graph that does."""
+    """Return the graph option ``text``, or a similar option if that graph does not exist for this number of peers."""
     kind, numbers, _ = parse(text)
     if kind == "torus" and _height(peers) == 1:
         return "regular:4"

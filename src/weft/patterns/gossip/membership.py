@@ -105,7 +105,10 @@ class Membership:
         return not all(map(self._has_joined, members))
 
     def _await_quorum(self) -> bool:
-        """Wait for ``min_workers`` peers, one of which can save, or for a stop. Return False if this peer leaves."""
+        """Wait until the group has ``min_workers`` peers and checkpoints can be saved, or a stop is requested.
+
+        Return False if this peer was asked to leave while waiting, and True otherwise.
+        """
         ctx, link = self.ctx, self.link
         if link.rank == 0 and self.is_primary:
             ctx.report_quorum(link.world)
@@ -209,9 +212,11 @@ def partition_priority(members: Collection[int]) -> tuple[int, int]:
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
-    """A peer's status, which it shares with a new group.
+    """The status that each peer shares when a new group forms.
 
-    ``made`` is the weight of its model, in steps. ``step`` is -1 if it has no model.
+    Attributes:
+        step: The peer's current step, or -1 if it has no model yet.
+        made: The weight of the peer's model in the new mean, based on its steps in the previous group.
     """
 
     step: int = -1
@@ -227,7 +232,7 @@ def make_solo_replica(ctx: Context) -> Peer:
 
 
 def layout_of(peer: Peer) -> dict[str, str]:
-    """Describe, by name, the dtype, shape and position of each mixed tensor, and the class of each module."""
+    """Describe the peer's tensors and modules by name, for checking that a joining peer has the same architecture."""
     tensors = {
         name: f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)} at position {place}"
         for place, (name, tensor) in enumerate(peer.mixed().items())
@@ -236,9 +241,9 @@ def layout_of(peer: Peer) -> dict[str, str]:
 
 
 def check_layout(own: Mapping[str, str], theirs: Mapping[str, str]) -> None:
-    """Raise Incompatible if the layouts differ.
+    """Raise Incompatible if a joining peer's model layout differs from that of the running peers.
 
-    This stops only the current peer, whereas a Mismatch during an exchange would stop all of them.
+    Checking up front stops only the joining peer. A mismatch during an exchange would stop all peers.
     """
     for name in (*theirs, *own):
         here, there = (layout.get(name, "absent or frozen") for layout in (own, theirs))

@@ -1,4 +1,4 @@
-"""A peer's replica and its exchange with its neighbors. See pattern.py for the update rules."""
+"""A gossip peer's model, and the rounds in which it is averaged with its neighbors. See pattern.py for the rules."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ DISTANCE, SKIPPED, SIMULATED = "distance", "skipped", "simulated_s"
 
 
 class PeerModel(WorkerModel):
-    """The gossip state of a peer's model.
+    """A peer's model, together with the state that gossip training needs.
 
-    For evaluation and checkpoints, the model temporarily holds the mean of all peers. ``own`` then holds the local
-    values, and is None otherwise.
+    During evaluation and checkpointing, the model temporarily holds the mean of all peers, and the peer's local values
+    are kept in ``own``. At all other times, ``own`` is None.
     """
 
     own: Mapping[str, Tensor] | None = None
@@ -71,7 +71,10 @@ class PeerModel(WorkerModel):
         return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
 
     def integers(self) -> dict[str, Tensor]:
-        """Return the running buffers that cannot be mixed. Evaluation and checkpoints use their maximum over peers."""
+        """Return the non-floating-point running buffers.
+
+        Evaluation and checkpoints use their maximum over all peers.
+        """
         return {name: b for name, b in self.running.items() if not b.is_floating_point()}
 
     @torch.no_grad()
@@ -83,7 +86,7 @@ class PeerModel(WorkerModel):
 
 
 class Peer(PeerModel, Replica):
-    """A peer that trains a task."""
+    """A gossip peer that trains a ``Task`` in Weft's own loop."""
 
     why_buffers_fixed = "the buffers that peers mix were determined before training"
 
@@ -114,7 +117,7 @@ class Peer(PeerModel, Replica):
         self.skipped_steps, self.clock_s = meta.get("peers", (0.0, 0.0))
 
     def draw(self) -> None:
-        """Draw the task's picture from this peer's local model instead of the mean model."""
+        """Emit the task's picture for the report, rendered with this peer's local model instead of the mean model."""
         if not has_picture(self.task):
             return
         tensors = list(self.mixed().values())
@@ -129,9 +132,11 @@ class Peer(PeerModel, Replica):
 
 
 class Confirmation(NamedTuple):
-    """A peer's report after a global average.
+    """The values that each peer shares after a global average, to verify the result and compute metrics.
 
-    ``away`` is its squared distance from the mean, and ``digest`` is a checksum of its copy of the mean.
+    Attributes:
+        away: The squared distance between the peer's local model and the mean model.
+        digest: A checksum of the peer's copy of the mean model.
     """
 
     away: float | None  # JSON has no NaN
@@ -208,7 +213,7 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def mix(self, number: int) -> None:
-        """Run the zero-based mixing round ``number``."""
+        """Average this peer's model with its neighbors' models. ``number`` is the index of the round, starting at 0."""
         rank = self.link.rank
         self._fill()
         if self.replica.ctx.stop_requested():
@@ -240,7 +245,10 @@ class Mixing(PeriodicExchange):
         self.stops[due] = 0.0
 
     def _simulate(self, number: int) -> None:
-        """Exchange clocks and stop flags over all of the round's edges, including those with a simulated failure."""
+        """Advance the simulated clock to the arrival of this round's last message, and pass on stop requests.
+
+        This uses every edge of the round, including those whose messages are simulated as lost.
+        """
         rank, replica = self.link.rank, self.replica
         own = torch.cat([self.stops, self.stops.new_tensor([replica.clock_s])])
         heard = self.link.collect(own, self.graph.takes(rank, number), self.graph.gives(rank, number))
@@ -279,7 +287,10 @@ class Mixing(PeriodicExchange):
 
     @torch.no_grad()
     def take_mean(self, share: float) -> None:
-        """Permanently replace every peer's model with a weighted mean, in which this peer has the weight ``share``."""
+        """Permanently replace every peer's model with a weighted mean of all models.
+
+        ``share`` is this peer's weight.
+        """
         if self.link.world == 1:
             return
         self._global_average(share * self.link.world)

@@ -12,9 +12,11 @@ from weft.patterns.training.optimizers.outer_optimizer import Outer
 
 
 class OuterStep:
-    """An SGD step from the previous round's model (``last``) with the pseudo-gradient ``last - mixed``.
+    """The outer optimizer of a peer, which treats the model's change over one mixing round as a gradient.
 
-    The result is written to ``mixed``.
+    Args:
+        last: The parameters after the previous round, from which SGD takes its step.
+        mixed: The parameters after this round's mixing. ``step`` overwrites them with the result.
     """
 
     def __init__(self, outer: Outer, names: Sequence[str], last: Sequence[Tensor], mixed: Sequence[Tensor]) -> None:

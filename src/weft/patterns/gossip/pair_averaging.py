@@ -34,10 +34,10 @@ Kind = Literal["offer", "answer", "barrier", "stop"]
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """The header of a message.
+    """The header of a message between two peers.
 
-    After "barrier", the sender makes no offers until all peers have reached ``step``. "stop" is a barrier that also
-    ends the run.
+    A "barrier" message announces that the sender is waiting at ``step`` and makes no offers until all peers arrive. A
+    "stop" message is a barrier that also ends the run.
     """
 
     kind: Kind
@@ -92,7 +92,10 @@ class PairAveraging(Mixing):
 
     @torch.no_grad()
     def _average(self, now_s: float) -> None:
-        """Apply the answer to this peer's offer, then answer other offers. Only messages due by ``now_s`` count."""
+        """Apply the reply to this peer's pending offer, and then reply to the offers of other peers.
+
+        Messages whose simulated arrival time is later than ``now_s`` stay queued.
+        """
         if self.answer is not None and self.answer.due_s <= now_s:
             self._fill()
             self._move(self.answer.sender, self.answer.tensors, -1.0)

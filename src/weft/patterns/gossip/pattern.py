@@ -216,7 +216,7 @@ class Gossip(Pattern):
             )
 
     def consensus_step_size(self, spec: CodecSpec) -> float:
-        """Return the consensus step size. By default it is smaller for sparser codecs."""
+        """Return ``pull`` if it is set, and otherwise a consensus step size that is smaller for sparser codecs."""
         return self.pull or min(1.0, math.sqrt(spec.arguments.get("ratio", 1.0)))
 
     def roles(self, workers: int) -> tuple[Role, ...]:
@@ -251,7 +251,10 @@ class Gossip(Pattern):
             )
 
     def check_group(self, config: Config) -> None:
-        """Check that ``config.workers`` peers can mix by this rule. Runs again whenever the membership changes."""
+        """Raise an error if the graph or the options do not work with ``config.workers`` peers.
+
+        This check runs again whenever peers join or leave.
+        """
         if not self.graph_of(config.workers, config).is_doubly_stochastic and self.rule != "push-sum":
             raise Incompatible(
                 f"graph={self.graph!r} has directed edges and unequal degrees, so rule={self.rule} would weight some "
@@ -423,7 +426,7 @@ class GossipCosts(CostModel[Gossip]):
 
 class GossipRecovery(Recovery[Gossip]):
     def byzantine_tolerance(self, config: Config) -> int:
-        """Return the number of Byzantine peers that are tolerated at any position in the graph."""
+        """Return the number of Byzantine peers that the run tolerates, wherever they are in the graph."""
         return self.pattern.combine.bears(self.pattern.graph_of(config.workers, config).fewest)
 
     def sync_period(self, facts: Facts, config: Config) -> int:

@@ -21,8 +21,13 @@ class RobustMixing:
     ) -> dict[int, float]:
         """Replace ``buffers`` with the robust aggregate of this peer's model and its neighbors' models.
 
-        ``begun`` is this peer's model after the previous round, which simulated attacks use as their origin. Return
-        ``takes`` without the peers whose models were non-finite.
+        Args:
+            begun: This peer's model after the previous round. Simulated attacks measure updates relative to it.
+            takes: The mixing weight of each sender, by rank.
+            gives: The ranks that this peer sends its model to.
+
+        Returns:
+            The entries of ``takes`` for the peers whose models were finite.
         """
         own = flattened(buffers)
         given = self.link.collect(own, takes, gives)

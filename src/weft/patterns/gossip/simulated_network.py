@@ -38,9 +38,9 @@ class SimulatedNetwork:
         return -self.delay_s * math.log1p(-self._uniform("delay", number, sender, receiver))
 
     def neighbors(self, graph: Graph, peer: int, number: int) -> tuple[dict[int, float], list[int]]:
-        """Return ``graph.takes`` and ``graph.gives`` without the failed edges.
+        """Return the mixing weights by sender, and the receivers, of ``peer`` in a round, leaving out failed edges.
 
-        The sender keeps the weight of a lost message, which preserves the sum over all peers.
+        The weight of a lost message goes to its sender's own model, which preserves the sum over all peers.
         """
         takes = {k: weight for k, weight in graph.takes(peer, number).items() if not self.loses(k, peer, number)}
         gives = []

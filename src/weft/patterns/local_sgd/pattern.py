@@ -259,7 +259,7 @@ class LocalSGD(Pattern):
 
     @property
     def inner(self) -> AllReduce:
-        """The ``within`` pattern, which ``nests`` restricts to ``AllReduce``."""
+        """The ``within`` option, typed as ``AllReduce``, which is the only pattern that it accepts."""
         assert isinstance(self.within, AllReduce)
         return self.within
 
@@ -338,9 +338,9 @@ class LocalSGDRecovery(Recovery[LocalSGD]):
         )
 
     def pause_period(self, facts: Facts, config: Config) -> int:
-        """Return the averaging period, or 0 if rounds do not fall on its multiples.
+        """Return the interval in steps at which the run can pause without changing its result, or 0 if there is none.
 
-        A checkpoint forces an averaging round, so pausing between rounds would change the result.
+        A pause saves a checkpoint, which forces an averaging round. It must therefore coincide with a regular round.
         """
         period = self.sync_period(facts, config)
         shifts = self.pattern.start or any((every or 0) % period for every in (config.save_every, config.eval_every))

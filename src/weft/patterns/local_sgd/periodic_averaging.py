@@ -32,13 +32,15 @@ WEIGHT, STOP, LATE = range(3)
 
 
 class PeriodicAveraging(PeriodicExchange):
-    """The exchange of local SGD, which averages parameters periodically.
+    """The exchange of local SGD, which periodically averages the parameters of all workers.
 
-    A round runs after ``every`` steps, or at the end of each epoch. ``flush`` runs an extra round if any step was taken
-    since the last one, and restarts the count. A checkpoint therefore never holds a partial period.
+    ``flush`` runs an extra averaging round and starts a new period, so a checkpoint never falls in the middle of one.
 
-    ``island`` is the link of the ``size`` ranks that all-reduce their gradients at every step, or None if each rank
-    trains alone.
+    Args:
+        every: The number of steps between averaging rounds, or "epoch".
+        start: The number of initial steps in which all workers all-reduce their gradients.
+        island: The link to the ranks that all-reduce gradients with this one at every step, or None if it trains alone.
+        size: The number of ranks per island.
     """
 
     is_global = True

@@ -1,11 +1,12 @@
-"""Checkpoints: one safetensors file per process, and a JSON manifest with CRC32 checksums of everything written.
+"""Checkpoints, stored as safetensors files and a JSON manifest with CRC32 checksums.
 
-    RUN/checkpoints/step-00000300/manifest.json            step, world, meta, the state's tree, all checksums
-                                  worker-0.safetensors     the tensors, which any safetensors reader can open
+Each checkpoint is a folder such as ``RUN/checkpoints/step-00000300``. It holds one safetensors file per writing
+process, such as ``worker-0.safetensors``. Its ``manifest.json`` holds the step, the world size, the metadata, the
+non-tensor state and all checksums.
 
-A checkpoint is written under a temporary name, fsynced and renamed (Pillai et al. 2014), so a kill at any moment leaves
-the previous one intact. Unlike torch.load and safetensors, loading detects a flipped byte and names its tensor. This
-costs one CRC32 pass (about 4 GB/s). Contiguous CPU tensors are not copied, and nothing is unpickled.
+A checkpoint is written under a temporary name, fsynced and renamed (Pillai et al. 2014), so a crash at any moment
+leaves the previous checkpoint intact. Loading verifies the checksums and names any corrupted tensor. Nothing is
+unpickled.
 """
 
 from weft.resilience.checkpoint.disk import check_writable, writing

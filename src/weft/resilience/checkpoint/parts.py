@@ -24,7 +24,7 @@ from weft.serialization.bounded_json import decode_json
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The manifest's entry for one file. It is plain data, so a process can send it to the coordinator."""
+    """The manifest's entry for one checkpoint file, with its size, its checksums and the structure of its state."""
 
     name: str
     bytes: int  # the size of the file
@@ -102,7 +102,7 @@ def _header(tensors: Mapping[str, Tensor]) -> bytes:
 
 
 def _bytes_of(tensor: Tensor) -> memoryview:
-    """Return the tensor's memory. Only GPU, non-contiguous or lazily conjugated tensors are copied."""
+    """Return a byte view of the tensor's data, copying only a GPU, non-contiguous, or conjugate or negative view."""
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     flat = plain.as_strided((plain.numel(),), (1,))  # a single element may have a stride that view() rejects
     # Avoid .numpy(), which permanently makes the storage, and thus the user's parameter, non-resizable.

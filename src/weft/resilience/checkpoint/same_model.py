@@ -19,9 +19,12 @@ def check_same_model(saved: Mapping[str, Any], model: nn.Module) -> None:
 
 
 def describe_differences(a: Mapping[str, Any], b: Mapping[str, Any], first: str, second: str, most: int = 5) -> str:
-    """Describe up to ``most`` differences in names and shapes, or return "".
+    """Describe how the tensor names and shapes of two state dicts differ, or return "" if they match.
 
-    ``first`` and ``second`` label the inputs.
+    Args:
+        first: The name for ``a`` in the description.
+        second: The name for ``b`` in the description.
+        most: The maximum number of differences to list.
     """
     found = [f"{name} (only in {first if name in a else second})" for name in sorted(a.keys() ^ b.keys())]
     for name in (name for name in a if name in b):

@@ -68,7 +68,10 @@ def encode_meta(meta: Mapping[str, Json]) -> Json:
 
 
 def decode(node: Json, tensors: dict[str, Tensor]) -> State:
-    """Reverse ``encode``. Entries of ``tensors`` that were not contiguous are replaced, to restore their strides."""
+    """Rebuild a state from the output of ``encode``.
+
+    This may replace entries of ``tensors`` to restore their strides.
+    """
     if isinstance(node, list):
         return [decode(child, tensors) for child in node]
     if not isinstance(node, dict):

@@ -1,4 +1,4 @@
-"""A folder of checkpoints: saving, loading, finding the newest valid one, and pruning old ones."""
+"""Saves, loads, verifies and prunes the checkpoints in a folder."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def begin(root: Path, step: int) -> Path:
 
 
 def _is_being_written(staging: Path) -> bool:
-    """Return True if another live local process owns ``staging``. It may be frozen and already replaced."""
+    """Return True if the directory ``staging`` belongs to another process that is still alive on this host."""
     pid = staging.name.split("-")[2]
     return pid.isdecimal() and int(pid) != os.getpid() and psutil.pid_exists(int(pid))
 
@@ -129,14 +129,14 @@ def commit(
     keep: int = 3,
     spare: Collection[int] = (),
 ) -> Saved:
-    """Write the manifest, publish the checkpoint with one rename, and delete old checkpoints.
+    """Write the manifest, publish the checkpoint with an atomic rename, and delete old checkpoints.
 
-    Besides the new one, the newest intact checkpoints of ``keep - 1`` other steps are kept. Intact means that the
-    manifest and the file sizes are valid. The steps in ``spare`` are always kept. So are intact later steps, so that a
-    writer that wakes from a freeze cannot delete its successor's work. A damaged checkpoint is deleted only when it is
-    too old, so that the user can inspect it.
+    The ``keep`` newest intact checkpoints are kept, counting the new one. Here, intact means that the manifest and the
+    file sizes are valid. The steps in ``spare`` are always kept. Intact checkpoints of later steps are also kept, so
+    that a writer that was suspended cannot delete the work of its replacement. A damaged checkpoint stays available for
+    inspection until it is too old.
 
-    The ``seconds`` of the result cover only this call.
+    The ``seconds`` field of the result measures only this call.
     """
     start = time.perf_counter()
     _check([part.name for part in parts], meta, keep)
@@ -171,7 +171,7 @@ def _check(names: Sequence[str], meta: Mapping[str, Json], keep: int) -> None:
 
 
 def _free_name(root: Path, step: int) -> Path:
-    """Return an unused path for ``step``. Replacing a directory takes two renames, so it would not be atomic."""
+    """Return an unused path for a checkpoint of ``step``, because overwriting an existing one would not be atomic."""
     times = max((times for found, times, _ in _named(root) if found == step), default=0)
     return root / (f"step-{step:08d}-{times + 1}" if times else f"step-{step:08d}")
 
@@ -225,7 +225,7 @@ def verify(path: Path) -> list[str]:
 
 
 def newest_good(root: Path, only: Collection[str] | None = None) -> tuple[Checkpoint | None, list[str]]:
-    """Load the newest valid checkpoint, if any, and also return why each newer one was skipped."""
+    """Return the newest valid checkpoint (or None), and the reason why each newer checkpoint was skipped."""
     skipped: list[str] = []
     for path in reversed(list_checkpoints(root)):
         try:

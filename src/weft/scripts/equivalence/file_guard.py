@@ -1,7 +1,9 @@
-"""A wrapper that makes a script's file changes reversible: ``python -m ...file_guard JOURNAL [-m] SCRIPT ARGS``.
+"""Runs a script and records its file changes, so that they can be undone after the equivalence check.
 
-It detects changes made through Python's ``open``, ``os`` and ``shutil``, and through ``torch.save``. Caches are exempt,
-so that pretrained models are downloaded only once.
+Usage: ``python -m weft.scripts.equivalence.file_guard JOURNAL [-m] SCRIPT ARGS``
+
+Changes are detected if they go through ``open``, ``os``, ``shutil`` or ``torch.save``. Cache folders are exempt, so
+that pretrained models are downloaded only once.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CAC
 
 
 class FileGuard:
-    """An audit hook that journals how to undo each change, before the script makes it."""
+    """An audit hook that records how to undo each file change before the script makes the change."""
 
     def __init__(self, journal: Path) -> None:
         self.journal = journal
@@ -75,7 +77,10 @@ def resolve(file: Any, dir_fd: int) -> str:
 
 
 def undo(journal: Path) -> None:
-    """Undo the journaled changes in reverse order. Several workers may have journaled the same one."""
+    """Undo the file changes recorded in ``journal``, newest first.
+
+    Duplicate entries from several workers are allowed.
+    """
     lines = (journal / ENTRIES).read_text().splitlines() if (journal / ENTRIES).exists() else []
     for action, path, other in map(json.loads, reversed(lines)):
         if action in ("remove", "link") or (action == "copy" and os.path.islink(path)):

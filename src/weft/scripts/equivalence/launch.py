@@ -1,4 +1,4 @@
-"""The launcher's side of the equivalence check. It does not import torch."""
+"""Launches the two trial runs of the equivalence check. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ def check_equivalence(
 def run_trial(
     arguments: Sequence[str], request: Request, world: int, environment: Mapping[str, str], settings: TrialSettings
 ) -> str:
-    """Run one trial and return its verdict.
+    """Run the script's first steps on ``world`` processes, undo its file changes, and return the verdict.
 
-    It uses plain ``allreduce``, because it tests the script, not the pattern.
+    Trials always use ``allreduce``, because the check tests the script and not the pattern.
     """
     folder = RunFolder.create(Path(settings.tape, f"run-{world}"))
     journal = Path(settings.tape, f"journal-{world}")

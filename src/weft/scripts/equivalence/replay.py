@@ -1,7 +1,7 @@
-"""Elimination of the expected differences between a single process and several workers.
+"""Removes the harmless differences between a single process and several workers during the equivalence check.
 
-Dropout and shuffling within a batch are switched off. The single process records all other random tensors and its
-BatchNorm statistics, and each worker uses its part of them.
+Dropout and ``torch.randperm`` are disabled. The single process records its other random tensors and its BatchNorm
+statistics, and the workers reuse the recorded values.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ aten = torch.ops.aten
 
 
 class Tape:
-    """The values that the single process records for the workers, as one file per key in a temporary folder."""
+    """A file-backed store in which the single process records values for the workers to read later."""
 
     def __init__(self, folder: Path, records: bool) -> None:
         self.folder, self.records = folder, records
 
     def exchange(self, key: Sequence[object], value: Any) -> Any:
-        """Record ``value`` and return it. On a worker, return the recorded value, or None if there is none."""
+        """Save ``value`` under ``key`` in the single process, or read the saved value on a worker.
+
+        The single process gets ``value`` back. A worker gets None if nothing was saved under ``key``.
+        """
         path = self.folder / "-".join(map(str, key))
         if not self.records:
             return torch.load(path, weights_only=False) if path.exists() else None
@@ -50,7 +53,10 @@ class Tape:
 
 
 class Replay(TorchDispatchMode):
-    """A dispatch mode that intercepts random operations and BatchNorm. Once entered, it stays active until exit."""
+    """A dispatch mode that records or replays random operations and BatchNorm statistics.
+
+    It stays active until the process exits.
+    """
 
     def __init__(self, tape: Tape) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -117,7 +123,15 @@ class Replay(TorchDispatchMode):
         return result
 
     def _own_part(self, whole: Tensor, shape: torch.Size) -> Tensor | None:
-        """Return this worker's part of a tensor that was drawn for the global batch, or None if there is none."""
+        """Slice this worker's rows out of a random tensor that the single process sampled for the global batch.
+
+        Args:
+            whole: The recorded tensor.
+            shape: The shape of the tensor that this worker sampled.
+
+        Returns:
+            A tensor of that shape, or None if the two shapes do not correspond to any recent batch.
+        """
         if whole.shape == shape:
             return whole
         if whole.dim() != len(shape) or any(own > size for own, size in zip(shape, whole.shape)):
@@ -142,7 +156,7 @@ class Replay(TorchDispatchMode):
         momentum: float = 0.1,
         eps: float = 1e-5,
     ) -> Tensor:
-        """Normalize with the statistics of the global batch, treated as constants."""
+        """Replace ``F.batch_norm`` with a version that uses the single process's batch statistics as constants."""
         if training:
             self.switched_off.add("BatchNorm's per-worker statistics")
             values = input.detach().to(input.dtype if weight is None else weight.dtype)

@@ -1,4 +1,7 @@
-"""One process of an equivalence trial, which records its first steps or compares them with the recording."""
+"""The part of the equivalence check that runs inside the script's processes.
+
+A single process records its first steps. The workers then compare their own steps with that recording.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,10 @@ class Trial:
 
     @torch.no_grad()
     def _adopt(self, key: tuple[object, ...], tensors: list[Tensor]) -> None:
-        """Continue from the values of the single process, so that rounding errors do not accumulate."""
+        """Record ``tensors`` in the single process, or overwrite them with the recorded values on a worker.
+
+        This keeps rounding errors from accumulating over steps.
+        """
         recorded = self.tape.exchange(key, tensors) or []
         for own, theirs in zip(tensors, recorded):
             if own is not theirs and own.shape == theirs.shape:
@@ -82,9 +88,14 @@ class Trial:
     # -- batches
 
     def global_batch(self, own: Any, share: LocalBatch) -> Any:
-        """Return the single process's version of the next batch, or None if it has none.
+        """Start the next batch. In the single process, record the batch, and on a worker, return the recorded one.
 
-        ``own`` is a list of examples, or the tensors that the script passed to ``run.split``.
+        Args:
+            own: This process's batch, as a list of examples or as the tensors passed to ``run.split``.
+            share: This worker's position in the global batch.
+
+        Returns:
+            The single process's batch, or None during evaluation or if no batch was recorded.
         """
         if not self._has_batches:
             self._has_batches = True
@@ -124,7 +135,11 @@ class Trial:
                 self._outside.setdefault(id(leaf), (leaf, set()))[1].add(self.lockstep.batches)
 
     def after_backward(self, in_closure: bool) -> None:
-        """Record the gradients. In a closure, keep only the first call's, which starts from equal parameters."""
+        """Keep a copy of the gradients for the next comparison.
+
+        If the optimizer calls a closure several times, only the first call counts, because later ones may start from
+        slightly different parameters.
+        """
         self._backwards += 1
         if self._backwards > MAX_BACKWARDS:
             self.finish()
@@ -241,7 +256,10 @@ class Trial:
         )
 
     def _compare_outside_parameters(self) -> None:
-        """Fail if an unprepared parameter differs between workers. A leaf used by only one batch counts as an input."""
+        """Fail the check if a trainable tensor outside the prepared model differs between workers.
+
+        A plain tensor that only one batch used is ignored, because it is probably an input.
+        """
         leaves = [
             leaf for leaf, batches in self._outside.values() if isinstance(leaf, nn.Parameter) or len(batches) > 1
         ]
@@ -264,7 +282,7 @@ class Trial:
 
 
 def host_generators() -> list[Any]:
-    """Return the script's own generators of numpy and Python, whose numbers cannot be replayed."""
+    """Return the NumPy and Python random generators among the script's variables. Weft cannot replay their output."""
     return [*script_variables(lambda value: is_generator(value) and not isinstance(value, torch.Generator)).values()]
 
 
