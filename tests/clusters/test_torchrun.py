@@ -247,7 +247,7 @@ def test_two_hosts_end_with_the_parameters_of_local(tmp_path: Path, truth: dict)
 PROGRAM = """
 import json, sys
 import weft
-from weft.cli.exit_status import FIRST_WORD_S
+from weft.cli.exit_status import RANK_0_GRACE_S
 from weft.testing import delay, kill
 
 settings = json.loads(sys.argv[1])

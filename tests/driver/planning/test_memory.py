@@ -73,7 +73,7 @@ def test_what_is_freed_goes_back_to_the_kernel_or_stays_as_asked() -> None:
     script = """
 import mmap, resource
 import torch
-from weft.machine.resource_usage import keep_what_is_freed, leave_no_gaps
+from weft.machine.resource_usage import retain_freed_memory, release_large_blocks
 
 def pages():  # that the kernel clears for two tensors of 2 MB, one of them taken again and again
     found = []
@@ -86,9 +86,9 @@ def pages():  # that the kernel clears for two tensors of 2 MB, one of them take
         found.append((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) * mmap.PAGESIZE)
     return found[-1]
 
-leave_no_gaps(1 << 20)
+release_large_blocks(1 << 20)
 print(pages())
-keep_what_is_freed()
+retain_freed_memory()
 print(pages())
 """
     said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
