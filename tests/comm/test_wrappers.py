@@ -83,7 +83,7 @@ def test_an_unknown_fault_is_refused() -> None:
             lambda: slow_loading(rank=0, seconds=-1),
             "seconds=-1 is invalid for the fault slow_loading. Use a number of 0 or more",
         ),
-        (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0 is invalid for the fault throttle. Use an integer"),
+        (lambda: throttle(rank=0, bytes_per_s=0), "bytes_per_s=0 is invalid for a throttle fault. Use an integer"),
     ],
 )
 def test_a_fault_that_cannot_be_is_refused(make: Callable[[], Fault], words: str) -> None:

@@ -28,14 +28,14 @@ def is_gone(pid: int, within_s: float = 5.0) -> bool:
 
 SCRIPT = """
 import os, sys, time
-from weft.machine.child_processes import company
+from weft.machine.child_processes import background_load
 marks = sys.argv[1]
 def work():
     with open(f"{marks}/{os.getpid()}", "a") as file:
         file.write("x")
     time.sleep(0.01)
     print("nobody shall read this")
-with company(int(sys.argv[2]), work):
+with background_load(int(sys.argv[2]), work):
     until = time.monotonic() + 30
     while time.monotonic() < until and sum(m.stat().st_size > 1 for m in os.scandir(marks)) < int(sys.argv[2]):
         time.sleep(0.01)
@@ -71,7 +71,7 @@ def test_they_go_with_us(tmp_path: Path, then: str) -> None:
 @pytest.mark.multiprocess
 def test_one_that_fails_is_no_harm(tmp_path: Path) -> None:
     """It ends there, not here: nothing of us goes on twice."""
-    code = "from weft.machine.child_processes import company\nwith company(2, lambda: 1 / 0):\n    print('once', flush=True)\nprint('end', flush=True)"
+    code = "from weft.machine.child_processes import background_load\nwith background_load(2, lambda: 1 / 0):\n    print('once', flush=True)\nprint('end', flush=True)"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert found.stdout.splitlines() == ["once", "end"]
     assert found.returncode == 0

@@ -325,7 +325,7 @@ class Leader(TorchrunSession):
             raise Closed(f"invalid hello: {error}") from error
         known = hmac.compare_digest(hello.token.encode(), self._token.encode())
         if not known or not 0 < hello.rank < self.place.world or hello.rank in self._others:
-            raise Closed(f"rejected a hello from an unknown peer claiming rank {hello.rank}")
+            raise Closed(f"rejected a connection for rank {hello.rank}: wrong token, or invalid or duplicate rank")
         stranger.limit = LIMIT
         return hello
 

@@ -68,7 +68,7 @@ class Fault:
             )
         if self.kind == "throttle" and not 0 < self.bytes_per_s < 2**31:
             raise ConfigError(
-                f"bytes_per_s={self.bytes_per_s} is invalid for the fault throttle. Use an integer from 1 to 2**31 - 1."
+                f"bytes_per_s={self.bytes_per_s} is invalid for a throttle fault. Use an integer from 1 to 2**31 - 1."
             )
 
     def to_dict(self) -> dict[str, Any]:

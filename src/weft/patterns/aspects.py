@@ -122,7 +122,7 @@ class CostModel(Aspect[P_co], ABC):
         """Return the bytes that one worker needs, by purpose."""
 
     def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
-        """Return the bytes that process ``member`` needs. Override it if there are roles other than workers."""
+        """Return the memory of process ``member`` in bytes, by purpose. Override this for roles other than workers."""
         return self.worker_memory(facts, workers, transport)
 
     def exchanges_per_step(self, facts: Facts, config: Config) -> float:

@@ -142,9 +142,9 @@ class Training:
         """Return True, with a warning, if a small last evaluation batch may take examples from the batch before it."""
         if not self.reduces_batches:
             self.recorder.warn(
-                f"The last evaluation batch has only {examples} example(s), so Weft regroups the last two batches to "
-                "evaluate each example once. Totals are unchanged, but a metric per batch differs from that of a "
-                "single process. To keep the batches, leave this loader out of run.prepare."
+                f"The last evaluation batch has only {examples} example(s), too few to split across the workers, so "
+                "Weft regroups the last two batches. Totals are unchanged, but per-batch metrics differ from those of "
+                "a single process. To keep the original batches, do not pass this loader to run.prepare."
             )
         return not self.reduces_batches
 

@@ -89,7 +89,9 @@ def test_what_was_asked_for_and_is_not_there_is_refused(
 def test_a_torch_without_nccl_is_told_so(show: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     show(2)
     monkeypatch.setattr(devices, "has_nccl", lambda: False)
-    with pytest.raises(ConfigError, match="link=nccl, but this torch was built without NCCL. Use --link gloo or shm"):
+    with pytest.raises(
+        ConfigError, match="--link nccl requires NCCL, but PyTorch was built without it. Use --link gloo or shm"
+    ):
         choose_device(config_of(link="nccl"), None, 2)
     assert choose_device(config_of(), None, 2).device.type == "cpu"
     assert choose_device(config_of(), None, 1).device.type == "cuda"

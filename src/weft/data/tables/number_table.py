@@ -24,8 +24,8 @@ def read_numbers(path: str, names: Sequence[str]) -> Iterator[tuple[int, list[fl
         header, keys = [name.casefold() for name in table.columns], list[str]()
         for name in names:
             if header.count(name) != 1:
-                found = shortened(", ".join(table.names)) if table.has_header else "no header"
-                raise DataError(f"{path} needs exactly one column named {name!r}, but it has: {found}.")
+                found = f"has: {shortened(', '.join(table.names))}" if table.has_header else "has no header row"
+                raise DataError(f"{path} needs exactly one column named {name!r}, but it {found}.")
             if doubt := table.doubts.get(table.columns[header.index(name)]):
                 raise DataError(doubt)
             keys.append(str(header.index(name)))

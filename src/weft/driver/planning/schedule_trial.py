@@ -160,7 +160,7 @@ def try_out(
         elif "going" in said:
             if said["going"] != told[0] or time.monotonic() > told[1] + PROGRESS_S:
                 told = said["going"], time.monotonic()
-                say(said["going"], f"turn {said['turn']} of at most {order.turns}")
+                say(said["going"], f"timing round {said['turn']} of at most {order.turns}")
         else:
             took.extend(said["seconds"])
 

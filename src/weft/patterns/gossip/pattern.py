@@ -179,7 +179,7 @@ class Gossip(Pattern):
         check_clip_norm(self.clip_norm)
         if self.rule == "adpsgd" and self.outer != Outer():
             raise Incompatible(
-                f"outer={self.outer} steps after each mixing round, but rule=adpsgd has no rounds. Use rule=atc."
+                f"outer={self.outer} is applied after each mixing round, but rule=adpsgd has no rounds. Use rule=atc."
             )
         if not 0 <= self.drop < 1:
             raise ConfigError(f"drop={self.drop} is invalid. Use a probability of at least 0 and below 1.")
@@ -190,7 +190,7 @@ class Gossip(Pattern):
     def _check_compress(self) -> None:
         if not 0 <= self.pull <= 1 or (self.pull and self.compress == NONE):
             raise ConfigError(
-                f"pull={self.pull} is invalid. Use a fraction from 0 to 1, and only together with compress."
+                f"pull={self.pull} is invalid. It must be between 0 and 1, and is only used together with compress."
             )
         if self.compress == NONE:
             return

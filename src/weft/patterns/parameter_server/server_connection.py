@@ -215,7 +215,7 @@ class ServerConnection:
         return self.welcome_bytes if isinstance(message, m.Welcome) else 0
 
     def _may_be_rows(self, rows: m.Rows, head: Head) -> bool:
-        """Return True if the payload size is plausible for the reply to a lookup from an earlier epoch."""
+        """Return True if the payload size is plausible for a late reply to a lookup sent before a failover."""
         if not 0 <= rows.shard < len(self.flats) or not 0 <= rows.table < len(self.flats[rows.shard].tables):
             return False
         table = self.flats[rows.shard].tables[rows.table]

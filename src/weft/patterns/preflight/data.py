@@ -71,7 +71,7 @@ def load_data(task: Task, pattern: Pattern, config: Config, known: Mapping[str, 
     if config.balance == "auto" and "training" in indexes:
         raise Incompatible(
             "--balance auto gives faster workers more of each batch, but each worker reads only its own shards of "
-            f"{name}. Remove --balance."
+            f"{name}'s training set. Remove --balance."
         )
     owned: list[int] = []
     clients: list[int] = []

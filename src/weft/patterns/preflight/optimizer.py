@@ -78,10 +78,9 @@ def monitored_metric(task: Task, mode: str, goals: Mapping[str, str]) -> str:
 def check_between_steps(
     optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter], pattern: Pattern
 ) -> None:
-    """Raise Incompatible if the optimizer needs handling between steps that the run does not provide.
+    """Raise Incompatible if the optimizer has unsupported modes or a ``zero_grad`` that keeps gradients.
 
-    This covers ``train()`` and ``eval()`` modes that ``pattern`` does not support, and a custom ``zero_grad`` that
-    keeps gradients. Call this function after one optimizer step.
+    The modes are ``train()`` and ``eval()``, which only some patterns call. Call this after one optimizer step.
     """
     kind = type(optimizer)
     if has_modes(optimizer) and not pattern.capabilities.supports_optimizer_modes:

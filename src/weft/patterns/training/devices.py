@@ -49,7 +49,7 @@ def _check_gpus(config: Config, num: int, workers: int, shared: bool) -> None:
     if not num:
         raise ConfigError(f"{asked}, but torch sees no GPU here. Use {remedy}.")
     if config.link == "nccl" and not has_nccl():
-        raise ConfigError("link=nccl, but this torch was built without NCCL. Use --link gloo or shm.")
+        raise ConfigError("--link nccl requires NCCL, but PyTorch was built without it. Use --link gloo or shm.")
     if shared and num < workers:
         fewer = f"--nproc-per-node {num}" if config.cluster == "torchrun" else f"--workers {num}"
         raise ConfigError(

@@ -38,7 +38,7 @@ def one_line_error(error: Exception) -> str:
 
 
 class UploadProcess:
-    """The upload process of one tracker. ``tell`` receives the run's address in the tracker and any warnings."""
+    """A subprocess that uploads a run to one tracker. The ``tell`` callback receives its URL and any warnings."""
 
     def __init__(self, tracker: str, folder: RunFolder, tell: Callable[[Event], None]) -> None:
         self.tracker, self._tell = tracker, tell

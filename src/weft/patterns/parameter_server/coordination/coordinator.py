@@ -118,7 +118,7 @@ class Coordinator:
         self.broadcast_busy(False)
 
     def broadcast_busy(self, busy: bool) -> None:
-        """Tell all peers that the coordinator starts or ends a pause, so that they do not assume it has failed."""
+        """With replicas, announce the start or end of a pause, so that peers do not take it for a failure."""
         if self.pattern.replicas > 1:
             for member in self.endpoint.peers:
                 self.outbox.send(member, m.Busy(self.server.epoch, busy))

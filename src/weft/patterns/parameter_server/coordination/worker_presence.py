@@ -76,7 +76,8 @@ class WorkerPresence:
             self._silent_since = min(self._silent_since, now)
             if now - self._silent_since > DEADLINES * self.deadline_s:
                 raise DeadlineExceeded(
-                    f"No worker has sent a heartbeat for {DEADLINES} times the timeout of {self.deadline_s:g} s.",
+                    f"No worker has sent a heartbeat for {DEADLINES * self.deadline_s:g} s. Check the workers' logs, "
+                    "or increase --deadline.",
                     tuple(sorted(self.workers)),
                 )
         if now - self._too_few_since > DEADLINES * self.deadline_s:
