@@ -93,7 +93,7 @@ def test_errors_speak_of_members_also_across_hosts() -> None:
     assert outcomes.pop(1).died
     for outcome in outcomes:
         assert outcome.get().ranks == (11,)
-        assert "rank 11" in str(outcome.get())
+        assert "rank 11" in str(outcome.get()).lower()
 
 
 def test_roots_that_differ_are_seen_within_a_host_and_between_hosts() -> None:

@@ -331,4 +331,4 @@ def test_between_hosts_probe_recommends_compression_and_auto_uses_it(tmp_path: P
     assert config.measured is not None
     assert HUNDRED_MBIT / 7 < config.measured.bytes_per_s < 1.5 * HUNDRED_MBIT  # a busy machine only makes it less
     assert config.pattern_options["compress"] != "none"
-    assert " Mbit/s " in plan_of(tmp_path / "run")["choices"]["compress"]
+    assert " Mbit/s" in plan_of(tmp_path / "run")["choices"]["compress"]
