@@ -247,7 +247,13 @@ class Replaces(Task):
 def test_a_model_taken_apart_keeps_its_modules(tmp_path: Path, pattern: Pattern, what: str) -> None:
     with pytest.raises(WeftError, match=f"Replaces replaces {what} '3.*in place"):
         weft.run(
-            Replaces(what), pattern=pattern, workers=2, batch=EXAMPLES, steps=STEPS, run_dir=tmp_path, dtype="float64"
+            Replaces(what, at=STEPS),
+            pattern=pattern,
+            workers=2,
+            batch=EXAMPLES,
+            steps=STEPS,
+            run_dir=tmp_path,
+            dtype="float64",
         )
 
 
