@@ -95,7 +95,7 @@ def test_any_peers_address_will_do_for_who_has_the_key_the_version_and_the_task(
     with run_that_lacks_one(tmp_path, str(key)) as addresses:
         assert len(set(addresses)) == 2
         for address in addresses:
-            with pytest.raises(CommError, match=r"it has a key file \(--key\)"):
+            with pytest.raises(CommError, match=r"It requires a key file \(--key\)"):
                 weft.join(address, task=Regression())
             with pytest.raises(CommError, match="requires a different key file"):
                 weft.join(address, task=Regression(), key=str(other))
